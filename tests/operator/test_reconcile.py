@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_operator import reconcile
+from paceline_operator import status_writer
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.objects import pods
@@ -23,8 +23,8 @@ from tests.operator.test_training_answer import FOUND
 def test_figures_alone_are_not_written_all_the_time(
     monkeypatch: pytest.MonkeyPatch, seconds: float, a_second: float, written: int
 ) -> None:
-    monkeypatch.setattr(reconcile, "WRITE_SECONDS", seconds)
-    monkeypatch.setattr(reconcile, "WRITES_A_SECOND", a_second)
+    monkeypatch.setattr(status_writer, "WRITE_SECONDS", seconds)
+    monkeypatch.setattr(status_writer, "WRITES_A_SECOND", a_second)
 
     async def test(api: Api, found: client.ApiClient) -> None:
         operator = Operator(found)
@@ -407,8 +407,8 @@ def test_a_suspension_stays_one_while_a_pod_cannot_be_deleted() -> None:
 
 
 def test_figures_are_written_after_a_clock_was_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconcile, "WRITE_SECONDS", 0.0)
-    monkeypatch.setattr(reconcile, "WRITES_A_SECOND", 1e9)
+    monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
+    monkeypatch.setattr(status_writer, "WRITES_A_SECOND", 1e9)
 
     async def test(api: Api, found: client.ApiClient) -> None:
         operator, clock = Operator(found), time.time

@@ -56,6 +56,11 @@ class Key:
     namespace: str
     name: str
 
+    @classmethod
+    def of(cls, training: Mapping[str, Any]) -> "Key":
+        """From the resource."""
+        return cls(training["metadata"]["namespace"], training["metadata"]["name"])
+
 
 @dataclass(frozen=True)
 class Listed:
@@ -205,8 +210,7 @@ class Cluster:
 
     async def write_status(self, training: Mapping[str, Any], status: Object) -> Object:
         """Replace the status of the training as it was read, and give it whole. Raises Conflict when it has changed."""
-        key = Key(training["metadata"]["namespace"], training["metadata"]["name"])
-        return await self._replace(f"{_path(key)}/status", {**training, "status": status})
+        return await self._replace(f"{_path(Key.of(training))}/status", {**training, "status": status})
 
     async def post_event(self, training: Mapping[str, Any], kind: str, reason: str, message: str, now: float) -> None:
         """Post an event about a training; `kind` is Normal or Warning."""

@@ -1,0 +1,65 @@
+"""Writes the status of a training when it has changed, and posts events about what is new in it."""
+
+import logging
+import math
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from paceline_operator.kubernetes_api.api_errors import (
+    TEMPORARY_ERRORS,
+)
+from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
+from paceline_operator.kubernetes_api.status_poller import StatusPoller
+from paceline_operator.kubernetes_api.training_cache import TrainingCache
+from paceline_operator.observability.metrics import Metrics
+from paceline_operator.observability.news import news
+from paceline_operator.observability.training_series import TrainingSeries
+
+WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
+WRITES_A_SECOND = 10.0  # and so many such writes for all trainings: one costs the API server 6 ms
+FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
+log = logging.getLogger("paceline.operator")
+
+
+class StatusWriter:
+    """The one place where a status is written."""
+
+    def __init__(
+        self, cluster: Cluster, cache: TrainingCache, poller: StatusPoller, metrics: Metrics, series: TrainingSeries
+    ) -> None:
+        self._cluster, self._cache, self._poller = cluster, cache, poller
+        self._metrics, self._series = metrics, series
+        self._written: dict[Key, float] = {}  # when the status was last written, by a clock that nobody sets
+
+    async def write(self, training: Object, after: Object, now: float) -> float | None:
+        """Write the status, figures alone not too often: gives the seconds until those are due. Raises Conflict."""
+        key = Key.of(training)
+        before, clock = training.get("status", {}), time.monotonic()
+        between = max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
+        wait = self._written.get(key, -math.inf) + between - clock
+        quiet = _without(after, FIGURES) == _without(before, FIGURES)
+        if after == before or (quiet and wait > 0):
+            return None if after == before else wait
+        self._cache.tell_training(key, await self._cluster.write_status(training, after))
+        self._written[key] = clock
+        self._series.update(key, {**training, "status": after})
+        if "completionTime" in after and "completionTime" not in before:
+            self._metrics.finished(after)
+        try:
+            for kind, reason, message in news(before, after):
+                await self._cluster.post_event(training, kind, reason, message, now)
+        except TEMPORARY_ERRORS as error:  # in a namespace that is being deleted, say
+            log.warning("%s: no event was posted: %s", key, error)
+        return None
+
+    def forget(self, key: Key) -> None:
+        """The training is gone."""
+        self._written.pop(key, None)
+
+
+def _without(value: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """A status without what changes all the time."""
+    kept = {k: v for k, v in value.items() if k not in names}
+    kept["conditions"] = [{k: v for k, v in c.items() if k != "message"} for c in kept.get("conditions", ())]
+    return kept
