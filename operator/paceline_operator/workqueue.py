@@ -7,6 +7,8 @@ import logging
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Generic, TypeVar
 
+from paceline_operator.decisions.persisted_state import backoff
+
 K = TypeVar("K", bound=Hashable)
 Work = Callable[[K], Awaitable[float | None]]
 PAUSE_SECONDS = 0.1  # between two reconciliations of one key, so that a burst of events is one of them
@@ -98,7 +100,7 @@ class WorkQueue(Generic[K]):
             requeue_after = await work(key)
         except Exception:
             times = self._failed[key] = self._failed.get(key, 0) + 1
-            requeue_after = min(LONGEST_RETRY_SECONDS, FIRST_RETRY_SECONDS * 2.0 ** (times - 1))
+            requeue_after = backoff(times, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
             log.exception("%s: will be tried again in %g s", key, requeue_after)
         else:
             self._failed.pop(key, None)

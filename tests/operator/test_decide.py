@@ -15,7 +15,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision
 from paceline_operator.decisions.observe import End, Trouble
-from paceline_operator.decisions.persisted_state import TRAINING, PersistedState
+from paceline_operator.decisions.persisted_state import LONGEST_DELAY_SECONDS, TRAINING, PersistedState
 from tests.operator.builders import NOW, Scene, a_spec
 
 VICTIM = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True}
@@ -447,3 +447,29 @@ def test_what_waits_for_room_is_no_crash() -> None:
     scene.now += 10
     settle(scene)
     assert scene.state.restarts_by_reason == {"worker": {"node": 1}}
+
+
+def test_servers_may_write_the_weights_after_the_deadline() -> None:
+    scene = Scene(a_spec(runPolicy={"activeDeadlineSeconds": 100})).running().succeed("worker-0", "worker-1")
+    scene.now = NOW + 101
+    decision = settle(scene)
+    assert (scene.state.result, decision.delete) == (None, ())
+    assert decision.requeue_after, "it waits, and does not spin"
+    settle(scene.succeed("ps-0"))
+    assert scene.state.result == "Succeeded"
+
+
+def test_a_worker_that_has_failed_for_days_is_still_replaced() -> None:
+    scene = Scene(a_spec(strategy="Asynchronous")).running().fail("worker-1", 137).change("worker-1", failures=2000)
+    settle(scene)
+    assert scene.state.delays["worker-1"].left(scene.now) == LONGEST_DELAY_SECONDS
+
+
+@pytest.mark.parametrize("server_seen_after", [-1.0, 1.0])
+def test_all_evicted_at_once_is_one_restart_whichever_is_seen_first(server_seen_after: float) -> None:
+    scene = Scene(a_spec(strategy="Asynchronous")).running()
+    for name in scene.pods:
+        seen = NOW + server_seen_after * (name == "ps-0")
+        scene.fail(name, 137).change(name, disruption=Trouble("Evicted", "low on memory"), taken=0.0, noticed=seen)
+    settle(scene)
+    assert [(it.scope, it.replica) for it in scene.state.failures] == [(TRAINING, "ps-0")]

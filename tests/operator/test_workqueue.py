@@ -105,3 +105,14 @@ def test_a_later_time_does_not_delay_an_earlier_one() -> None:
         return asyncio.get_running_loop().time() - begun
 
     assert asyncio.run(main()) < 30
+
+
+def test_work_that_has_failed_for_a_day_is_still_tried_once_a_minute() -> None:
+    async def work(_: str) -> None:
+        raise RuntimeError("a broken connection")
+
+    async def main() -> list[float | None]:
+        queue: WorkQueue[str] = WorkQueue()
+        return [await queue._try("a", work) for _ in range(24 * 60)]
+
+    assert asyncio.run(main())[-1] == workqueue.LONGEST_RETRY_SECONDS

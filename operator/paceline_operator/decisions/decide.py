@@ -28,12 +28,13 @@ def decide(it: Observed) -> Decision:
     state, policy = it.state, it.spec.run_policy
     if state.result is not None:
         return clean_up(it)
-    if policy.suspend and not (_has_ended(it) or _is_ending(it)):
+    is_over = _has_ended(it) or _is_ending(it)
+    if policy.suspend and not is_over:
         return _suspend(it)
     if state.suspended or state.start is None:
         return _begin(it)
-    deadline = policy.active_deadline_seconds
-    if deadline is not None and it.now >= state.start + deadline and not _has_ended(it):
+    deadline = None if is_over else policy.active_deadline_seconds
+    if deadline is not None and it.now >= state.start + deadline:
         limit = words(Limit(deadline, "spec.runPolicy.activeDeadlineSeconds"))
         return finish(it, "Failed", "DeadlineExceeded", f"the training ran for longer than {limit}")
     return soonest(_continue(it), deadline and state.start + deadline - it.now)

@@ -33,7 +33,7 @@ class Failure:
     def delay(self, in_a_row: int) -> float:
         """Seconds until its scope is tried again."""
         delayed = in_a_row - (FREE if self.counted else FREE_OF_FAULT)
-        return min(LONGEST_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** (delayed - 1)) if delayed > 0 else 0.0
+        return backoff(delayed, FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS) if delayed > 0 else 0.0
 
     def to_json(self) -> dict[str, Any]:
         """For the status."""
@@ -239,6 +239,12 @@ def _scopes(written: str) -> Iterable[str]:
         return [written]
     role, _, ordinals = written.partition("-")
     return [f"{role}-{ordinal}" for ordinal in sorted(numbers(ordinals))]
+
+
+def backoff(times: int, first: float, longest: float) -> float:
+    """Exponential backoff: seconds to wait after so many failures in a row, however many."""
+    doublings = min(times - 1, math.ceil(math.log2(longest / first)))  # no float holds 2 ** 1024
+    return min(longest, first * 2.0**doublings)
 
 
 def whole(time: float) -> int:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from paceline_core.launch import Role
 from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
@@ -105,5 +106,11 @@ def kind(reason: str) -> str:
 
 
 def root_cause(causes: Sequence[tuple[Pod, FailureCause]]) -> tuple[Pod, FailureCause]:
-    """The first that is nobody's victim: what the cluster did, then what ended earliest."""
-    return min(causes, key=lambda pc: (pc[1].victim, pc[1].counted, pc[0].noticed or float("inf"), pc[0].name))
+    """The first that is nobody's victim: what the cluster did, to a server above all, then what ended earliest."""
+
+    def order(found: tuple[Pod, FailureCause]) -> tuple[bool, bool, bool, float, str]:
+        pod, why = found
+        server_taken = pod.role is Role.SERVER and not why.counted
+        return why.victim, why.counted, not server_taken, pod.noticed or float("inf"), pod.name
+
+    return min(causes, key=order)
