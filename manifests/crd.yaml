@@ -2331,6 +2331,9 @@ spec:
                 == 0 || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || self.runPolicy.backoffLimit > 0'
               message: '`parameterServer.replication` needs `runPolicy.backoffLimit` of 1 at least: after a server is lost
                 all is started again'
+            - rule: '(has(self.runPolicy) && has(self.runPolicy.managedBy) ? self.runPolicy.managedBy : ''paceline.dev/operator'')
+                == (has(oldSelf.runPolicy) && has(oldSelf.runPolicy.managedBy) ? oldSelf.runPolicy.managedBy : ''paceline.dev/operator'')'
+              message: '`runPolicy.managedBy` cannot be changed: delete the training and create it anew'
           status:
             type: object
             description: Written by the operator.

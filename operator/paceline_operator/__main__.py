@@ -5,6 +5,7 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from urllib.request import getproxies_environment
 
@@ -22,9 +23,10 @@ from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.reconcile import Reconciler
 from paceline_operator.settings import Settings, read
-from paceline_operator.workqueue import WorkQueue
+from paceline_operator.workqueue import Work, WorkQueue
 
 WATCHES = 10  # and what is read beside writes
+LIST_SECONDS = 30.0  # for the first list of pods
 log = logging.getLogger("paceline.operator")
 
 
@@ -85,7 +87,7 @@ async def _begin(
 
 async def _work(cluster: Cluster, settings: Settings, health: Health, metrics: Metrics, stop: asyncio.Event) -> None:
     """Watch, poll, resync and reconcile until cancelled, or until one of them breaks."""
-    queue: WorkQueue[Key] = WorkQueue()
+    queue: WorkQueue[Key] = WorkQueue(lambda key: key.namespace)
     poller = StatusPoller(settings.poll_seconds, queue.add)
     series = TrainingSeries()
     metrics.registry.register(series)
@@ -94,12 +96,20 @@ async def _work(cluster: Cluster, settings: Settings, health: Health, metrics: M
     reconciler = Reconciler(cluster, cache, poller, settings, metrics, series)
     log.info("looking after trainings in %s", settings.watch or "all namespaces")
     async with asyncio.TaskGroup() as group:
-        group.create_task(queue.run(metrics.measured("training", reconciler.reconcile)))
+        group.create_task(_reconcile(queue, cache, metrics.measured("training", reconciler.reconcile)))
         group.create_task(poller.run())
         group.create_task(handlers.resync(cluster, cache, reconciler.owned_objects, queue, health, settings, soon))
         told = partial(handlers.pod_changed, queue, cache, health)
-        group.create_task(PodWatch(cluster, settings.watch, told, soon.set).run())
+        group.create_task(PodWatch(cluster, settings.watch, told, soon.set, cache.pods_listed).run())
         group.create_task(handlers.watch(cluster, queue, cache, health, settings, stop))
+
+
+async def _reconcile(queue: WorkQueue[Key], cache: TrainingCache, work: Work[Key]) -> None:
+    """Begin when all pods are known: until then each training costs a list of its own."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LIST_SECONDS):
+            await cache.pods_listed.wait()
+    await queue.run(work)
 
 
 if __name__ == "__main__":

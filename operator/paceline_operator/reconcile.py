@@ -7,13 +7,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import ParamSpec, TypeVar
 
+from paceline_core.launch import Role
 from paceline_operator.apply import Applier
-from paceline_operator.decisions import observe, status, training_answer
+from paceline_operator.decisions import observe, pod_failures, status, training_answer
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.decision import Observed
+from paceline_operator.decisions.decision import Decision, Observed
 from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import TrainingProgress
+from paceline_operator.failure_bursts import QUIET_SECONDS, FailureBursts
 from paceline_operator.kubernetes_api.api_errors import (
     SERVER_BUSY,
     Conflict,
@@ -36,7 +38,6 @@ STEPS = 10  # at once: what failed is recorded, then deleted, then made anew
 SOON_SECONDS = 1.0
 REFUSED_SECONDS, BUSY_SECONDS = 15.0, 2.0
 MANY_PODS = 500
-MANY_LOST, GATHER_SECONDS = 10, 0.5  # when so many fail at once, others do a moment later: they share a write
 IN_THE_WAY = Trouble("PodsStarting", "waiting for the pods of an earlier training of this name to go")
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,7 +57,7 @@ class Reconciler:
         series: TrainingSeries,
     ) -> None:
         self._cluster, self._cache, self._poller, self._settings = cluster, cache, poller, settings
-        self._series, self._kubelet_warnings = series, KubeletWarnings(cluster)
+        self._series, self._kubelet_warnings, self._bursts = series, KubeletWarnings(cluster), FailureBursts()
         self._writer = StatusWriter(cluster, cache, poller, metrics, series)
         self._validator, self._applier = Validator(cluster, self._writer), Applier(cluster, cache, settings)
         self.owned_objects = self._applier.owned_objects
@@ -93,9 +94,8 @@ class Reconciler:
         it, progress = await self._observe(key, training, subject, items)
         state, now, earlier = it.state, it.now, observe.earlier(items, subject.uid)
         decision, refusal, pause = await _apart(items, decide, it), None, None
-        if decision.cannot_be_undone(state) and not is_read:
-            self._cache.read_again(key)
-            return 0.0
+        if not is_read and (again := await self._look_again(key, it, decision)) is not None:
+            return again
         if decision.state == state:
             try:
                 if await self._applier.apply(training, subject, it, decision, earlier):
@@ -116,9 +116,24 @@ class Reconciler:
         before = training.get("status", {})
         after = await _apart(items, status.status, it, decision, progress, warnings, before, refusal)
         wait = await self._writer.write(training, after, now)
-        if decision.state.lost_pods >= state.lost_pods + MANY_LOST:
-            await asyncio.sleep(GATHER_SECONDS)
         return pause or min((t for t in (decision.requeue_after, wait) if t is not None), default=None)
+
+    async def _look_again(self, key: Key, it: Observed, decision: Decision) -> float | None:
+        """Seconds after which to decide anew, where the cache may not have the whole story; None: it will do."""
+        lost = decision.state.lost_pods - it.state.lost_pods
+        if self._bursts.goes_on(key, lost):
+            return QUIET_SECONDS
+        if decision.cannot_be_undone(it.state) or (lost and await self._is_a_server_lost(key, it)):
+            self._cache.read_again(key)
+            return 0.0
+        return None
+
+    async def _is_a_server_lost(self, key: Key, it: Observed) -> bool:
+        """Ask the API server: workers that went with a server are neither counted nor replaced one by one."""
+        names = [p.name for p in it.current if p.role is Role.SERVER]
+        found = await asyncio.gather(*(self._cluster.pod(key.namespace, name) for name in names))
+        servers = (None if item is None else observe.own_pod(item) for item in found)
+        return any(pod is None or pod_failures.cause(pod) for pod in servers)
 
     async def _observe(
         self, key: Key, training: Object, subject: Subject, items: Sequence[Object]
@@ -146,7 +161,8 @@ class Reconciler:
         self._cache.tell_all(key, before, training, found, listed)
 
     def _forget(self, key: Key) -> None:
-        for part in (self._poller, self._series, self._kubelet_warnings, self._writer, self._validator, self._applier):
+        steps = self._validator, self._applier, self._writer
+        for part in (*steps, self._poller, self._series, self._kubelet_warnings, self._bursts):
             part.forget(key)
 
 

@@ -19,6 +19,8 @@ from paceline_operator.observability.training_series import TrainingSeries
 WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
 WRITES_A_SECOND = 10.0  # and so many such writes for all trainings: one costs the API server 6 ms
 FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
+COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
+MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
 log = logging.getLogger("paceline.operator")
 
 
@@ -36,11 +38,11 @@ class StatusWriter:
         """Write the status, figures alone not too often: gives the seconds until those are due. Raises Conflict."""
         key = Key.of(training)
         before, clock = training.get("status", {}), time.monotonic()
-        between = max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
-        wait = self._written.get(key, -math.inf) + between - clock
-        quiet = _without(after, FIGURES) == _without(before, FIGURES)
-        if after == before or (quiet and wait > 0):
-            return None if after == before else wait
+        if after == before:
+            return None
+        wait = self._written.get(key, -math.inf) + self._interval(before, after) - clock
+        if wait > 0:
+            return wait
         self._cache.tell_training(key, await self._cluster.write_status(training, after))
         self._written[key] = clock
         self._series.update(key, {**training, "status": after})
@@ -56,6 +58,13 @@ class StatusWriter:
     def forget(self, key: Key) -> None:
         """The training is gone."""
         self._written.pop(key, None)
+
+    def _interval(self, before: Object, after: Object) -> float:
+        """Seconds after the last write at which this change is due."""
+        if _without(after, FIGURES) == _without(before, FIGURES):
+            return max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
+        is_large = after.get("attemptWorkers", 0) >= MANY_WORKERS
+        return COUNT_SECONDS if is_large and _without(after, COUNTS) == _without(before, COUNTS) else 0.0
 
 
 def _without(value: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:

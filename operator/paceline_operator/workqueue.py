@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Generic, TypeVar
 
 from paceline_operator.decisions.persisted_state import backoff
+from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 
 K = TypeVar("K", bound=Hashable)
 Work = Callable[[K], Awaitable[float | None]]
 PAUSE_SECONDS = 0.1  # between two reconciliations of one key, so that a burst of events is one of them
+WORKERS, OF_ONE_NAMESPACE = 128, 32  # keys that are worked on at once
 SPARE_ENTRIES = 16  # of the heap
 FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS = 1.0, 60.0
 log = logging.getLogger("paceline.operator")
@@ -20,7 +22,8 @@ log = logging.getLogger("paceline.operator")
 class WorkQueue(Generic[K]):
     """Keys may be added from the start; they are worked on when `run` is called."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: Callable[[K], str] = str) -> None:
+        self._namespace, self._workers = namespace, NamespaceLimit(WORKERS, OF_ONE_NAMESPACE)
         self._due: dict[K, float] = {}  # the time that counts; older entries of the heap are skipped
         self._heap: list[tuple[float, int, K]] = []
         self._count = itertools.count()
@@ -84,7 +87,8 @@ class WorkQueue(Generic[K]):
     async def _process(self, key: K, work: Work[K]) -> None:
         requeue_after: float | None = 0.0  # when it is cancelled, as kopf does to all tasks when a watch breaks
         try:
-            requeue_after = await self._try(key, work)
+            async with self._workers.turn(self._namespace(key)):
+                requeue_after = await self._try(key, work)
             await asyncio.sleep(PAUSE_SECONDS)
         finally:
             self._running.discard(key)

@@ -133,19 +133,6 @@ def drop_events(chosen: Chosen) -> EventFault:
     return fault
 
 
-def drop_event(wanted: int, dropped: list[Object]) -> EventFault:
-    """The operator is not told of one event, which is then in `dropped`."""
-    numbers = itertools.count(1)
-
-    async def fault(_: Call, event: Object) -> Object | None:
-        if next(numbers) != wanted:
-            return event
-        dropped.append(event["object"])
-        return None
-
-    return fault
-
-
 def delay_events(chosen: Chosen, seconds: float) -> EventFault:
     """Some events, and those after them, come later."""
     numbers = itertools.count(1)

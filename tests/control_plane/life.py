@@ -5,6 +5,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from difflib import unified_diff
+from pprint import pformat
 from typing import Any
 
 from paceline_core import modes
@@ -31,6 +33,15 @@ class Outcome:
     status: Any
     owned: Mapping[str, int]  # its objects beside the pods, by kind
     begun: Mapping[tuple[str, str], int]  # pods by name and attempt: those that were ever made
+
+
+def differences(outcomes: Mapping[str, Outcome], expected: Outcome) -> list[str]:
+    """The names of those that are not as expected; prints in what."""
+    others = {name: outcome for name, outcome in outcomes.items() if outcome != expected}
+    for name, outcome in others.items():
+        lines = (pformat(it, width=160).splitlines() for it in (expected, outcome))
+        print(*unified_diff(next(lines), next(lines), "expected", name, lineterm=""), sep="\n")
+    return list(others)
 
 
 class Life:
@@ -118,7 +129,7 @@ class Life:
             owned[folder.rpartition("/")[2]] = len(await self.owned(folder))
         begun = filter(self._is_own, self.kubelet.begun.values())
         names = Counter((it["metadata"]["name"], labels_of(it)[labels.ATTEMPT]) for it in begun)
-        return Outcome(without_times(await self.status()), owned, names)
+        return Outcome(without_times(await self.status()), owned, dict(names))
 
     async def status(self) -> Object:
         """The training's."""

@@ -8,14 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from paceline_core.launch import Role
 from tests.control_plane import faults
-from tests.control_plane.admin import Object
 from tests.control_plane.control_plane import ControlPlane
-from tests.control_plane.life import Life, Outcome
+from tests.control_plane.life import Life, Outcome, differences
 from tests.control_plane.operated import Nodes, Operated, beside, nodes
 from tests.control_plane.proxy import Call, EventFault, Fault
-from tests.control_plane.simulated_training import launch
 from tests.long_forms import SWEPT
 
 pytestmark = [pytest.mark.slow, *SWEPT]  # until they were timed on a machine that does nothing else
@@ -79,7 +76,7 @@ def unlike(plane: ControlPlane, folder: Path, disturbed: Mapping[str, Disturb]) 
     given: dict[str, Disturb] = {"left-alone": lambda _: None, **disturbed}
     found = asyncio.run(main())
     expected, events = found["left-alone"]
-    return [name for name, (outcome, _) in found.items() if outcome != expected], events
+    return differences({name: outcome for name, (outcome, _) in found.items()}, expected), events
 
 
 @pytest.mark.timeout(900)
@@ -93,13 +90,11 @@ def test_a_training_comes_to_the_same_end(
 @pytest.mark.sweep
 @pytest.mark.long_form
 @pytest.mark.timeout(7200)
-def test_each_event_is_missed_in_turn(plane: ControlPlane, tmp_path: Path) -> None:
+@pytest.mark.parametrize("fault", [faults.drop_events, partial(faults.delay_events, seconds=2.0)], ids=["lost", "late"])
+def test_each_event_is_missed_in_turn(
+    plane: ControlPlane, tmp_path: Path, fault: Callable[[faults.Chosen], EventFault]
+) -> None:
     _, events = unlike(plane, tmp_path, {})
-    missed: dict[str, list[Object]] = {f"without-{n}": [] for n in range(1, events + 1)}
-    each = {name: told(partial(faults.drop_event, n, dropped)) for n, (name, dropped) in enumerate(missed.items(), 1)}
-    # where that is the server's loss, workers are replaced alone before all begins anew
-    assert [name for name in unlike(plane, tmp_path, each)[0] if not any(map(_is_lost_server, missed[name]))] == []
-
-
-def _is_lost_server(pod: Object) -> bool:
-    return pod["kind"] == "Pod" and pod["status"].get("phase") == "Failed" and launch(pod).role is Role.SERVER
+    print(f"{events} events")
+    each = {f"event-{n}": told(partial(fault, partial(int.__eq__, n))) for n in range(1, events + 1)}
+    assert unlike(plane, tmp_path, each)[0] == []

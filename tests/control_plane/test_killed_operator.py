@@ -12,7 +12,7 @@ import pytest
 
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.faults import KillAfterWrites, LateWrites
-from tests.control_plane.life import Life, Outcome
+from tests.control_plane.life import Life, Outcome, differences
 from tests.control_plane.operated import Nodes, beside, nodes
 from tests.control_plane.operator_process import OperatorProcess
 from tests.control_plane.proxy import Fault
@@ -54,10 +54,7 @@ def unlike(plane: ControlPlane, folder: Path, mode: str, killed: Mapping[str, Ki
     given = {"left-alone": after(never), **killed}
     found = asyncio.run(main())
     expected, writes = found["left-alone"]
-    others = {name: outcome for name, (outcome, _) in found.items() if outcome != expected}
-    for name, outcome in others.items():
-        print(f"{name} came to {outcome}\ninstead of {expected}")
-    return list(others), writes
+    return differences({name: outcome for name, (outcome, _) in found.items()}, expected), writes
 
 
 @pytest.mark.timeout(900)

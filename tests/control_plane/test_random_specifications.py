@@ -1,13 +1,18 @@
-"""Specifications A, B and C under one name, one after the other: what is left at the end are the objects of C alone."""
+"""Specifications A, B and C are applied under one name: what is left at the end are the objects of C alone."""
 
 import asyncio
 import os
 import random
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import strategies as st
 
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
@@ -15,84 +20,115 @@ from paceline_operator.decisions.decision import pods_of
 from paceline_operator.objects import labels
 from tests.control_plane.admin import TRAININGS, Object, Refused
 from tests.control_plane.control_plane import ControlPlane
-from tests.control_plane.life import OWNED, until
+from tests.control_plane.life import OWNED, SAVED, until
 from tests.control_plane.operated import Operated, beside, nodes
+from tests.control_plane.simulated_training import launch
 from tests.operator.builders import a_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.sweep, pytest.mark.timeout(1800)]
-WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "12")), 12  # 200 in `make sweep`
+WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "20")), 10  # 200 in `make sweep`
 SEED = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
-INVALID = ({"topology": "Star"}, {"workers": {"replicas": -1}}, {"workers": None})  # each refused at once
-CONFLICT, INVALID_CODES = 409, (400, 422)
+INVALID = (
+    {"topology": "Star"}, {"workers": {"replicas": -1}}, {"workers": None}, {"runPolicy": {"managedBy": "example.com/x"}},
+)  # fmt: skip
+APPLY, INVALID_CODES = "application/apply-patch+yaml", (400, 422)
+FIXED = st.fixed_dictionaries(  # what cannot be changed while a training is there
+    {"servers": st.integers(1, 3), "strategy": st.sampled_from(sorted(MODES))},
+    optional={"checkpoint": st.just(SAVED), "security": st.just({"transport": "Insecure"})},
+)
+POLICY = st.fixed_dictionaries(
+    {"cleanPodPolicy": st.sampled_from(("None", "Running", "All"))}, optional={"suspend": st.booleans()}
+)
 
 
-def a_valid_spec(draw: random.Random) -> dict[str, Any]:
-    more: dict[str, Any] = {"runPolicy": {"cleanPodPolicy": draw.choice(("None", "Running", "All"))}}
-    if draw.random() < 0.5:
-        more["checkpoint"] = {"everySteps": 10, "to": "s3://bucket/it"}
-    if draw.random() < 0.3:
-        more["security"] = {"transport": "Insecure"}
-    return a_spec(draw.randint(2, 5), draw.randint(1, 3), draw.choice(sorted(MODES)), **more)
+@dataclass(frozen=True)
+class Step:
+    """A specification is applied, and after some seconds an invalid change."""
+
+    spec: dict[str, Any]
+    seconds: float
+    invalid: Object
+    propagation: str  # of the deletion, where the one before cannot be changed into it
 
 
-async def walk(it: Operated, number: int) -> None:
-    """One name that three trainings have, each for a random time."""
-    draw, name = random.Random(SEED + number), f"walk-{number}"
-    folder, about = (
-        TRAININGS.format(it.namespace),
-        {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND},
-    )
-    for turn in range(3):
-        if turn:
-            await it.admin.delete(f"{folder}/{name}", propagationPolicy=draw.choice(("Background", "Foreground")))
-        spec = a_valid_spec(draw)
-        there = await create(it, folder, {**about, "metadata": {"name": name}, "spec": spec})
-        await asyncio.sleep(draw.uniform(0, 2))
+@st.composite
+def walks(draw: st.DrawFn) -> list[Step]:
+    """Three steps; the last one runs."""
+    steps, fixed = [], draw(FIXED)
+    for last in (False, False, True):
+        fixed = draw(st.just(fixed) | FIXED)
+        spec = a_spec(draw(st.integers(2, 5)), **fixed, runPolicy=draw(POLICY) | ({"suspend": False} if last else {}))
+        propagation = draw(st.sampled_from(("Background", "Foreground")))
+        steps.append(Step(spec, draw(st.integers(0, 20)) / 10, draw(st.sampled_from(INVALID)), propagation))
+    return steps
+
+
+async def walk(it: Operated, name: str, steps: Sequence[Step]) -> int:
+    """Gives how many trainings had the name."""
+    path, uids = f"{TRAININGS.format(it.namespace)}/{name}", set()
+    for step in steps:
+        there = await apply(it, path, step)
+        uids.add(there["metadata"]["uid"])
+        await asyncio.sleep(step.seconds)
         with pytest.raises(Refused) as refused:
-            await it.admin.change(f"{folder}/{name}", {"spec": draw.choice(INVALID)})
+            await it.admin.change(path, {"spec": step.invalid})
         assert refused.value.code in INVALID_CODES
-    wanted = {f"{name}-{role}-{ordinal}" for role, ordinal in pods_of(TrainingSpec.model_validate(spec))}
+        assert (await it.admin.call("GET", path))["spec"] == there["spec"]
+    await until(partial(is_alone, it, there), f"the objects of the last {name} alone")
+    await it.admin.delete(path)
+    return len(uids)
 
-    async def is_alone() -> bool:
-        selector = labels.selector(name)
-        pods = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/pods", selector)
-        others = [item for kind in OWNED for item in await it.admin.items(kind.format(it.namespace), selector)]
-        owners = {owner["uid"] for item in (*pods, *others) for owner in item["metadata"]["ownerReferences"]}
-        secrets = 0 if spec.get("security") else 1
-        return (
-            {pod["metadata"]["name"] for pod in pods} == wanted
-            and owners == {there["metadata"]["uid"]}
-            and len(others) == 2 + secrets
-        )
+
+async def apply(it: Operated, path: str, step: Step) -> Object:
+    """As `kubectl apply --force` does: what cannot be changed is deleted, and created anew."""
+    about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND}
+    training = {**about, "metadata": {"name": path.rpartition("/")[2]}, "spec": step.spec}
+    call = partial(it.admin.call, "PATCH", path, training, APPLY, {"fieldManager": "user"})
+
+    async def is_gone() -> bool:
+        return await it.admin.get(path) is None
 
     try:
-        await until(is_alone, f"the objects of the last {name} alone")
-    except AssertionError as error:
-        selector = labels.selector(name)
-        pods = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/pods", selector)
-        others = [item for kind in OWNED for item in await it.admin.items(kind.format(it.namespace), selector)]
-        error.add_note(
-            f"{spec}\n{await it.admin.get(f'{folder}/{name}')}\n{[(p['metadata'], p['status'].get('phase')) for p in pods]}\n{[o['metadata'] for o in others]}"
-        )
-        raise
+        return await call()
+    except Refused as error:
+        if "cannot be changed" not in str(error):
+            raise
+    await it.admin.delete(path, propagationPolicy=step.propagation)
+    await until(is_gone, f"{path} to go")
+    return await call()
 
 
-async def create(it: Operated, folder: str, training: Object) -> Object:
-    """Once the one before has gone."""
-    while True:
-        try:
-            return await it.admin.create(folder, training)
-        except Refused as error:
-            if error.code != CONFLICT:
-                raise
-        await asyncio.sleep(0.1)
+async def is_alone(it: Operated, training: Object) -> bool:
+    """Whether there are all of its objects, and no others of its name."""
+    name, spec = training["metadata"]["name"], TrainingSpec.model_validate(training["spec"])
+    pods = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/pods", labels.selector(name))
+    others = [item for kind in OWNED for item in await it.admin.items(kind.format(it.namespace), labels.selector(name))]
+    owners = {owner["uid"] for item in (*pods, *others) for owner in item["metadata"]["ownerReferences"]}
+    return (
+        {pod["metadata"]["name"] for pod in pods} == {labels.pod_name(name, *replica) for replica in pods_of(spec)}
+        and {launch(pod).world_size for pod in pods} == {spec.workers.replicas}
+        and owners == {training["metadata"]["uid"]}
+        and len(others) == len(OWNED) - (spec.security.transport == "Insecure")
+    )
 
 
 def test_only_the_objects_of_the_last_specification_are_left(plane: ControlPlane, tmp_path: Path) -> None:
     print(f"PACELINE_SEED={SEED}")
+    drawn = list[list[Step]]()
 
-    async def main() -> None:
+    @seed(SEED)
+    @settings(max_examples=WALKS, phases=[Phase.generate], deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    @given(walks())
+    def draw(steps: list[Step]) -> None:
+        """They are walked afterwards, beside each other: that takes seconds, and a race cannot be shrunk."""
+        drawn.append(steps)
+
+    async def main() -> dict[str, int]:
         async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("walks") as it:
-            await beside({f"walk {n}": partial(walk, it, n) for n in range(WALKS)}, AT_ONCE)
+            each = {f"walk-{n}: {steps}": partial(walk, it, f"walk-{n}", steps) for n, steps in enumerate(drawn)}
+            return await beside(each, AT_ONCE)
 
-    asyncio.run(main())
+    draw()
+    trainings = Counter(asyncio.run(main()).values())
+    print(f"walks by the number of trainings that had the name: {trainings}")
+    assert trainings.total() == WALKS

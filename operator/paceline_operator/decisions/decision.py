@@ -137,10 +137,14 @@ class Decision:
     requeue_after: float | None = None
 
     def cannot_be_undone(self, before: PersistedState) -> bool:
-        """Whether it ends the training or this attempt, or takes a pod for lost because it is not there."""
+        """Whether it ends the training or this attempt, or takes a pod for lost because it is not there.
+
+        Or deletes a pod of a later attempt: what is known of the training may be older than that pod.
+        """
+        later = any(pod.attempt > before.attempt for pod in self.delete)
         unseen = any(not it.uid for it in self.state.failures if it not in before.failures)
         ends = self.state.result != before.result or (self.state.broken is not None and before.broken is None)
-        return self.remove or ends or unseen
+        return self.remove or ends or unseen or later
 
 
 def pods_of(spec: TrainingSpec) -> list[tuple[Role, int]]:

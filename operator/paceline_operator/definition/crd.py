@@ -77,6 +77,13 @@ def _mode_is_in(names: Sequence[str]) -> str:
     return " || ".join(f"self.topology == '{it}' && {holds}" for it, holds in each.items())
 
 
+MANAGED_BY = (
+    f"(has({{0}}.runPolicy) && has({{0}}.runPolicy.managedBy) ? {{0}}.runPolicy.managedBy : '{labels.MANAGER}')"
+)
+MANAGER_RULE = {  # as of a Job: pods that run would have nobody to look after them, or two
+    "rule": f"{MANAGED_BY.format('self')} == {MANAGED_BY.format('oldSelf')}",
+    "message": "`runPolicy.managedBy` cannot be changed: delete the training and create it anew",
+}
 SCALING_RULES = [
     {
         "rule": f"{REPLICAS.format('self.workers')} == {REPLICAS.format('oldSelf.workers')} || "
@@ -197,7 +204,7 @@ def schema() -> Schema:
     spec["description"] = "What to train, and how."
     spec["x-kubernetes-validations"] = [*SPEC_RULES, *(_unchanged(name) for name in FIXED)]
     spec["x-kubernetes-validations"] += [*(_unchanged(f"workers.{name}") for name in FIXED_OF_WORKERS), *SCALING_RULES]
-    spec["x-kubernetes-validations"] += REPLICATION_RULES
+    spec["x-kubernetes-validations"] += [*REPLICATION_RULES, MANAGER_RULE]
     properties = spec["properties"]
     properties[SERVERS_FIELD]["x-kubernetes-validations"] = SERVER_RULES
     properties["checkpoint"]["x-kubernetes-validations"] = CHECKPOINT_RULES

@@ -7,11 +7,9 @@ refuse what the API server takes: a limit written as a number, or a field of a n
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
-from weakref import WeakValueDictionary
 
 import aiohttp
 from kubernetes.aio import client
@@ -27,6 +25,7 @@ from paceline_operator.kubernetes_api.api_errors import (
     ObjectRefused,
     failure,
 )
+from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 from paceline_operator.objects import labels
 from paceline_operator.observability.metrics import Metrics
 
@@ -44,7 +43,7 @@ PART = 100  # objects of a long list that are read at once: a pod takes some 10 
 PART_OF_METADATA = 250  # and so many where only their metadata is asked for
 WATCH_SECONDS, CONNECT_SECONDS = 300, 10  # after the former a watch is begun anew
 SILENT_SECONDS = 70.0  # in which a bookmark comes through a watch that lives: kube-apiserver sends one each minute
-IN_FLIGHT, OF_ONE_NAMESPACE = 50, 40  # writes at once: somebody's slow webhook leaves some to others
+IN_FLIGHT, OF_ONE_NAMESPACE = 50, 40  # writes at once
 CALL_SECONDS = 30.0
 TRIES, LONGEST_PAUSE_SECONDS = 4, 10.0  # of a call that the API server has no time for
 
@@ -75,8 +74,7 @@ class Cluster:
 
     def __init__(self, api: client.ApiClient, metrics: Metrics, may_write: Callable[[], bool] = lambda: True) -> None:
         self._api, self._metrics, self._may_write = api, metrics, may_write
-        self._writes = asyncio.Semaphore(IN_FLIGHT)
-        self._writes_in = WeakValueDictionary[str, asyncio.Semaphore]()  # by namespace, while somebody writes there
+        self._writes = NamespaceLimit(IN_FLIGHT, OF_ONE_NAMESPACE)
 
     async def serves_trainings(self) -> bool:
         """Whether the API server tells of the CustomResourceDefinition, where clients look for what there is."""
@@ -185,7 +183,7 @@ class Cluster:
         """Replace one as it was read. Raises ObjectRefused; Conflict when it has changed since."""
         (group, plural), metadata = OWNED[item["kind"]], item["metadata"]
         path = f"{group}/namespaces/{metadata['namespace']}/{plural}/{metadata['name']}"
-        async with self._turn(metadata["namespace"]):
+        async with self._writes.turn(metadata["namespace"]):
             try:
                 return await self._replace(path, item, {"fieldManager": labels.MANAGER})
             except CallFailed as error:
@@ -231,19 +229,12 @@ class Cluster:
         }
         await self._call("POST", f"/api/v1/namespaces/{metadata['namespace']}/events", body=body)
 
-    @asynccontextmanager
-    async def _turn(self, namespace: str) -> AsyncIterator[None]:
-        """Wait until one more may be written there."""
-        there = self._writes_in.setdefault(namespace, asyncio.Semaphore(OF_ONE_NAMESPACE))
-        async with there, self._writes:
-            yield
-
     async def _create(
         self, group: str, plural: str, body: Object, query: Mapping[str, str] = MappingProxyType({})
     ) -> Object | None:
         namespace = body["metadata"]["namespace"]
         path = f"{group}/namespaces/{namespace}/{plural}"
-        async with self._turn(namespace):
+        async with self._writes.turn(namespace):
             try:
                 return await self._call("POST", path, {"fieldManager": labels.MANAGER, **query}, body)
             except CallFailed as error:
@@ -270,7 +261,7 @@ class Cluster:
             raise
 
     async def _delete(self, namespace: str, path: str, options: Object) -> Object | None:
-        async with self._turn(namespace):
+        async with self._writes.turn(namespace):
             try:
                 return await self._call("DELETE", path, body=options)
             except CallFailed as error:

@@ -21,19 +21,13 @@ class OwnedObjects:
         # by training: its uid; and by kind the version that is known to be as it should
         self._settled: dict[Key, tuple[str, dict[str, str]]] = {}
 
-    async def create(self, subject: Subject, secret: Object | None = None) -> None:
-        """Create what is missing; `secret`: the training's, as it was last.
+    async def create(self, subject: Subject, secret: Object | None = None, runs: bool = False) -> None:
+        """Create what is missing; `secret`: the training's, as it was last; `runs`: a pod is only to be replaced.
 
         Raises ObjectRefused, also when an object of that name is somebody else's; Conflict.
         """
-        again, versions = self._is_settled(subject), dict[str, str]()
-        for wanted in self._wanted(subject):
-            there = await self._cluster.create_owned(wanted)
-            if there is None:
-                found = await self._cluster.owned(wanted["kind"], Key(subject.namespace, subject.name))
-                there = await self._mend(check_owner(found, subject, wanted["kind"], subject.name), wanted)
-            versions[wanted["kind"]] = there["metadata"]["resourceVersion"]
-        self._settled[Key(subject.namespace, subject.name)] = subject.uid, versions
+        again = runs or self._is_settled(subject)
+        await (self.update(subject) if runs else self._create_wanted(subject))
         if subject.spec.security.transport is Transport.TLS:
             await self._create_secret(subject, secret, again)
 
@@ -75,6 +69,16 @@ class OwnedObjects:
         policy = pods.network_policy(subject, self._settings.namespace, self._settings.metrics_from)
         return pods.service(subject), policy
 
+    async def _create_wanted(self, subject: Subject) -> None:
+        key, versions = Key(subject.namespace, subject.name), dict[str, str]()
+        for wanted in self._wanted(subject):
+            there = await self._cluster.create_owned(wanted)
+            if there is None:
+                found = await self._cluster.owned(wanted["kind"], key)
+                there = await self._mend(check_owner(found, subject, wanted["kind"], subject.name), wanted)
+            versions[wanted["kind"]] = there["metadata"]["resourceVersion"]
+        self._settled[key] = subject.uid, versions
+
     async def _mend(self, found: Object, wanted: Object) -> Object:
         """Give it its labels and what is specified, as the API server keeps that; nothing is written that is right."""
         names = {**found["metadata"].get("labels", {}), **wanted["metadata"]["labels"]}
@@ -93,7 +97,7 @@ class OwnedObjects:
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
             if old is not None and is_of_now(old, subject):
                 return
-        elif again and not await self._cluster.create_owned(before or pods.secret(subject, {}), dry_run=True):
+        elif again and not await self._cluster.create_owned(pods.secret(subject, {}), dry_run=True):
             return
         if before is None:
             servers, workers = credentials.servers(subject.spec), credentials.workers(subject.spec)

@@ -28,13 +28,19 @@ class PodWatch:
     """`tell(type, pod)` is told of each pod there is, with the type None, and then of each that changes.
 
     `missed` is called where pods may have gone without a word: a list does not tell of them.
+    `listed` is set after the first list.
     """
 
     def __init__(
-        self, cluster: Cluster, namespace: str | None, tell: Tell, missed: Callable[[], None] = lambda: None
+        self,
+        cluster: Cluster,
+        namespace: str | None,
+        tell: Tell,
+        missed: Callable[[], None] = lambda: None,
+        listed: asyncio.Event | None = None,
     ) -> None:
         self._cluster, self._namespace, self._tell, self._missed = cluster, namespace, tell, missed
-        self._has_listed = False
+        self._listed = listed or asyncio.Event()
         self._version: str | None = None  # up to which all was told; None: a list is needed
         self._pause = FIRST_PAUSE_SECONDS
 
@@ -75,9 +81,9 @@ class PodWatch:
                 if not number % AT_ONCE:
                     await asyncio.sleep(0)
         self._version = listed
-        if self._has_listed:
+        if self._listed.is_set():
             self._missed()
-        self._has_listed = True
+        self._listed.set()
 
     async def _follow(self) -> None:
         """Until the API server ends the watch, which it does after a while."""

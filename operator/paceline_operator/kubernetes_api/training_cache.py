@@ -4,6 +4,7 @@ What comes late changes nothing, whoever tells it: the resource versions of one 
 one too (Kubernetes' API concepts, *Resource versions*).
 """
 
+import asyncio
 import time
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ class _Known:
 
     training: Object | None = None
     pods: dict[str, Object] = field(default_factory=dict)  # by uid
-    complete: bool = False
+    complete: bool | None = None  # it was read plainly, or has to be; None: only watches have told of it
 
     def uids(self) -> Iterable[str]:
         """Of the training and its pods."""
@@ -39,10 +40,12 @@ class TrainingCache:
         self._known: dict[Key, _Known] = {}
         self._versions: dict[str, int] = {}  # by uid, also of what is gone: the version at which it went
         self._gone: dict[str, float] = {}  # uids, and when that was told; the longest ago first
+        self.pods_listed = asyncio.Event()  # the watch of pods has told of all that were there when it began
 
     def is_complete(self, key: Key) -> bool:
-        """Whether a training of this name and its pods have been read, and nothing was missed since."""
-        return key in self._known and self._known[key].complete
+        """Whether a training of this name and its pods are known, and nothing was missed since."""
+        complete = key in self._known and self._known[key].complete
+        return self.pods_listed.is_set() if complete is None else complete
 
     def training(self, key: Key) -> Object | None:
         """The training of this name."""

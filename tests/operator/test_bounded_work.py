@@ -1,0 +1,151 @@
+"""What a start, a lost pod and many lost pods cost the API server; and that no namespace takes all workers."""
+
+import asyncio
+import itertools
+from collections import Counter
+
+import pytest
+from kubernetes.aio import client
+
+from paceline_operator import failure_bursts, status_writer, workqueue
+from paceline_operator.failure_bursts import FailureBursts
+from paceline_operator.objects import labels
+from paceline_operator.workqueue import WorkQueue
+from tests.operator.api import KEY, Api, Operator, finished, run, running
+
+
+def watched(api: Api, operator: Operator, *names: str) -> None:
+    """The watch tells of these pods."""
+    for name in names:
+        operator.cache.tell_pod(KEY, api.pods[name])
+
+
+def test_an_operator_that_begins_asks_nothing_about_a_finished_training() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        before, operator = Operator(found), Operator(found)
+        api.create()
+        await running(api, before)
+        await finished(api, before)
+        operator.cache.tell_training(KEY, api.trainings[KEY])
+        watched(api, operator, *api.pods)
+        assert not operator.cache.is_complete(KEY), "more pods may follow"
+        operator.cache.pods_listed.set()
+        requests = api.requests
+        await operator.reconciler.reconcile(KEY)
+        assert api.requests == requests
+
+    run(test)
+
+
+def test_pods_that_are_newer_than_the_cached_training_are_not_deleted() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        behind = Operator(found)
+        api.create()
+        await behind.reconcile()
+        known = behind.cache.training(KEY)
+        assert known is not None
+        known["status"]["formed"] = False
+        api.end("digits-ps-0", code=1)
+        await Operator(found).reconcile(6)
+        assert {pod["metadata"]["labels"][labels.ATTEMPT] for pod in api.pods.values()} == {"1"}
+        watched(api, behind, *api.pods)
+        api.calls.clear()
+        await behind.reconciler.reconcile(KEY)
+        assert ("DELETE", "pods") not in api.calls
+
+    run(test)
+
+
+def test_a_lost_worker_is_replaced_without_a_call_for_service_or_policy() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        api.end("digits-worker-1", code=137)
+        api.calls.clear()
+        await operator.reconcile()
+        assert ("POST", "pods") in api.calls
+        assert not {"services", "networkpolicies"} & {plural for _, plural in api.calls}
+
+    run(test)
+
+
+def test_no_worker_is_replaced_for_a_server_whose_loss_no_watch_told() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        api.end(*api.pods, code=137)
+        watched(api, operator, "digits-worker-0", "digits-worker-1")
+        await operator.reconciler.reconcile(KEY)
+        assert [(it["scope"], it["replica"]) for it in api.status()["failures"]] == [("training", "ps-0")]
+
+    run(test)
+
+
+def test_failures_that_come_in_a_burst_share_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failure_bursts, "LONGEST_SECONDS", 600.0)
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(workers=40, strategy="Asynchronous", runPolicy={"backoffLimit": 100})
+        await running(api, operator)
+        writes = api.writes
+        for first in (0, 10, 20):
+            names = [f"digits-worker-{n}" for n in range(first, first + 10)]
+            api.end(*names, code=137)
+            watched(api, operator, *names)
+            assert await operator.reconciler.reconcile(KEY) == failure_bursts.QUIET_SECONDS
+        assert api.writes == writes
+        await operator.reconciler.reconcile(KEY)
+        assert api.status()["restarts"] == 30
+        assert api.writes <= writes + 2, "the failures, and how many pods there are then"
+
+    run(test)
+
+
+def test_failures_that_do_not_stop_coming_are_not_waited_for() -> None:
+    bursts = FailureBursts(itertools.count(step=failure_bursts.LONGEST_SECONDS / 2).__next__)
+    assert [bursts.goes_on(KEY, lost) for lost in (10, 20, 30)] == [True, True, False]
+
+
+def test_a_large_training_has_no_write_for_each_pod_that_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_writer, "COUNT_SECONDS", 600.0)
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(workers=status_writer.MANY_WORKERS)
+        await operator.reconcile()
+        writes = api.writes
+        for name in list(api.pods)[:5]:
+            api.start(name)
+            await operator.reconcile(1)
+        assert api.writes == writes
+        api.start()
+        await operator.reconcile(1)
+        assert api.status()["workers"]["ready"] == status_writer.MANY_WORKERS, "another reason is written at once"
+
+    run(test)
+
+
+def test_a_namespace_whose_work_hangs_leaves_workers_to_others() -> None:
+    async def main() -> None:
+        begun, served = Counter[str](), asyncio.Event()
+
+        async def work(key: tuple[str, int]) -> None:
+            begun[key[0]] += 1
+            if key[0] == "honest":
+                served.set()
+            await asyncio.Event().wait()
+
+        queue = WorkQueue[tuple[str, int]](namespace=lambda key: key[0])
+        for number in range(500):
+            queue.add(("hangs", number))
+        queue.add(("honest", 0))
+        working = asyncio.create_task(queue.run(work))
+        await served.wait()
+        assert begun == {"hangs": workqueue.OF_ONE_NAMESPACE, "honest": 1}
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+
+    asyncio.run(main())
