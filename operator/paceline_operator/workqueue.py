@@ -13,7 +13,7 @@ from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 K = TypeVar("K", bound=Hashable)
 Work = Callable[[K], Awaitable[float | None]]
 PAUSE_SECONDS = 0.1  # between two reconciliations of one key, so that a burst of events is one of them
-WORKERS, OF_ONE_NAMESPACE = 128, 32  # keys that are worked on at once
+WORKERS, OF_ONE_NAMESPACE = 512, 32  # keys that are worked on at once
 SPARE_ENTRIES = 16  # of the heap
 FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS = 1.0, 60.0
 log = logging.getLogger("paceline.operator")

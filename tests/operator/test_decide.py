@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from paceline_core.launch import Role
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
+from paceline_operator.decisions.completion import SAVING_SECONDS
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision
 from paceline_operator.decisions.observe import End, Trouble
@@ -450,7 +451,8 @@ def test_what_waits_for_room_is_no_crash() -> None:
 
 
 def test_servers_may_write_the_weights_after_the_deadline() -> None:
-    scene = Scene(a_spec(runPolicy={"activeDeadlineSeconds": 100})).running().succeed("worker-0", "worker-1")
+    scene = Scene(a_spec(runPolicy={"activeDeadlineSeconds": 100}), joined=True).running()
+    scene.succeed("worker-0", "worker-1")
     scene.now = NOW + 101
     decision = settle(scene)
     assert (scene.state.result, decision.delete) == (None, ())
@@ -473,3 +475,20 @@ def test_all_evicted_at_once_is_one_restart_whichever_is_seen_first(server_seen_
         scene.fail(name, 137).change(name, disruption=Trouble("Evicted", "low on memory"), taken=0.0, noticed=seen)
     settle(scene)
     assert [(it.scope, it.replica) for it in scene.state.failures] == [(TRAINING, "ps-0")]
+
+
+def test_evicted_workers_are_not_replaced_one_by_one_when_the_server_is_gone() -> None:
+    scene = Scene(a_spec(strategy="Asynchronous")).running()
+    del scene.pods["ps-0"]
+    for name in scene.pods:
+        scene.change(name, disruption=Trouble("Evicted", "the node is drained"), taken=0.0)
+    settle(scene)
+    assert [(it.scope, it.replica) for it in scene.state.failures] == [(TRAINING, "ps-0")]
+
+
+def test_a_server_is_not_awaited_for_ever_after_workers_that_were_done_and_killed() -> None:
+    scene = Scene(joined=True).running().fail("worker-0", 137).fail("worker-1", 137)
+    scene.state = decide(replace(scene.observed, done=frozenset({0, 1}))).state
+    scene.now += SAVING_SECONDS + 1
+    settle(scene)
+    assert scene.state.reason == "ServersNotEnded"

@@ -28,12 +28,12 @@ def decide(it: Observed) -> Decision:
     state, policy = it.state, it.spec.run_policy
     if state.result is not None:
         return clean_up(it)
-    is_over = _has_ended(it) or _is_ending(it)
-    if policy.suspend and not is_over:
+    has_ended, is_ending = _has_ended(it), _is_ending(it)
+    if policy.suspend and not (has_ended or is_ending):
         return _suspend(it)
     if state.suspended or state.start is None:
         return _begin(it)
-    deadline = None if is_over else policy.active_deadline_seconds
+    deadline = None if has_ended or (is_ending and state.joined) else policy.active_deadline_seconds
     if deadline is not None and it.now >= state.start + deadline:
         limit = words(Limit(deadline, "spec.runPolicy.activeDeadlineSeconds"))
         return finish(it, "Failed", "DeadlineExceeded", f"the training ran for longer than {limit}")
@@ -76,7 +76,7 @@ def _updated_state(it: Observed) -> PersistedState:
     if it.ended_workers == state.ended:
         return state
     times = [p.noticed or it.now for p in it.current if p.is_worker and p.succeeded]
-    return replace(state, ended=it.ended_workers, ended_time=max([*times, state.ended_time or 0.0]))
+    return replace(state, ended=it.ended_workers, ended_time=max([*times, state.ended_time or 0.0]) or it.now)
 
 
 def _begin(it: Observed) -> Decision:

@@ -24,8 +24,14 @@ def check_failures(it: Observed) -> Decision | None:
     """Record a failure that is not recorded yet, or end the training because of it."""
     found = unrecorded(it, it.current)
     victims = all(cause.victim for _, cause in found)  # or none has failed
-    missing = check_missing(it) if victims and it.state.formed else None
+    missing = check_missing(it) if it.state.formed and (victims or _went_with_a_server(it, found)) else None
     return missing or (apply(it, found) if found else None)
+
+
+def _went_with_a_server(it: Observed, found: Sequence[tuple[Pod, FailureCause]]) -> bool:
+    """Whether the cluster took workers that would be replaced one by one, though a server's pod is gone."""
+    is_gone = not it.spec.ring and sum(not p.is_worker for p in it.current) < it.spec.server.replicas
+    return is_gone and all(not cause.counted and it.replaces_alone(p.role, p.ordinal) for p, cause in found)
 
 
 def unrecorded(it: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, FailureCause]]:

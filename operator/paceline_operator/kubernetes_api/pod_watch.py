@@ -40,7 +40,7 @@ class PodWatch:
         listed: asyncio.Event | None = None,
     ) -> None:
         self._cluster, self._namespace, self._tell, self._missed = cluster, namespace, tell, missed
-        self._listed = listed or asyncio.Event()
+        self._listed, self._has_told = listed or asyncio.Event(), False  # the latter: a part of a list at least
         self._version: str | None = None  # up to which all was told; None: a list is needed
         self._pause = FIRST_PAUSE_SECONDS
 
@@ -73,15 +73,15 @@ class PodWatch:
         self._pause = min(2 * self._pause, LONGEST_PAUSE_SECONDS)
 
     async def _list(self) -> None:
-        listed = None
+        listed, has_told = None, self._has_told
         async for pods, version in self._cluster.pods_in_parts(self._namespace):
-            listed = version
+            listed, self._has_told = version, True
             for number, pod in enumerate(pods, 1):
                 self._pass_on(None, pod)
                 if not number % AT_ONCE:
                     await asyncio.sleep(0)
         self._version = listed
-        if self._listed.is_set():
+        if has_told:
             self._missed()
         self._listed.set()
 
