@@ -119,11 +119,16 @@ class Run:
             raise RuntimeError("the run has ended, and was not to")
         return {}
 
+    def ends_within(self, seconds: float) -> bool:
+        """Wait for it to end by itself."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._runner.wait(seconds)
+        return self._runner.poll() is not None
+
     def end(self) -> dict[str, Any]:
         """Interrupt it; gives what became of lost workers."""
         self._runner.terminate()  # SIGINT may be ignored, in a script's background
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._runner.wait(60)
+        self.ends_within(60)
         self._runner.kill()
         self._runner.wait()
         restarts = json.loads((self.folder / "result.json").read_text())["restarts"]
@@ -148,7 +153,7 @@ def measure(
         while (now := time.monotonic() - began) < seconds:
             if chance is not None and now > every * (len(faults) + 1) and (workers := run.workers()):
                 faults.append(now)
-                _fault(workers, chance)
+                fault(workers, chance)
             time.sleep(1)
             after = run.told() or after
             curve.append((time.monotonic() - began, max(0, after["counted"] - before["counted"])))
@@ -178,9 +183,9 @@ def wait_until_all_train(run: Run | PeerRun) -> dict[str, Any]:
     raise RuntimeError("the workers did not begin to train")
 
 
-def _fault(workers: list[int], chance: random.Random) -> None:
+def fault(workers: list[int], chance: random.Random, kinds: Sequence[str] = tuple(KINDS)) -> None:
     """Kill a worker, stop it for three seconds, or end its connections."""
-    victim, (kind,) = chance.choice(workers), chance.choices([*KINDS], [*KINDS.values()])
+    victim, (kind,) = chance.choice(workers), chance.choices(kinds, [KINDS[it] for it in kinds])
     with contextlib.suppress(ProcessLookupError):
         if kind == "stop":
             os.kill(victim, signal.SIGSTOP)

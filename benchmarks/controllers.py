@@ -18,8 +18,10 @@ import aiohttp
 import yaml
 from typing_extensions import override
 
+from paceline_core.launch import Role
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT
 from paceline_operator.objects import labels
+from paceline_operator.objects.pods import Subject, pod
 from tests.control_plane.admin import TRAININGS, Admin, Object, Refused
 from tests.control_plane.control_plane import DEFINITIONS, PROGRAMS, TOKEN, ControlPlane, flags
 from tests.control_plane.operator_process import CONTEXT, OperatorProcess
@@ -51,6 +53,9 @@ class Controller(ABC):
     @abstractmethod
     async def ask(self, admin: Admin, gangs: Mapping[str, int]) -> int:
         """Ask for gangs of pods by name, all at once; gives how many objects that took."""
+
+    def end(self) -> None:  # noqa: B027 - most have nothing
+        """End what does not end with the control plane."""
 
     async def define(self, admin: Admin) -> None:
         """Make its resources known."""
@@ -89,6 +94,10 @@ class Paceline(OfResources):
         )
         self.operator.start()
         return [self.operator.pid]
+
+    @override
+    def end(self) -> None:
+        self.operator.end()
 
     @override
     def resource(self, name: str, pods: int) -> tuple[str, Object]:
@@ -209,12 +218,19 @@ class TFJob(OfResources):
 class BareClient(Controller):
     """Creates pods and nothing else, as many at once as the operator: what the API server takes from Python."""
 
-    name = "a bare client"
+    def __init__(self, same_pods: bool) -> None:
+        """`same_pods`: as the operator's, with environment, certificates and security context; else the template."""
+        self.name, self._pod = "a bare client" + ", Paceline's pods" * same_pods, {"metadata": {}, **template()}
+        if same_pods:
+            _, training = Paceline().resource("large", 1000)
+            training["metadata"] |= {"namespace": NAMESPACE, "uid": "of-nobody"}
+            self._pod = pod(Subject.of(training), Role.WORKER, 0, 0, 0)
+            del self._pod["metadata"]["ownerReferences"]  # or the garbage collector takes them
 
     @override
     def start(self, plane: ControlPlane, folder: Path) -> Sequence[int]:
         self._asked, its = CONTEXT.Pipe()
-        self._process = CONTEXT.Process(target=_create_pods, args=(its, plane.url), daemon=True)
+        self._process = CONTEXT.Process(target=_create_pods, args=(its, plane.url, self._pod), daemon=True)
         self._process.start()
         assert self._process.pid is not None
         return [self._process.pid]
@@ -225,10 +241,10 @@ class BareClient(Controller):
         return 0
 
 
-def _create_pods(asked: "Connection[Any, list[str]]", url: str) -> None:
+def _create_pods(asked: "Connection[Any, list[str]]", url: str, body: Object) -> None:
     async def create(names: Iterable[str], session: aiohttp.ClientSession) -> None:
         for name in names:
-            data = json.dumps({"metadata": {"name": name}, **template()})
+            data = json.dumps({**body, "metadata": {**body["metadata"], "name": name}})
             async with session.post(PODS, data=data, headers={"Content-Type": "application/json"}) as answer:
                 json.loads(await answer.read())
                 if answer.status >= 400:

@@ -16,15 +16,15 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from benchmarks.chaos import Run, measure, wait_until_all_train
-from benchmarks.runs import train
+from benchmarks.chaos import SCRIPT, Run, fault, measure, wait_until_all_train
+from benchmarks.runs import named, replayed, train
 from benchmarks.stragglers import time_to
 from benchmarks.strategies import SCRIPT as LINEAR
 
 SECONDS = float(os.environ.get("PACELINE_CHAOS_SECONDS", "300"))  # with faults
 WORKERS = int(os.environ.get("PACELINE_CHAOS_WORKERS", "32"))
 EVERY_SECONDS = 40.0  # 90 faults an hour
-GROUPS = 8
+GROUPS, REPLAYED_FAULTS = 8, 10
 # A group of 150,000 chips, of which each fails once a year, stands still for 26 s every 210 s, as elastic data parallel
 # does (its own restarts, fitted to the published figures); twice as many chips, half of that. Here both take half as long.
 AWAY_SECONDS, BEGIN_SECONDS = 13.0, 4.0  # the latter are those that a new process needs
@@ -53,10 +53,11 @@ print(json.dumps(dict(seconds=(time.perf_counter() - began) / ({steps} - 1))))
 
 
 def rows() -> Iterator[str]:
-    """Five tables, one line at a time."""
+    """Six tables, one line at a time."""
     seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
     yield f"Seed {seed}; {SECONDS:g} s with faults."
     yield from _lost(seed)
+    yield from replay(seed)
     yield from _groups(seed)
     yield from visitors()
     yield from _crashes()
@@ -93,6 +94,23 @@ def _participants(run: Run) -> tuple[float, float]:
     name = "paceline_server_update_participants"
     found = {line.partition("{")[0]: float(line.split()[-1]) for line in page.splitlines() if line.startswith(name)}
     return found.get(f"{name}_sum", 0.0), found.get(f"{name}_count", 0.0)
+
+
+def replay(seed: int) -> Iterator[str]:
+    """Whether a run whose workers are stopped and cut off can be made again, and names none of them slow."""
+    yield f"\n| {GROUPS} workers, stopped for 3 s or cut off | named | replayed |"
+    yield "|---|---|---|"
+    script, chance = SCRIPT.replace("range(1000)", "range(1)"), random.Random(seed)
+    run = Run("LocalSteps", script, GROUPS, GROUPS, STEPS)
+    try:
+        wait_until_all_train(run)
+        for _ in range(REPLAYED_FAULTS):
+            fault(run.workers(), chance, ("stop", "cut"))
+            time.sleep(3)
+        run.ends_within(600)
+    finally:
+        run.end()
+    yield f"| {REPLAYED_FAULTS} faults | {named(run.folder)} | {replayed(run.folder)} |"
 
 
 def _groups(seed: int) -> Iterator[str]:

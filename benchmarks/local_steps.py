@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmarks.runs import train
+from benchmarks.runs import named, replayed, train
 
 REPEATS = int(os.environ.get("PACELINE_REPEATS", "1"))  # seeds
 STEPS, BATCH = 1200, 16  # of each worker
-ROUNDS = (25, 50, 100)
+ROUNDS, ENCODINGS = (10, 25, 50, 100), ("BFloat16", "Int8", "Int4")
 TEXT = """
 import json, pathlib, sysconfig, time, urllib.request, os, torch, paceline
 from torch import nn
@@ -58,6 +58,7 @@ if paceline.rank() == 0:  # who ends first answers no more
 """
 SLEEPY = """
 import time, torch, paceline
+torch.manual_seed(paceline.rank())
 model = torch.nn.Linear(64, 64)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.001))
 for _ in range(STEPS if paceline.rank() else STEPS // FACTOR):
@@ -72,11 +73,18 @@ UNEQUAL_STEPS, UNEQUAL_SECONDS = 300, 0.05  # of each of four workers, of which 
 
 def rows() -> Iterator[str]:
     """Three tables, one line at a time."""
+    for table in (loss_rows, slow_rows, unequal_rows):
+        yield from table()
+        yield ""
+
+
+def loss_rows() -> Iterator[str]:
+    """Loss and traffic at equal samples."""
     yield f"| two workers, {STEPS:,} steps each | loss | above Synchronous | sent, of Synchronous |"
     yield "|---|---|---|---|"
     cases: list[tuple[str, dict[str, Any] | None, int]] = [("Synchronous", None, 2)]
     cases += [(f"LocalSteps, {steps} steps", {"steps": steps}, 2) for steps in ROUNDS]
-    cases += [("LocalSteps, 50 steps, Int8", {"steps": 50, "encoding": "Int8"}, 2)]
+    cases += [(f"LocalSteps, 50 steps, {it}", {"steps": 50, "encoding": it}, 2) for it in ENCODINGS]
     papers = {"learningRate": 0.7, "momentum": 0.9}
     cases += [("LocalSteps, 50 steps, outer momentum 0.9", {"steps": 50, "outer": papers}, 2)]
     cases += [("one worker alone, with half of the samples", None, 1)]
@@ -86,15 +94,23 @@ def rows() -> Iterator[str]:
         above = statistics.median(it[index]["loss"] / it[0]["loss"] - 1 for it in taken)
         sent = statistics.median(it[index]["sent"] / it[0]["sent"] for it in taken)
         yield f"| {name} | {loss:.3f} | {above:+.1%} | {f'1/{1 / sent:.0f}' if sent < 0.5 else '1'} |"
-    yield ""
-    yield "| four workers that sleep, 20 steps a round, a quorum of three | step of the others | of no slow one |"
-    yield "|---|---|---|"
-    plain = _step_seconds(1)
-    slow = _step_seconds(10)
-    yield f"| none is slow | {plain * 1e3:.1f} ms | 1 |"
-    yield f"| one is ten times slower | {slow * 1e3:.1f} ms | {slow / plain:.3f} |"
-    yield ""
-    yield from unequal_rows()
+
+
+def slow_rows() -> Iterator[str]:
+    """What a slow worker costs the others, whether it is named, and whether such a run can be replayed."""
+    yield "| four workers that sleep, 20 steps a round | step of the others | of no slow one | named | replayed |"
+    yield "|---|---|---|---|---|"
+    cases = {
+        "none is slow, a quorum of 3": (1, 3),
+        "one 10 times slower": (10, 3),
+        "the same, a quorum of all": (10, 4),
+    }
+    taken = [[_sleep(*case) for case in cases.values()] for _ in range(REPEATS)]
+    for index, name in enumerate(cases):
+        seconds = statistics.median(_step_seconds(it[index]) for it in taken)
+        ratio = statistics.median(_step_seconds(it[index]) / _step_seconds(it[0]) for it in taken)
+        who, again = "; ".join(sorted({named(it[index]) for it in taken})), replayed(taken[0][index])
+        yield f"| {name} | {seconds * 1e3:.1f} ms | {ratio:.3f} | {who} | {again} |"
 
 
 def unequal_rows() -> Iterator[str]:
@@ -122,13 +138,14 @@ def _read(
     return found
 
 
-def _step_seconds(factor: int) -> float:
-    """Mean time of a step of the workers that are not slow, exchanges included."""
+def _sleep(factor: int, quorum: int) -> Path:
+    """The folder of a run in which worker 0 is so many times slower."""
     script = SLEEPY.replace("STEPS", str(SLEEPY_STEPS)).replace("FACTOR", str(factor))
-    _, folder = train(script, SLEEPY_WORKERS, strategy="LocalSteps", settings={"steps": 20, "quorum": 3})
-    return statistics.fmean(_walls(folder / "steps.csv"))
+    return train(script, SLEEPY_WORKERS, strategy="LocalSteps", settings={"steps": 20, "quorum": quorum})[1]
 
 
-def _walls(file: Path) -> list[float]:
-    with file.open() as opened:
-        return [float(row["wall"]) for row in csv.DictReader(opened) if row["worker"] != "0" and int(row["step"]) > 20]
+def _step_seconds(run: Path) -> float:
+    """Mean time of a step of the workers that are not slow, exchanges included."""
+    with (run / "steps.csv").open() as opened:
+        steps = (row for row in csv.DictReader(opened) if row["worker"] != "0" and int(row["step"]) > 20)
+        return statistics.fmean(float(row["wall"]) for row in steps)

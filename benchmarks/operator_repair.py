@@ -61,6 +61,13 @@ class Cluster:
         about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND, "metadata": {"name": name}}
         await self.admin.create(TRAININGS.format(NAMESPACE), {**about, "spec": spec})
 
+    async def first_pod(self, name: str, workers: int) -> float:
+        """Create a training; gives the seconds until its server's pod is there."""
+        begun = time.perf_counter()
+        await self.create(name, workers)
+        await self.wait(lambda: f"{name}-ps-0" in self.made)
+        return self.made[f"{name}-ps-0"] - begun
+
     async def wait(self, there: Callable[[], bool], seconds: float = 600.0) -> None:
         """Until this holds."""
         async with asyncio.timeout(seconds), self.changed:
@@ -180,7 +187,8 @@ async def repaired() -> list[str]:
     out = []
     async with cluster() as it:
         await it.create("large", 1000)
-        await it.create("small", 32)
+        await it.wait(lambda: len(it.made) >= 100)
+        beside = await it.first_pod("small", 32)
         await it.runs(1034)
 
         def of(name: str, first: int, after: int) -> list[Object]:
@@ -192,6 +200,11 @@ async def repaired() -> list[str]:
         async def delete(pod: Object) -> None:
             await it.admin.delete(path(pod))
 
+        alone = await it.first_pod("alone", 32)
+        out.append(
+            f"| none: a first pod while 1,000 others are made | {beside:.2f} s, alone {alone:.2f} s | 1 s more |"
+        )
+        await it.runs(1067)
         single = []
         for pod in of("large", 500, 500 + LOST_ONE_BY_ONE):
             single.append(await it.replaced([pod], fail))
@@ -227,7 +240,13 @@ async def a_thousand_trainings() -> str:
             await it.create(f"it-{number}", 3)
         await it.runs(4000)
         told = f"{it.mib():.0f} MiB | {it.longest_stop()}"
-        return f"| 1,000 trainings of 4 pods | {told} | | {await it.requests_a_second():.2f} |"
+        running = await it.requests_a_second()
+        for pod in list(it.kubelet.pods.values()):
+            await it.kubelet.end(pod)
+        while len(it.kubelet.pods) > 3000:  # the servers' are taken away
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(SETTLE_SECONDS)
+        return f"| 1,000 trainings of 4 pods | {told} | | {running:.2f}; finished: {await it.requests_a_second():.2f} |"
 
 
 async def among_foreign_pods() -> str:

@@ -23,7 +23,8 @@ from tests.control_plane.control_plane import ControlPlane
 REPEATS = 3
 GANGS = {"one of 1,000": {"large": 1000}, "100 of 10": {f"small-{n}": 10 for n in range(100)}}
 CONTROLLERS: Sequence[Callable[[], Controller]] = (
-    BareClient,
+    lambda: BareClient(same_pods=False),
+    lambda: BareClient(same_pods=True),
     Paceline,
     lambda: IndexedJob(tuned=False),
     lambda: IndexedJob(tuned=True),
@@ -86,6 +87,7 @@ async def cost(controller: Controller, gangs: Mapping[str, int]) -> Cost:
             await asyncio.sleep(SETTLE_SECONDS)
             pods = sum(gangs.values())
             seconds, writes = sum(map(cpu_seconds, processes)) - seconds, await all_writes(admin) - writes
+            controller.end()
             return Cost(pods / last, first, seconds * 1000 / pods, (writes - asked) / pods)
 
 

@@ -127,8 +127,8 @@ def _new_folder() -> str:
     return _FOLDERS[-1].name
 
 
-def _command(folder: Path, *arguments: str) -> list[str]:
-    run = [sys.executable, "-m", "paceline.cli", "run", str(folder / "bench.yaml"), "--run-dir", str(folder / "run")]
+def _command(folder: Path, *arguments: str, into: str = "run") -> list[str]:
+    run = [sys.executable, "-m", "paceline.cli", "run", str(folder / "bench.yaml"), "--run-dir", str(folder / into)]
     return [*run, *arguments]
 
 
@@ -144,6 +144,24 @@ def processes(script: str, count: int) -> dict[str, Any]:
     ]
     outputs = [p.communicate(timeout=300)[0] for p in started]
     return last_json(outputs[0])
+
+
+def named(run: Path) -> str:
+    """The workers that a run's result calls slow, each with the cause."""
+    slow = [f"worker-{it['worker']} ({it['cause']})" for it in _result(run)["workers"] if it["verdicts"]]
+    return ", ".join(slow) or "nobody"
+
+
+def replayed(run: Path) -> str:
+    """Replay a run; gives whether that came to its weights."""
+    command = _command(run.parent, "--replay", str(run), into="replay")
+    subprocess.run(command, env=environment(), check=True, stdout=subprocess.PIPE, timeout=600)
+    first, second = (_result(it)["weights_sha256"] for it in (run, run.with_name("replay")))
+    return "bit for bit" if first and first == second else "other weights"
+
+
+def _result(run: Path) -> dict[str, Any]:
+    return dict(json.loads((run / "result.json").read_text()))
 
 
 def last_json(text: str) -> dict[str, Any]:
