@@ -61,13 +61,6 @@ class Cluster:
         about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND, "metadata": {"name": name}}
         await self.admin.create(TRAININGS.format(NAMESPACE), {**about, "spec": spec})
 
-    async def first_pod(self, name: str, workers: int) -> float:
-        """Create a training; gives the seconds until its server's pod is there."""
-        begun = time.perf_counter()
-        await self.create(name, workers)
-        await self.wait(lambda: f"{name}-ps-0" in self.made)
-        return self.made[f"{name}-ps-0"] - begun
-
     async def wait(self, there: Callable[[], bool], seconds: float = 600.0) -> None:
         """Until this holds."""
         async with asyncio.timeout(seconds), self.changed:
@@ -187,8 +180,7 @@ async def repaired() -> list[str]:
     out = []
     async with cluster() as it:
         await it.create("large", 1000)
-        await it.wait(lambda: len(it.made) >= 100)
-        beside = await it.first_pod("small", 32)
+        await it.create("small", 32)
         await it.runs(1034)
 
         def of(name: str, first: int, after: int) -> list[Object]:
@@ -200,11 +192,6 @@ async def repaired() -> list[str]:
         async def delete(pod: Object) -> None:
             await it.admin.delete(path(pod))
 
-        alone = await it.first_pod("alone", 32)
-        out.append(
-            f"| none: a first pod while 1,000 others are made | {beside:.2f} s, alone {alone:.2f} s | 1 s more |"
-        )
-        await it.runs(1067)
         single = []
         for pod in of("large", 500, 500 + LOST_ONE_BY_ONE):
             single.append(await it.replaced([pod], fail))

@@ -12,7 +12,8 @@ import statistics
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
@@ -67,28 +68,54 @@ def rows() -> Iterator[str]:
                 f"| {gangs} | {name} | {middle.pods_a_second:.0f} | {middle.first_seconds:.2f} s "
                 f"| {middle.cpu_ms:.1f} ms | {middle.writes:.2f} |"
             )
+    beside, alone = map(statistics.median, zip(*(asyncio.run(fairness()) for _ in range(REPEATS)), strict=True))
+    yield f"\nThe first pod of a training of 10 takes {beside:.2f} s while 1,000 others are made, and {alone:.2f} s alone."
 
 
-async def cost(controller: Controller, gangs: Mapping[str, int]) -> Cost:
-    """Have these pods made on a new API server."""
-    with tempfile.TemporaryDirectory() as folder, ControlPlane(Path(folder)) as plane:
+@asynccontextmanager
+async def at_work(controller: Controller) -> AsyncIterator[tuple[Admin, Sequence[int]]]:
+    """A new API server, on which it has made its first pods; and its process ids."""
+    with tempfile.TemporaryDirectory() as folder, ControlPlane(Path(folder)) as plane, ExitStack() as started:
         async with plane.admin() as admin:
             await admin.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
             await controller.define(admin)
             processes = controller.start(plane, Path(folder))
+            started.callback(controller.end)
             try:
                 await made(controller, admin, {"before": 2})
             except TimeoutError as error:
                 logs = [it.read_text(errors="replace")[-2000:] for it in Path(folder).glob("*.log")]
                 raise RuntimeError(f"{controller.name} makes no pods:\n" + "\n\n".join(logs)) from error
             await asyncio.sleep(SETTLE_SECONDS)
-            seconds, writes = sum(map(cpu_seconds, processes)), await all_writes(admin)
-            first, last, asked = await made(controller, admin, gangs)
-            await asyncio.sleep(SETTLE_SECONDS)
-            pods = sum(gangs.values())
-            seconds, writes = sum(map(cpu_seconds, processes)) - seconds, await all_writes(admin) - writes
-            controller.end()
-            return Cost(pods / last, first, seconds * 1000 / pods, (writes - asked) / pods)
+            yield admin, processes
+
+
+async def cost(controller: Controller, gangs: Mapping[str, int]) -> Cost:
+    """Have these pods made on a new API server."""
+    async with at_work(controller) as (admin, processes):
+        seconds, writes = sum(map(cpu_seconds, processes)), await all_writes(admin)
+        first, last, asked = await made(controller, admin, gangs)
+        await asyncio.sleep(SETTLE_SECONDS)
+        pods = sum(gangs.values())
+        seconds, writes = sum(map(cpu_seconds, processes)) - seconds, await all_writes(admin) - writes
+        return Cost(pods / last, first, seconds * 1000 / pods, (writes - asked) / pods)
+
+
+async def fairness() -> tuple[float, float]:
+    """Seconds until the first pod of a small training: beside a large one in its namespace, and alone."""
+    operator = Paceline()
+
+    async def first_pod(name: str, pods: int) -> float:
+        begun = time.perf_counter()
+        await operator.ask(admin, {name: pods})
+        while await admin.get(f"{PODS}/{name}-ps-0") is None:
+            await asyncio.sleep(0.01)
+        return time.perf_counter() - begun
+
+    async with at_work(operator) as (admin, _), asyncio.timeout(LIMIT_SECONDS):
+        alone = await first_pod("alone", 10)
+        await first_pod("large", 1000)
+        return await first_pod("beside", 10), alone
 
 
 async def made(controller: Controller, admin: Admin, gangs: Mapping[str, int]) -> tuple[float, float, int]:

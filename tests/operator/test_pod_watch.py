@@ -136,9 +136,10 @@ def test_it_looks_at_one_namespace() -> None:
     assert asked[0] == "/api/v1/namespaces/team/pods"
 
 
-def test_pods_may_have_gone_without_a_word_before_a_later_list(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("more", ["", "next"], ids=["after a whole list", "after a part of the first"])
+def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pod_watch, "FIRST_PAUSE_SECONDS", 0.0)
-    answers, missed, told = iter([lists(5, A), gone, lists(8, B)]), asyncio.Event(), list[str]()
+    answers, missed, told = iter([lists(5, A, more=more), gone, lists(8, B)]), asyncio.Event(), list[str]()
 
     async def handle(request: web.Request) -> web.StreamResponse:
         answer = next(answers, None)

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
-from paceline_operator.kubernetes_api.cluster import IN_FLIGHT
 
+AT_ONCE = 16  # more only wait in the API server, and each call of another training waits behind them
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -30,6 +30,6 @@ async def for_each(
                 return
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(min(IN_FLIGHT, len(items))):
+        for _ in range(min(AT_ONCE, len(items))):
             group.create_task(call_some())
     return answers, problems[min(problems)] if problems else None
