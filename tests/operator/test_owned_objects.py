@@ -13,6 +13,7 @@ from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
 from paceline_operator.objects import labels
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
+from tests.cluster.test_trouble import explained
 from tests.operator.api import KEY, Api, Object, Operator, run, running
 
 MONITORING = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
@@ -234,6 +235,34 @@ def test_a_secret_that_somebody_took_away_is_made_with_the_same_authority() -> N
         api.end("digits-worker-1", code=137)
         await operator.reconcile()
         assert secrets[name]["data"] == before["data"]
+
+    run(test)
+
+
+@pytest.mark.parametrize("remedy", ["put back", "suspended"])
+def test_no_other_authority_comes_among_pods_that_run(remedy: str) -> None:
+    """The Secret went while no operator knew it: a pod with a new one would be refused until backoffLimit is used up."""
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        secrets = api.others.setdefault("secrets", {})
+        api.create(strategy="Asynchronous")
+        await running(api, Operator(found))
+        name, before = secrets.popitem()
+        api.end("digits-worker-1", code=137)
+        operator = Operator(found)
+        await operator.reconcile()
+        assert (api.status()["phase"], api.status()["reason"]) == ("Running", "SecretLost")
+        explained({**api.status(), "message": api.status()["message"].replace(name, "digits-tls-0a1b2c3d")})
+        assert (secrets, sorted(api.pods)) == ({}, ["digits-ps-0", "digits-worker-0"])
+        if remedy == "put back":
+            secrets[name] = before
+        else:
+            api.change("runPolicy.suspend", True)
+            await operator.reconcile()
+            api.change("runPolicy.suspend", False)
+        await operator.reconcile()
+        assert len(api.pods) == 3
+        assert (secrets[name]["data"] == before["data"]) == (remedy == "put back")
 
     run(test)
 

@@ -12,6 +12,11 @@ from paceline_operator.objects import credentials, labels, pods
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
 
+SECRET_LOST = (
+    "and the pods that run would not trust a new one, so none is added to them: put it back, or set "
+    "spec.runPolicy.suspend and resume"
+)
+
 
 class OwnedObjects:
     """Made before the pods, and again when somebody takes them away or changes them."""
@@ -21,15 +26,18 @@ class OwnedObjects:
         # by training: its uid; and by kind the version that is known to be as it should
         self._settled: dict[Key, tuple[str, dict[str, str]]] = {}
 
-    async def create(self, subject: Subject, secret: Object | None = None, runs: bool = False) -> None:
+    async def create(
+        self, subject: Subject, secret: Object | None = None, runs: bool = False, trusted: bool = False
+    ) -> None:
         """Create what is missing; `secret`: the training's, as it was last; `runs`: a pod is only to be replaced.
 
+        `trusted`: pods are there that trust the authority of its Secret, and no other.
         Raises ObjectRefused, also when an object of that name is somebody else's; Conflict.
         """
-        again = runs or self._is_settled(subject)
+        again = runs or trusted or self._is_settled(subject)
         await (self.update(subject) if runs else self._create_wanted(subject))
         if subject.spec.security.transport is Transport.TLS:
-            await self._create_secret(subject, secret, again)
+            await self._create_secret(subject, secret, again, trusted)
 
     async def update(self, subject: Subject) -> None:
         """Bring those of a training that runs to what they should be; those of others stay.
@@ -89,16 +97,17 @@ class OwnedObjects:
         }
         return found if right == found else await self._cluster.replace_owned(right)
 
-    async def _create_secret(self, subject: Subject, before: Object | None, again: bool) -> None:
+    async def _create_secret(self, subject: Subject, before: Object | None, again: bool, trusted: bool) -> None:
         """Certificates are made, and sent, only where they are missing: of many workers they are a megabyte."""
-        old = None
+        old, name = None, labels.secret_name(subject.name, subject.uid)
         if subject.scalings:
-            name = labels.secret_name(subject.name, subject.uid)
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
             if old is not None and is_of_now(old, subject):
                 return
         elif again and not await self._cluster.create_owned(pods.secret(subject, {}), dry_run=True):
             return
+        if before is None and old is None and trusted:
+            raise ObjectRefused("SecretLost", f"the Secret {name} is gone, {SECRET_LOST}")
         if before is None:
             servers, workers = credentials.servers(subject.spec), credentials.workers(subject.spec)
             seconds = subject.spec.security.certificate_seconds
