@@ -12,9 +12,9 @@ from urllib.request import getproxies_environment
 from kubernetes.aio import client, config
 
 from paceline_operator import garbage_collection, handlers
-from paceline_operator.kubernetes_api.cluster import IN_FLIGHT, Cluster, Key
+from paceline_operator.kubernetes_api.cluster import IN_FLIGHT, LISTED, Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership, run_as_leader
-from paceline_operator.kubernetes_api.pod_watch import PodWatch
+from paceline_operator.kubernetes_api.list_watch import ListWatch
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.kubernetes_api.training_cache import TrainingCache
 from paceline_operator.kubernetes_api.watch_health import Health
@@ -100,7 +100,10 @@ async def _work(cluster: Cluster, settings: Settings, health: Health, metrics: M
         group.create_task(poller.run())
         group.create_task(handlers.resync(cluster, cache, reconciler.owned_objects, queue, health, settings, soon))
         told = partial(handlers.pod_changed, queue, cache, health)
-        group.create_task(PodWatch(cluster, settings.watch, told, soon.set, cache.pods_listed).run())
+        group.create_task(ListWatch(cluster, "Pod", settings.watch, told, soon.set, cache.pods_listed).run())
+        for kind in LISTED:
+            changed = partial(handlers.owned_changed, queue, cache, reconciler.owned_objects, kind)
+            group.create_task(ListWatch(cluster, kind, settings.watch, changed, soon.set).run())
         group.create_task(handlers.watch(cluster, queue, cache, health, settings, stop))
 
 

@@ -11,8 +11,8 @@ import kopf
 
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
 from paceline_operator.kubernetes_api.cluster import CONNECT_SECONDS, PART, WATCH_SECONDS, Cluster, Key, Object
+from paceline_operator.kubernetes_api.list_watch import is_cancelled
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
-from paceline_operator.kubernetes_api.pod_watch import is_cancelled
 from paceline_operator.kubernetes_api.training_cache import TrainingCache
 from paceline_operator.kubernetes_api.watch_health import Health, WatchHealth
 from paceline_operator.objects import labels
@@ -87,6 +87,16 @@ def pod_changed(queue: WorkQueue[Key], cache: TrainingCache, health: Health, kin
     key = Key(pod["metadata"]["namespace"], labels.training_of(pod["metadata"]))
     cache.tell_pod(key, pod, gone=kind == "DELETED")
     queue.add(key)
+
+
+def owned_changed(
+    queue: WorkQueue[Key], cache: TrainingCache, owned: OwnedObjects, kind: str, event: str | None, item: Object
+) -> None:
+    """Look at a training whose Service or NetworkPolicy somebody else has changed or deleted."""
+    key = Key.of(item)
+    if owned.differs(kind, key, None if event == "DELETED" else item["metadata"]["resourceVersion"]):
+        cache.read_again(key)  # it may have gone with its training, of which another watch tells
+        queue.add(key)
 
 
 def _record_event(watch: WatchHealth, kind: str | None, item: Object) -> None:

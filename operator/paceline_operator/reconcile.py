@@ -153,7 +153,7 @@ class Reconciler:
         """Ask the API server for the training and its pods."""
         before, training = self._cache.training(key), await self._cluster.training(key)
         found, listed = set[str](), 0  # nothing else is kept: 10,000 pods take 500 MB
-        async for part, version in self._cluster.pods_in_parts(key.namespace, labels.selector(key.name)):
+        async for part, version in self._cluster.in_parts("Pod", key.namespace, labels.selector(key.name)):
             for pod in part:  # now, so that no step has much to do
                 self._cache.tell_pod(key, pod)
                 found.add(pod["metadata"]["uid"])

@@ -218,6 +218,7 @@ rules:
   - create
   - get
   - list
+  - watch
   - update
 - apiGroups:
   - ''
@@ -242,6 +243,7 @@ rules:
   - create
   - get
   - list
+  - watch
   - update
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -122,5 +122,21 @@ def edit_all(plane: ControlPlane, folder: Path, edits: Mapping[str, Edit]) -> No
     asyncio.run(main())
 
 
+def test_a_service_and_a_policy_are_put_back_without_a_resync(plane: ControlPlane, tmp_path: Path) -> None:
+    """Meanwhile no new pod would find a server, and anybody could reach a ring."""
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as it, it.operated("watched", RESYNC_SECONDS="600") as operated:
+            training = Life(operated, "Asynchronous")
+            await training.start()
+            before = await training.objects()
+            for name in ("service-deleted", "service-changed", "policy-deleted", "policy-changed"):
+                await EDITS[name](training)
+                await until(partial(training.is_whole, before), f"{name} to be as it was", 30)
+            await training.delete()
+
+    asyncio.run(main())
+
+
 def test_what_is_edited_by_hand_is_as_it_was_soon(plane: ControlPlane, tmp_path: Path) -> None:
     edit_all(plane, tmp_path, EDITS)

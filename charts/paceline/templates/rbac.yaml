@@ -26,10 +26,10 @@ rules:
   - {apiGroups: [paceline.dev], resources: [distributedtrainings], verbs: [get, list, watch, delete]}
   - {apiGroups: [paceline.dev], resources: [distributedtrainings/status], verbs: [update]}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete]}
-  - {apiGroups: [""], resources: [services], verbs: [create, get, list, update]}
+  - {apiGroups: [""], resources: [services], verbs: [create, get, list, watch, update]}
   - {apiGroups: [""], resources: [secrets], verbs: [create, get, update]}
   - {apiGroups: [""], resources: [events], verbs: [list, create]}
-  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [create, get, list, update]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [create, get, list, watch, update]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $cluster | ternary "ClusterRoleBinding" "RoleBinding" }}

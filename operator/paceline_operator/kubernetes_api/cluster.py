@@ -36,7 +36,8 @@ OWNED = {  # by a training, beside its pods
     "Secret": ("/api/v1", "secrets"),
     "NetworkPolicy": ("/apis/networking.k8s.io/v1", "networkpolicies"),
 }
-LISTED = ("Service", "NetworkPolicy")
+LISTED = ("Service", "NetworkPolicy")  # and watched; not Secrets: who may list them may read them all
+KINDS = {"Pod": ("/api/v1", "pods"), **OWNED}
 RESOURCE = f"/apis/{labels.GROUP}/{labels.VERSION}"
 METADATA = f"{JSON};as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"
 PART = 100  # objects of a long list that are read at once: a pod takes some 10 kB, and more would hold up all else
@@ -98,10 +99,7 @@ class Cluster:
         return trainings, pods, of_trainings, of_pods
 
     async def owned_versions(self, namespace: str | None) -> dict[tuple[str, Key], str]:
-        """By kind and name, the versions of all Services and NetworkPolicies of trainings, or of those of a namespace.
-
-        Not of Secrets: who may list them may read them all.
-        """
+        """By kind and name, the versions of all Services and NetworkPolicies of trainings, or of one namespace's."""
         query, found = {"labelSelector": labels.TRAINING}, dict[tuple[str, Key], str]()
         for kind in LISTED:
             async for items, _ in self._metadata(*OWNED[kind], namespace, query):
@@ -112,9 +110,9 @@ class Cluster:
         self, group: str, plural: str, namespace: str | None, query: Mapping[str, str] = MappingProxyType({})
     ) -> AsyncIterator[tuple[list[Object], int]]:
         """The metadata of all objects of a kind, some at a time, and with each part the version of the list."""
-        where, more = f"/namespaces/{namespace}" if namespace else "", {"limit": str(PART_OF_METADATA)}
+        more = {"limit": str(PART_OF_METADATA)}
         while True:
-            part = await self._call("GET", f"{group}{where}/{plural}", {**query, **more}, accept=METADATA)
+            part = await self._call("GET", _folder(group, plural, namespace), {**query, **more}, accept=METADATA)
             yield [item["metadata"] for item in part["items"] or ()], int(part["metadata"]["resourceVersion"])
             if not part["metadata"].get("continue"):
                 return
@@ -124,20 +122,20 @@ class Cluster:
         """One training; None when there is none."""
         return await self._get(_path(key))
 
-    async def pods_in_parts(
-        self, namespace: str | None, selector: str = labels.TRAINING
+    async def in_parts(
+        self, kind: str, namespace: str | None, selector: str = labels.TRAINING
     ) -> AsyncIterator[tuple[list[Object], str]]:
-        """The pods of trainings, some at a time, all as they are now, and their list's version with each part."""
+        """The trainings' objects of a kind, some at a time, all as they are now; with each part the list's version."""
         query = {"labelSelector": selector, "limit": str(PART)}
         while True:
-            part = await self._call("GET", _pods(namespace), query)
+            part = await self._call("GET", _folder(*KINDS[kind], namespace), query)
             yield part["items"] or [], part["metadata"]["resourceVersion"]
             if not part["metadata"].get("continue"):
                 return
             query["continue"] = part["metadata"]["continue"]
 
-    async def pod_events(self, namespace: str | None, version: str) -> AsyncIterator[Object]:
-        """What happens to pods of trainings after this version, until the API server has said enough."""
+    async def changes(self, kind: str, namespace: str | None, version: str) -> AsyncIterator[Object]:
+        """What happens to the trainings' objects of a kind after this version, until the API server has said enough."""
         query = {
             "labelSelector": labels.TRAINING, "watch": "true", "resourceVersion": version,
             "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH_SECONDS),
@@ -145,7 +143,7 @@ class Cluster:
         limit = aiohttp.ClientTimeout(
             total=WATCH_SECONDS + CALL_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=SILENT_SECONDS
         )
-        url, headers = await self._request("GET", _pods(namespace), query)
+        url, headers = await self._request("GET", _folder(*KINDS[kind], namespace), query)
         response: Any = (await self._api.call_api("GET", url, headers, _request_timeout=limit)).response
         async with response:
             if response.status >= BAD_REQUEST:
@@ -321,8 +319,8 @@ async def _lines(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
         begun += rest
 
 
-def _pods(namespace: str | None) -> str:
-    return f"/api/v1/namespaces/{namespace}/pods" if namespace else "/api/v1/pods"
+def _folder(group: str, plural: str, namespace: str | None) -> str:
+    return f"{group}/namespaces/{namespace}/{plural}" if namespace else f"{group}/{plural}"
 
 
 def _path(key: Key) -> str:

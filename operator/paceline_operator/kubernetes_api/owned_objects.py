@@ -7,12 +7,12 @@ import paceline_credentials
 from paceline_core.spec import Transport
 from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.api_errors import Conflict, ObjectRefused
-from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
+from paceline_operator.kubernetes_api.cluster import LISTED, Cluster, Key, Object
 from paceline_operator.objects import credentials, labels, pods
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
 
-SECRET_LOST = (
+NOT_TRUSTED = (
     "and the pods that run would not trust a new one, so none is added to them: put it back, or set "
     "spec.runPolicy.suspend and resume"
 )
@@ -58,13 +58,15 @@ class OwnedObjects:
 
     def missed(self, listed: Mapping[tuple[str, Key], str]) -> set[Key]:
         """The trainings of which an object is gone or has changed; `listed`: the versions there are."""
-        found = {
-            key for key, (_, versions) in self._settled.items()
-            if any(listed.get((kind, key)) != version for kind, version in versions.items())
-        }  # fmt: skip
-        for key in found:
-            del self._settled[key]
-        return found
+        each = ((kind, key) for key in list(self._settled) for kind in LISTED)
+        return {key for kind, key in each if self.differs(kind, key, listed.get((kind, key)))}
+
+    def differs(self, kind: str, key: Key, version: str | None) -> bool:
+        """Whether it is news that an object has this version, or is gone (None); `update` then looks at it."""
+        if key not in self._settled or self._settled[key][1][kind] == version:
+            return False
+        del self._settled[key]
+        return True
 
     def forget(self, key: Key) -> None:
         """The training is gone."""
@@ -107,7 +109,7 @@ class OwnedObjects:
         elif again and not await self._cluster.create_owned(pods.secret(subject, {}), dry_run=True):
             return
         if before is None and old is None and trusted:
-            raise ObjectRefused("SecretLost", f"the Secret {name} is gone, {SECRET_LOST}")
+            raise ObjectRefused("SecretLost", f"the Secret {name} is gone, {NOT_TRUSTED}")
         if before is None:
             servers, workers = credentials.servers(subject.spec), credentials.workers(subject.spec)
             seconds = subject.spec.security.certificate_seconds

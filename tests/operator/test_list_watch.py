@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from paceline_operator.kubernetes_api import pod_watch
+from paceline_operator.kubernetes_api import list_watch
 from paceline_operator.kubernetes_api.cluster import PART, Cluster
-from paceline_operator.kubernetes_api.pod_watch import PodWatch
+from paceline_operator.kubernetes_api.list_watch import ListWatch
 from paceline_operator.observability.metrics import Metrics
 from tests.operator.api import Object, failure, serving_at
 
@@ -88,7 +88,7 @@ A, B = a_pod("a", 1), a_pod("b", 2)
          "a list that is too old", "errors", "no JSON", "a large pod", "no event", "an odd pod"],
 )  # fmt: skip
 def test_every_pod_is_told_of(answers: Sequence[Answer], told: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pod_watch, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
     waiting, found, over = iter(answers), list[str](), asyncio.Event()
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -107,7 +107,7 @@ def test_every_pod_is_told_of(answers: Sequence[Answer], told: Sequence[str], mo
 
     async def main() -> None:
         async with serving_at(handle) as api:
-            watching = asyncio.create_task(PodWatch(Cluster(api, Metrics()), None, tell).run())
+            watching = asyncio.create_task(ListWatch(Cluster(api, Metrics()), "Pod", None, tell).run())
             async with asyncio.timeout(30):
                 await over.wait()
             watching.cancel()
@@ -127,7 +127,7 @@ def test_it_looks_at_one_namespace() -> None:
 
     async def main() -> None:
         async with serving_at(handle) as api:
-            watching = asyncio.create_task(PodWatch(Cluster(api, Metrics()), "team", lambda *_: None).run())
+            watching = asyncio.create_task(ListWatch(Cluster(api, Metrics()), "Pod", "team", lambda *_: None).run())
             await over.wait()
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
@@ -138,7 +138,7 @@ def test_it_looks_at_one_namespace() -> None:
 
 @pytest.mark.parametrize("more", ["", "next"], ids=["after a whole list", "after a part of the first"])
 def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pod_watch, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
     answers, missed, told = iter([lists(5, A, more=more), gone, lists(8, B)]), asyncio.Event(), list[str]()
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -151,7 +151,7 @@ def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkey
 
     async def main() -> None:
         async with serving_at(handle) as api:
-            watching = asyncio.create_task(PodWatch(Cluster(api, Metrics()), None, tell, missed.set).run())
+            watching = asyncio.create_task(ListWatch(Cluster(api, Metrics()), "Pod", None, tell, missed.set).run())
             async with asyncio.timeout(30):
                 await missed.wait()
             watching.cancel()
@@ -163,12 +163,12 @@ def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkey
 
 def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     """kopf cancels every task that was begun after it when it ends, also one within a call of ours."""
-    monkeypatch.setattr(pod_watch, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
 
     class Cut(Cluster):
         calls = 0
 
-        async def pods_in_parts(self, *_: Any) -> Any:
+        async def in_parts(self, *_: Any) -> Any:
             self.calls += 1
             if self.calls == 1:
                 inner = asyncio.create_task(asyncio.sleep(60))
@@ -181,7 +181,7 @@ def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch
     over = asyncio.Event()
 
     async def main() -> None:
-        watching = asyncio.create_task(PodWatch(Cut(None, Metrics()), None, lambda *_: None).run())  # type: ignore[arg-type]
+        watching = asyncio.create_task(ListWatch(Cut(None, Metrics()), "Pod", None, lambda *_: None).run())  # type: ignore[arg-type]
         async with asyncio.timeout(30):
             await over.wait()
         watching.cancel()

@@ -1,4 +1,4 @@
-"""The watch of the trainings' pods: a list in parts, then events from its version on (Kubernetes' API concepts).
+"""The watch of a kind that trainings own: a list in parts, then events from its version on (Kubernetes' API concepts).
 
 kopf watches the trainings. For each object it keeps a queue and a task, and it reads all that has come before others
 have their turn: for ten thousand pods that is a quarter of the operator's time, and seconds in which all else waits.
@@ -24,22 +24,24 @@ def is_cancelled() -> bool:
     return task is None or task.cancelling() > 0
 
 
-class PodWatch:
-    """`tell(type, pod)` is told of each pod there is, with the type None, and then of each that changes.
+class ListWatch:
+    """`tell(type, item)` is told of each object of this kind, with the type None, and then of each that changes.
 
-    `missed` is called where pods may have gone without a word: a list does not tell of them.
+    `missed` is called where objects may have gone without a word: a list does not tell of them.
     `listed` is set after the first list.
     """
 
     def __init__(
         self,
         cluster: Cluster,
+        kind: str,
         namespace: str | None,
         tell: Tell,
         missed: Callable[[], None] = lambda: None,
         listed: asyncio.Event | None = None,
     ) -> None:
-        self._cluster, self._namespace, self._tell, self._missed = cluster, namespace, tell, missed
+        self._cluster, self._kind, self._namespace = cluster, kind, namespace
+        self._tell, self._missed = tell, missed
         self._listed, self._has_told = listed or asyncio.Event(), False  # the latter: a part of a list at least
         self._version: str | None = None  # up to which all was told; None: a list is needed
         self._pause = FIRST_PAUSE_SECONDS
@@ -56,15 +58,15 @@ class PodWatch:
                 if isinstance(error, CallFailed) and error.code == GONE:
                     self._version = None  # it is too old
                 else:
-                    log.warning("the watch of pods broke, and begins anew: %s: %s", type(error).__name__, error)
+                    log.warning("the %s watch broke, and begins anew: %s: %s", self._kind, type(error).__name__, error)
                 await self._rest()
             except asyncio.CancelledError:
                 if is_cancelled():
                     raise
-                log.warning("the watch of pods was cut off, and begins anew")
+                log.warning("the %s watch was cut off, and begins anew", self._kind)
                 await self._rest()
-            except Exception:  # whatever else came: nobody would hear of pods any more
-                log.exception("the watch of pods broke, and begins with a list")
+            except Exception:  # whatever else came: nobody would hear of them any more
+                log.exception("the %s watch broke, and begins with a list", self._kind)
                 self._version = None
                 await self._rest()
 
@@ -74,10 +76,10 @@ class PodWatch:
 
     async def _list(self) -> None:
         listed, has_told = None, self._has_told
-        async for pods, version in self._cluster.pods_in_parts(self._namespace):
+        async for items, version in self._cluster.in_parts(self._kind, self._namespace):
             listed, self._has_told = version, True
-            for number, pod in enumerate(pods, 1):
-                self._pass_on(None, pod)
+            for number, item in enumerate(items, 1):
+                self._pass_on(None, item)
                 if not number % AT_ONCE:
                     await asyncio.sleep(0)
         self._version = listed
@@ -89,7 +91,7 @@ class PodWatch:
         """Until the API server ends the watch, which it does after a while."""
         assert self._version is not None, "there was a list"
         numbers = itertools.count(1)
-        async for event in self._cluster.pod_events(self._namespace, self._version):
+        async for event in self._cluster.changes(self._kind, self._namespace, self._version):
             self._pause = FIRST_PAUSE_SECONDS
             if event["type"] != "BOOKMARK":
                 self._pass_on(event["type"], event["object"])
@@ -97,8 +99,8 @@ class PodWatch:
             if not next(numbers) % AT_ONCE:
                 await asyncio.sleep(0)
 
-    def _pass_on(self, kind: str | None, pod: Object) -> None:
+    def _pass_on(self, event: str | None, item: Object) -> None:
         try:
-            self._tell(kind, pod)
-        except Exception:  # what is odd about one pod is not the others' trouble
-            log.exception("a pod is not understood: %.200r", pod.get("metadata"))
+            self._tell(event, item)
+        except Exception:  # what is odd about one is not the others' trouble
+            log.exception("a %s is not understood: %.200r", self._kind, item.get("metadata"))
