@@ -9,9 +9,11 @@ from paceline_core import modes
 from paceline_core.modes import MODES, Mode
 
 from .conftest import Outcome, Run
+from .test_local_steps import shared
 from .test_runs import script
 
 WORKERS, STEPS, SLOW = 4, 80, 2
+KILLED_STEPS = 200  # of each worker: 4 s at least
 pytestmark = pytest.mark.slow  # up to three runs, one after the other
 
 
@@ -70,6 +72,19 @@ def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> 
     wanted = mode.knobs.quorum or modes.WORKERS
     assert max(pushes) == wanted
     assert set(pushes[: len(pushes) // 2]) == {wanted}, "later some have left"
+
+
+def test_a_killed_worker_is_replaced_alone_and_makes_each_step_once(run: Run, mode: Mode) -> None:
+    asked = {"strategy": mode.name, "workers": 3, "servers": 1 if mode.ring else 2, "checkpoint": {"everySteps": 1000}}
+    outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **asked))
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    with (outcome.folder / "steps.csv").open() as file:
+        counted = [(row["worker"], row["step"]) for row in csv.DictReader(file) if row["accepted"] == "True"]
+    assert len(counted) == len(set(counted))
+    for worker in outcome.result["workers"]:
+        applied = outcome.result["version"] if mode.ring else worker["applied"]  # a ring has no server that counts
+        assert applied + (0 if mode.knobs.repeats else worker["rejected"]) == KILLED_STEPS
+        assert worker["loss"] < 1, "of 10 at the beginning"
 
 
 def pushes_of_updates(log: Path) -> list[int]:
