@@ -11,7 +11,7 @@ from urllib.request import getproxies_environment
 
 from kubernetes.aio import client, config
 
-from paceline_operator import garbage_collection, handlers
+from paceline_operator import deep_json, garbage_collection, handlers
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT, LISTED, Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership, run_as_leader
 from paceline_operator.kubernetes_api.list_watch import ListWatch
@@ -35,6 +35,7 @@ def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stdout)
     logging.getLogger("kopf").setLevel(logging.WARNING)
     garbage_collection.keep_short()
+    deep_json.read_everywhere()
     try:
         settings = read(os.environ)
     except ValueError as error:

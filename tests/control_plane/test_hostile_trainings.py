@@ -14,7 +14,7 @@ from paceline_operator.objects import labels
 from tests.control_plane.admin import Object, Refused
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.kubelet import path
-from tests.control_plane.life import Life
+from tests.control_plane.life import OWNED, Life
 from tests.control_plane.operated import Operated, nodes
 from tests.long_forms import SWEPT
 from tests.operator.builders import a_spec
@@ -27,11 +27,11 @@ EVENT_SECONDS = 0.02  # between two events of one
 PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time left for anybody is not tested here
 
 
-def nested(depth: int) -> Any:
+def nested(depth: int, key: str = "x") -> Any:
     """An object in an object, and so on."""
     found: Any = {}
     for _ in range(depth):
-        found = {"x": found}
+        found = {key: found}
     return found
 
 
@@ -132,4 +132,35 @@ def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tm
             print(f"alone {alone:.1f} s, among {len(hostile)} hostile ones {among:.1f} s")
             assert among < HONEST_SECONDS
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("depth", [950, 2000])
+def test_managed_fields_of_any_depth_harm_nobody(plane: ControlPlane, tmp_path: Path, depth: int) -> None:
+    """No schema bounds them: the API server keeps 10,000 levels of any object, and puts them into lists and watches."""
+
+    async def deepen(it: Operated, where: str) -> None:
+        version = (await it.admin.call("GET", where))["apiVersion"]
+        entry = {"manager": "m", "operation": "Update", "apiVersion": version, "fieldsType": "FieldsV1"}
+        fields = [{**entry, "fieldsV1": nested(depth, "f:x")}]
+        await it.admin.change(where, {"metadata": {"managedFields": fields, "annotations": {"deep": "yes"}}})
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("deep") as it:
+            hostile = Life(it, "Asynchronous", name="deep")
+            await hostile.start()
+            owned = [
+                f"{at.format(it.namespace)}/{o['metadata']['name']}" for at in OWNED for o in await hostile.owned(at)
+            ]
+            for where in (hostile.path, path(hostile.pod("worker-0")), *owned):
+                await deepen(it, where)
+            await live(it, "watched")
+            it.operator.end()
+            it.operator.start()
+            await live(it, "listed")
+            await hostile.lose_a_worker()
+            await hostile.delete()
+            assert "Traceback" not in it.operator.log
+
+    sys.setrecursionlimit(30_000)  # this process's, to write and read it
     asyncio.run(main())

@@ -100,4 +100,4 @@ async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:
 
 def _progress(answer: bytes, at: float) -> TrainingProgress:
     """What it says, if it is the JSON of a status. Raises RecursionError, and what `WRONG` has."""
-    return TrainingProgress.from_status(json.loads(answer), at)
+    return TrainingProgress.from_status(json.loads(answer, cls=json.JSONDecoder), at)  # which reads nothing too deep
