@@ -54,7 +54,8 @@ if paceline.rank() == 0:  # who ends first answers no more
     address = json.loads(pathlib.Path(os.environ["PACELINE_OUTPUT"], "endpoints.json").read_text())["metrics"]["worker-0"]
     page = urllib.request.urlopen(address).read().decode()
     sent = [float(line.split()[-1]) for line in page.splitlines() if "gradient_bytes_total" in line and 'sent"' in line]
-    print(json.dumps(dict(loss=found, sent=sum(sent))))
+    first = sum(it.nbytes for it in model.parameters())  # which worker 0 gives the servers, once
+    print(json.dumps(dict(loss=found, sent=sum(sent), changes=sum(sent) - first)))
 """
 SLEEPY = """
 import time, torch, paceline
@@ -80,8 +81,8 @@ def rows() -> Iterator[str]:
 
 def loss_rows() -> Iterator[str]:
     """Loss and traffic at equal samples."""
-    yield f"| two workers, {STEPS:,} steps each | loss | above Synchronous | sent, of Synchronous |"
-    yield "|---|---|---|---|"
+    yield f"| two workers, {STEPS:,} steps each | loss | above Synchronous | sent, of Synchronous | but for the first weights |"
+    yield "|---|---|---|---|---|"
     cases: list[tuple[str, dict[str, Any] | None, int]] = [("Synchronous", None, 2)]
     cases += [(f"LocalSteps, {steps} steps", {"steps": steps}, 2) for steps in ROUNDS]
     cases += [(f"LocalSteps, 50 steps, {it}", {"steps": 50, "encoding": it}, 2) for it in ENCODINGS]
@@ -92,8 +93,8 @@ def loss_rows() -> Iterator[str]:
     for index, (name, _, _) in enumerate(cases):
         loss = statistics.median(it[index]["loss"] for it in taken)
         above = statistics.median(it[index]["loss"] / it[0]["loss"] - 1 for it in taken)
-        sent = statistics.median(it[index]["sent"] / it[0]["sent"] for it in taken)
-        yield f"| {name} | {loss:.3f} | {above:+.1%} | {f'1/{1 / sent:.0f}' if sent < 0.5 else '1'} |"
+        less = (statistics.median(it[0][key] / it[index][key] for it in taken) for key in ("sent", "changes"))
+        yield f"| {name} | {loss:.3f} | {above:+.1%} | {' | '.join(f'1/{it:.0f}' if it > 2 else '1' for it in less)} |"
 
 
 def slow_rows() -> Iterator[str]:

@@ -138,28 +138,28 @@ def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
     assert sha(trainings) == undisturbed(plain, tmp_path)
 
 
-def killed(trainings: Trainings, by: str = "SIGKILL") -> None:
+def killed(trainings: Trainings, replica: str = "worker-1", by: str = "SIGKILL") -> None:
     """As when its memory is exhausted: its script, by a signal, and not its first process."""
     script = f"import os, signal; os.kill(int(open('/proc/1/task/1/children').read().split()[0]), signal.{by})"
-    trainings.kubectl("exec", f"{NAME}-worker-1", "--", "python", "-c", script)
+    trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script)
 
 
-def stopped(trainings: Trainings) -> None:
-    killed(trainings, by="SIGSTOP")
+def stopped(trainings: Trainings, replica: str = "worker-1") -> None:
+    killed(trainings, replica, by="SIGSTOP")
 
 
-def taken_by_a_user(trainings: Trainings) -> None:
-    trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--wait=false")
+def taken_by_a_user(trainings: Trainings, replica: str = "worker-1") -> None:
+    trainings.kubectl("delete", "pod", f"{NAME}-{replica}", "--wait=false")
 
 
-def out_of_memory(trainings: Trainings) -> None:
+def out_of_memory(trainings: Trainings, replica: str = "worker-1") -> None:
     """The kernel kills the script: it is offered first, and the container's memory is used up beside it."""
     script = """
 pid = int(open("/proc/1/task/1/children").read().split()[0])
 open(f"/proc/{pid}/oom_score_adj", "w").write("1000")
 held = [b"x" * (16 << 20) for _ in range(256)]
 """
-    trainings.kubectl("exec", f"{NAME}-worker-1", "--", "python", "-c", script, check=False)
+    trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script, check=False)
 
 
 def unplugged(trainings: Trainings) -> None:
@@ -181,6 +181,7 @@ def unplugged(trainings: Trainings) -> None:
         (out_of_memory, 1, False),
         pytest.param(taken_by_a_user, 0, True, marks=SWEPT),
         (stopped, 1, True),
+        pytest.param(out_of_memory, 1, True, marks=SWEPT),
     ],
 )
 def test_a_worker_that_is_taken_goes_on_where_it_was(
@@ -217,8 +218,7 @@ def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
     if deleted:
         trainings.kubectl("delete", "pod", coordinator, "--wait=false")
     else:
-        script = "import os; os.kill(int(open('/proc/1/task/1/children').read().split()[0]), 9)"
-        trainings.kubectl("exec", coordinator, "--", "python", "-c", script)
+        killed(trainings, "coordinator-0")
     another = wait_for(
         lambda: {p["metadata"]["uid"] for p in trainings.pods(NAME, "coordinator")} - set(before.values()),
         "another coordinator", 120,

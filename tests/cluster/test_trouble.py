@@ -86,9 +86,14 @@ def test_a_script_that_fails_twice_and_then_works(trainings: Trainings) -> None:
     manifest = training("third", ["sh", "-c", f'test "$ATTEMPT" = 2 && exec {" ".join(DIGITS)} --epochs 1; exit 7'])
     label = {"fieldRef": {"fieldPath": "metadata.labels['paceline.dev/attempt']"}}
     container_of(manifest)["env"] = [{"name": "ATTEMPT", "valueFrom": label}]
+    holds = {"name": "holds", "image": IMAGE, "env": container_of(manifest)["env"]}  # the first restart, to be read
+    holds["command"] = ["sh", "-c", 'test "$ATTEMPT" != 0 || exec sleep 300']  # as process 1 it ignores SIGTERM
+    pod = manifest["spec"]["workers"]["template"]["spec"]
+    pod |= {"containers": [*pod["containers"], holds], "terminationGracePeriodSeconds": 300}
     trainings.apply(manifest)
     trainings.until("third", 60, phase="Restarting")
     documented(trainings, "third")
+    trainings.kubectl("delete", "pod", "third-worker-0", "--grace-period=1", "--wait=false")
     status = trainings.wait("third")
     assert (status["phase"], status["attempt"], status["restarts"]) == ("Succeeded", 2, 2)
     documented(trainings, "third")

@@ -17,7 +17,7 @@ from tests.observability.prometheus import configured, prometheus
 from tests.observability.runs import Asked, Training, end
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-SLOW_FROM, SLOW_UNTIL, STALLED_FROM, STALLED_UNTIL, NOT_FINITE, KILLED, ENDS = 20, 50, 65, 80, 90, 100, 118  # seconds
+SLOW_FROM, SLOW_UNTIL, STALLED_FROM, STALLED_UNTIL, NOT_FINITE, KILLED, ENDS = 20, 80, 95, 110, 120, 130, 148  # s
 SOON = 15.0  # until something is seen, and until it is not any more
 LATE = """(
     0.2 * (paceline.rank() == 1 and SLOW_FROM <= passed() < SLOW_UNTIL)

@@ -58,9 +58,11 @@ def mib(pid: int, field: str) -> float:
 
 
 def attempts(name: str) -> int:
-    """Twice as many as may be open at once, or more; three times that in `make sweep`."""
+    """Twice as many as may be open at once, or more; in `make sweep` three times that, and 10,000 idle connections."""
     many = 50 if name in LARGE else 500 if name == "HTTP idle" else 1500
-    return many if "PACELINE_SWEEP" in os.environ else many // 3
+    if "PACELINE_SWEEP" not in os.environ:
+        return many // 3
+    return 10_000 if name == "idle connections" else many
 
 
 @pytest.mark.sweep

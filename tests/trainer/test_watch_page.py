@@ -1,6 +1,7 @@
 """The page on which people watch a training, in a real browser, and what it shows to whom."""
 
 import importlib.util
+import itertools
 import json
 import re
 import socket
@@ -14,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from paceline import metrics
+from paceline import cli, metrics
 from paceline.http_pages import Html, serve
 from paceline.report import step_history
 from paceline.report.step_history import StepHistory
@@ -227,7 +228,6 @@ def _said(file: Path, pattern: str) -> str:
     "mode", ["Synchronous", pytest.param("Asynchronous", marks=SWEPT), pytest.param("AllReduce", marks=SWEPT)]
 )  # fmt: skip
 def test_a_browser_shows_who_is_slow_and_who_is_gone(tmp_path: Path, mode: str) -> None:
-    from axe_playwright_python.sync_playwright import Axe
     from playwright.sync_api import expect, sync_playwright
 
     with a_run(tmp_path, mode, "--kill", "worker-1@3s+2s") as address, sync_playwright() as playwright:
@@ -251,20 +251,26 @@ def test_a_browser_shows_who_is_slow_and_who_is_gone(tmp_path: Path, mode: str) 
         page.click("#log-worker-2")
         expect(page.locator("pre#log")).to_contain_text("from now on it is slow")
         assert said == [], "the browser complains of nothing"
-        for width in (390, 1440):
-            for scheme in ("light", "dark"):
-                looked = chromium.new_context(
-                    viewport={"width": width, "height": 900}, color_scheme=scheme, bypass_csp=True
-                ).new_page()
-                looked.goto(address)
-                looked.screenshot(path=tmp_path / f"{mode}-{width}-{scheme}.png", full_page=True)
-                assert looked.evaluate("document.documentElement.scrollWidth") <= width
-                assert looked.evaluate(SMALLEST_TEXT) > 9, "everything can be read"
-                found: Any = Axe().run(looked).response["violations"]
-                assert [
-                    (it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")
-                ] == []
+        looked_at(chromium, address, tmp_path / f"page-{mode}")
+        assert cli.main(["report", str(tmp_path / "run")]) == 0
+        looked_at(chromium, (tmp_path / "run/report.html").as_uri(), tmp_path / f"report-{mode}")
         chromium.close()
+
+
+def looked_at(chromium: Any, address: str, pictures: Path) -> None:
+    """On a phone and a desk, light and dark, everything can be read, and Axe finds no serious fault."""
+    from axe_playwright_python.sync_playwright import Axe
+
+    for width, scheme in itertools.product((390, 1440), ("light", "dark")):
+        context = chromium.new_context(viewport={"width": width, "height": 900}, color_scheme=scheme, bypass_csp=True)
+        page = context.new_page()
+        page.goto(address)
+        page.screenshot(path=f"{pictures}-{width}-{scheme}.png", full_page=True)
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert page.evaluate(SMALLEST_TEXT) > 9
+        found = Axe().run(page).response["violations"]
+        assert [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")] == []
+        context.close()
 
 
 def test_without_scripts_it_loads_itself_again(ask: Callable[..., tuple[int, str]]) -> None:

@@ -1,0 +1,65 @@
+"""Pods of each role, in each mode, are deleted, run out of memory or are frozen: what test_checkpoints.py leaves out."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.conftest import Trainings, checkpoint_volume, container_of, wait_for
+from tests.cluster.test_checkpoints import (
+    NAME,
+    a_training,
+    as_ring,
+    out_of_memory,
+    saved,
+    sha,
+    stopped,
+    taken_by_a_user,
+    undisturbed,
+)
+from tests.long_forms import SWEPT
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), *SWEPT]
+Take = Callable[[Trainings, str], None]
+ROWS = [
+    *((mode, replica, take) for mode, replica in (("Synchronous", "ps-1"), ("AllReduce", "coordinator-0"))
+      for take in (out_of_memory, stopped)),
+    *(("Asynchronous", replica, take) for replica in ("worker-1", "ps-0")
+      for take in (taken_by_a_user, out_of_memory, stopped)),
+]  # fmt: skip
+
+
+def within_a_gibibyte(mode: str) -> dict[str, Any]:
+    """A training of which each pod can run out of memory."""
+    manifest = a_training(epochs=15, steps=40, resume="Never")
+    servers = manifest["spec"]["parameterServer"]
+    for container in (container_of(manifest), *servers["template"]["spec"]["containers"]):
+        container["resources"] = {"limits": {"memory": "1Gi"}}
+    if mode == "AllReduce":
+        return as_ring(manifest)
+    servers["strategy"] = mode
+    if mode == "Asynchronous":
+        container_of(manifest)["command"] += ["--lr", "0.02", "--momentum", "0.5"]
+    return manifest
+
+
+@pytest.mark.parametrize(("mode", "replica", "take"), ROWS)
+def test_the_training_ends_right(trainings: Trainings, tmp_path: Path, mode: str, replica: str, take: Take) -> None:
+    manifest, all_begin_anew = within_a_gibibyte(mode), replica.startswith("ps")
+    with checkpoint_volume(trainings):
+        trainings.apply(manifest)
+        before = wait_for(lambda: saved(trainings), "a checkpoint", 180)
+        take(trainings, replica)
+        status = trainings.wait(NAME, 500)
+        assert status["phase"] == "Succeeded", status
+        assert [it["replica"] for it in status["failures"]] == [replica], status
+        assert (status["attempt"], status["restarts"]) == (all_begin_anew, take is not taken_by_a_user), status
+        assert (status["failures"][0]["reason"] == "OOMKilled") == (take is out_of_memory), status
+        assert status["checkpoint"].get("resumedFrom", 0) >= before * all_begin_anew
+        if mode == "Asynchronous":
+            (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", trainings.kubectl("logs", f"{NAME}-worker-0"))
+            assert float(accuracy) > 97
+        else:
+            assert sha(trainings) == undisturbed(manifest, tmp_path)
