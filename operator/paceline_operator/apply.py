@@ -45,7 +45,7 @@ class Applier:
         overdue = {p.uid for p in kill}
         gone, problem = await for_each((*decision.delete, *kill), lambda p: self._delete(key, p, p.uid in overdue))
         if decision.create and not earlier:
-            secret, trusted = self.certificates.last_seen(subject), any(p.runs for p in it.current)
+            secret, trusted = self.certificates.last_seen(subject), any(p.phase == "Running" for p in it.current)
             await self.owned_objects.create(subject, secret, runs=it.state.formed, trusted=trusted)
             await self.certificates.update(training, subject, it.now)  # they may have ended in a suspension
             _, refused = await for_each(

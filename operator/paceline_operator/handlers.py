@@ -64,6 +64,7 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
         settings.watching.chunk_size = PART
         settings.networking.error_backoffs = Backoff()
         settings.persistence.diffbase_storage = NoDifferences()
+        settings.persistence.finalizer = "none at all"  # no valid name: kopf would try for ever to take its own away
 
     @kopf.on.login(registry=out, retries=10, backoff=1.0)
     async def login(**given: Any) -> kopf.ConnectionInfo | None:
@@ -93,9 +94,10 @@ def owned_changed(
     queue: WorkQueue[Key], cache: TrainingCache, owned: OwnedObjects, kind: str, event: str | None, item: Object
 ) -> None:
     """Look at a training whose Service or NetworkPolicy somebody else has changed or deleted."""
-    key = Key.of(item)
-    if owned.differs(kind, key, None if event == "DELETED" else item["metadata"]["resourceVersion"]):
-        cache.read_again(key)  # it may have gone with its training, of which another watch tells
+    key, is_gone = Key.of(item), event == "DELETED"
+    if owned.differs(kind, key, None if is_gone else item["metadata"]["resourceVersion"]):
+        if is_gone:  # perhaps with its training, of which another watch tells
+            cache.read_again(key)
         queue.add(key)
 
 

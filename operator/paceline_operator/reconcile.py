@@ -146,7 +146,7 @@ class Reconciler:
             state = state.mended(workers.replicas)
         it = Observed(subject.spec, key.namespace, generation, state, pods, time.time(), self._settings.decisions)
         told = self._poller.follow(key, _server(it), workers.replicas * workers.processes)
-        progress = training_answer.final_progress(it.current) or told
+        progress = training_answer.final_progress(it.current, it.as_begun.spec.world_size) or told
         return _with_answer(it, progress), progress
 
     async def _read(self, key: Key) -> None:

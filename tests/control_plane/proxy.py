@@ -52,7 +52,8 @@ class Call:
     def about(self) -> str:
         """For example `POST pods digits-worker-0`."""
         folders = re.sub(r"^/(api|apis/[^/]+)/v[^/]+(/namespaces/[^/]+)?/", "", self.path).split("/")
-        name = (json.loads(self.body or b"{}").get("metadata") or {}).get("name")
+        sent = json.loads(self.body) if self.body.startswith(b"{") else {}  # a patch may be a list
+        name = (sent.get("metadata") or {}).get("name")
         return " ".join([self.method, *folders, *([name] if name and name not in folders else [])])
 
 

@@ -164,3 +164,24 @@ def test_managed_fields_of_any_depth_harm_nobody(plane: ControlPlane, tmp_path: 
 
     sys.setrecursionlimit(30_000)  # this process's, to write and read it
     asyncio.run(main())
+
+
+def test_metadata_leads_the_operator_to_no_other_call(plane: ControlPlane, tmp_path: Path) -> None:
+    """An owner's name is any text; and kopf takes its finalizer away by a patch, for which there is no right."""
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("metadata") as it:
+            hostile, pods = Life(it, "Asynchronous", name="final"), f"/api/v1/namespaces/{it.namespace}/pods"
+            await hostile.start()
+            await it.admin.change(hostile.path, {"metadata": {"finalizers": ["kopf.zalando.org/KopfFinalizerMarker"]}})
+            for number, name in enumerate(("../../../../../../api/v1/nodes", "a b,c", "?watch=true")):
+                owner = {"apiVersion": "nobody.example/v1", "kind": labels.KIND, "name": name, "uid": "1"}
+                metadata = {"name": f"odd-{number}", "labels": {labels.TRAINING: ""}, "ownerReferences": [owner]}
+                spec = {**hostile.pod("worker-0")["spec"], "nodeName": None, "schedulerName": "no", "subdomain": "odd"}
+                await it.admin.create(pods, {"metadata": metadata, "spec": spec})
+                await it.admin.delete(f"{pods}/odd-{number}")
+            await live(it, "honest")
+            assert [about for about in it.proxy.asked if "PATCH" in about or "nodes" in about] == []
+            assert "Traceback" not in it.operator.log
+
+    asyncio.run(main())

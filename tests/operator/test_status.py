@@ -218,7 +218,7 @@ def test_the_termination_message_of_a_server_has_the_final_figures() -> None:
     scene = Scene().running()
     summary = {"step": 40, "version": 40, "loss": 0.1, "reported": {"accuracy": 0.98}, "verdict": None}
     scene.change("ps-0", phase="Succeeded", end=End(0, details={"summary": summary}))
-    progress = training_answer.final_progress(list(scene.pods.values()))
+    progress = training_answer.final_progress(list(scene.pods.values()), 2)
     assert progress is not None
     found = status_of(scene, progress)
     assert (found["step"], found["progress"], found["reported"]) == (40, "100%", {"accuracy": 0.98})
@@ -241,9 +241,9 @@ def test_a_server_that_is_told_to_end_in_the_middle_does_not_say_that_all_steps_
     before = status_of(scene, SLOW)
     left = {"summary": {"step": 13, "loss": 0.4, "reported": {}, "verdict": None}}
     scene.succeed("ps-0").change("ps-0", end=End(0, details=left))
-    assert status_of(scene, training_answer.final_progress(scene.observed.pods), before)["progress"] == "100%"
+    assert status_of(scene, training_answer.final_progress(scene.observed.pods, 2), before)["progress"] == "100%"
     scene.change("ps-0", terminating=scene.now + 30, taken=scene.now - 1)
-    found = status_of(scene, training_answer.final_progress(scene.observed.pods), before)
+    found = status_of(scene, training_answer.final_progress(scene.observed.pods, 2), before)
     assert (found["step"], found["totalSteps"], found["progress"]) == (13, 40, "32%")
 
 

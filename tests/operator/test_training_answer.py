@@ -164,3 +164,12 @@ def test_no_answer_breaks_a_status(path: tuple[Any, ...], odd: Any) -> None:
 def test_what_is_not_a_status_is_refused(wrong: Any) -> None:
     with pytest.raises(training_answer.WRONG):
         TrainingProgress.from_status(wrong, AT)
+
+
+@pytest.mark.parametrize(
+    ("done", "read"),
+    [("0-1,3", {0, 1, 3}), ("0-999999", set()), ("0-99,99-0", set()), ("0-9999999999,9999999999-0", set())],
+)
+def test_a_few_last_words_name_no_more_workers_than_there_are(done: str, read: set[int]) -> None:
+    summary = {"step": 1, "loss": None, "reported": {}, "verdict": None, "done": done}
+    assert TrainingProgress.from_summary(summary, 4).done == read

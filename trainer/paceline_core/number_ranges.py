@@ -16,9 +16,9 @@ def ranges(of: Iterable[int]) -> str:
     return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in runs)
 
 
-def numbers(written: str) -> frozenset[int]:
+def numbers(written: str, most: int = MOST) -> frozenset[int]:
     """The numbers of which `ranges` wrote. Raises ValueError for what it cannot have written, or for too many."""
-    ends = [run.partition("-") for run in written.split(",") if run]
-    if sum(int(b or a) - int(a) + 1 for a, _, b in ends) > MOST:
-        raise ValueError(f"more than {MOST} numbers")
-    return frozenset(n for a, _, b in ends for n in range(int(a), int(b or a) + 1))
+    ends = [(int(a), int(b or a)) for a, _, b in (run.partition("-") for run in written.split(",") if run)]
+    if any(last < first for first, last in ends) or sum(last - first + 1 for first, last in ends) > most:
+        raise ValueError(f"no ranges of at most {most} numbers")
+    return frozenset(n for first, last in ends for n in range(first, last + 1))

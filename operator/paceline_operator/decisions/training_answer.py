@@ -103,8 +103,8 @@ class TrainingProgress:
         )
 
     @classmethod
-    def from_summary(cls, summary: Mapping[str, Any]) -> "TrainingProgress":
-        """From the termination message of shard 0 or the coordinator."""
+    def from_summary(cls, summary: Mapping[str, Any], world_size: int) -> "TrainingProgress":
+        """From the termination message of shard 0 or the coordinator of so many worker processes."""
         step = _count(summary["step"])
         return cls(
             step=step,
@@ -115,7 +115,7 @@ class TrainingProgress:
             training=True,
             checkpoint=_checkpoint(summary.get("checkpoint")),
             time_spent=TimeSpent(_spent(summary.get("goodput")), step, None),
-            done=_done(summary.get("done")),
+            done=_done(summary.get("done"), world_size),
         )
 
 
@@ -125,19 +125,19 @@ def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
         yield _count(worker["worker"]), _count(told["incarnation"])
 
 
-def _done(written: Any) -> frozenset[int]:
+def _done(written: Any, world_size: int) -> frozenset[int]:
     try:
-        return numbers(written)
+        return numbers(written, world_size)
     except WRONG:
         return frozenset()
 
 
-def final_progress(pods: Sequence[Pod]) -> TrainingProgress | None:
+def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | None:
     """The progress in the termination message of the shard 0 or coordinator among these pods; None without one."""
     for pod in pods:
         if not pod.is_worker and pod.ordinal == 0 and pod.end and "summary" in pod.end.details:
             try:
-                found = TrainingProgress.from_summary(pod.end.details["summary"])
+                found = TrainingProgress.from_summary(pod.end.details["summary"], world_size)
                 return replace(found, total_steps=None) if pod.stopped else found  # it was told to end in the middle
             except WRONG:
                 return None

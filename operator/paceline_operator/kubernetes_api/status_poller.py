@@ -12,10 +12,11 @@ import aiohttp
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.training_answer import WRONG, TrainingProgress
 from paceline_operator.kubernetes_api.cluster import Key
+from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 from paceline_operator.objects.pods import METRICS_PORT
 
 ASK_SECONDS = 3.0
-AT_ONCE = 50
+AT_ONCE, OF_ONE_NAMESPACE = 64, 32
 LIMIT_BYTES, WORKER_BYTES = 1 << 20, 4096  # of an answer: in any case, and more for each worker, which tells of 1 kB
 log = logging.getLogger("paceline.operator")
 
@@ -36,7 +37,7 @@ class StatusPoller:
         self._period, self._changed = period, changed
         self._followed: dict[Key, _Asked] = {}
         self._known: dict[Key, TrainingProgress] = {}
-        self._limit = asyncio.Semaphore(AT_ONCE)
+        self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
 
     def follow(self, key: Key, server: Pod | None, workers: int) -> TrainingProgress | None:
         """Ask this pod from now on (none, if None), and give what is known of the training of so many workers."""
@@ -70,7 +71,7 @@ class StatusPoller:
                 await asyncio.sleep(self._period)
 
     async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
-        async with self._limit:
+        async with self._limit.turn(key.namespace):
             try:
                 found = await asyncio.to_thread(_progress, await _answer(session, asked), time.time())
             except (aiohttp.ClientError, TimeoutError, OSError) as error:

@@ -1,5 +1,6 @@
 """Labels and names of objects: made here, and nowhere else."""
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ INCARNATION, FAILURES = f"{GROUP}/incarnation", f"{GROUP}/failures"  # the latte
 SCALINGS = f"{GROUP}/scalings"  # of a Secret: how often the number of workers had changed when it was made
 SCRAPED = {f"{GROUP}/scrape": "true"}  # what the PodMonitor selects
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # the operator's own pods
+NAME, NOBODY = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?"), "0"  # of a training; and one that none can have
 
 
 def pod_name(training: str, role: Role, ordinal: int) -> str:
@@ -41,9 +43,13 @@ def of_pod(training: str, role: Role, ordinal: int, attempt: int) -> dict[str, s
 
 
 def training_of(metadata: Mapping[str, Any]) -> str:
-    """The name of the training that a pod with a training's label belongs to: people can change the label."""
+    """The name of the training that a pod with a training's label belongs to: people can change the label.
+
+    And an owner's name may be any text, as `../../pods`, which must not come into the path of a call.
+    """
     owners = (str(it["name"]) for it in metadata.get("ownerReferences", ()) if it["kind"] == KIND)
-    return next(owners, str(metadata["labels"][TRAINING]))
+    name = next(owners, str(metadata["labels"][TRAINING]))
+    return name if NAME.fullmatch(name) else NOBODY
 
 
 def selector(training: str) -> str:
