@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from paceline_operator.kubernetes_api import list_watch
+from paceline_operator.kubernetes_api import cluster, list_watch
 from paceline_operator.kubernetes_api.cluster import PART, Cluster
 from paceline_operator.kubernetes_api.list_watch import ListWatch
 from paceline_operator.observability.metrics import Metrics
@@ -159,6 +159,32 @@ def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkey
 
     asyncio.run(main())
     assert told == ["a", "b"]
+
+
+def test_a_watch_of_a_quiet_cluster_begins_anew_at_once_and_without_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A pause after each silence would grow, and a pod that fails in it would be seen 15 s late."""
+    monkeypatch.setattr(cluster, "SILENT_SECONDS", 0.01)
+    monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 600.0)
+    watches = asyncio.Queue[None]()
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if "watch" not in request.query:
+            return await lists(5)(request)
+        watches.put_nowait(None)
+        return await asyncio.Future()
+
+    async def main() -> None:
+        async with serving_at(handle) as api, asyncio.timeout(30):
+            watching = asyncio.create_task(ListWatch(Cluster(api, Metrics()), "Service", None, lambda *_: None).run())
+            for _ in range(3):
+                await watches.get()
+            watching.cancel()
+            await asyncio.gather(watching, return_exceptions=True)
+
+    asyncio.run(main())
+    assert not [it for it in caplog.records if it.name == "paceline.operator"]
 
 
 def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,8 @@ import itertools
 import logging
 from collections.abc import Callable
 
+import aiohttp
+
 from paceline_operator.kubernetes_api.api_errors import GONE, TEMPORARY_ERRORS, CallFailed
 from paceline_operator.kubernetes_api.cluster import Cluster, Object
 
@@ -54,6 +56,8 @@ class ListWatch:
                     await self._list()
                 await self._follow()
                 await asyncio.sleep(FIRST_PAUSE_SECONDS)  # something between may end it at once, each time
+            except aiohttp.SocketTimeoutError:  # where nothing changes there may be no bookmark either
+                log.debug("the %s watch has told nothing for long, and begins anew", self._kind)
             except (*TEMPORARY_ERRORS, ValueError) as error:  # the latter: what came is no JSON
                 if isinstance(error, CallFailed) and error.code == GONE:
                     self._version = None  # it is too old
