@@ -153,11 +153,19 @@ def taken_by_a_user(trainings: Trainings, replica: str = "worker-1") -> None:
 
 
 def out_of_memory(trainings: Trainings, replica: str = "worker-1") -> None:
-    """The kernel kills the script: it is offered first, and the container's memory is used up beside it."""
+    """The kernel kills the script: it is offered first, and the container's memory is used up by smaller processes."""
     script = """
+import os, time
 pid = int(open("/proc/1/task/1/children").read().split()[0])
 open(f"/proc/{pid}/oom_score_adj", "w").write("1000")
-held = [b"x" * (16 << 20) for _ in range(256)]
+for _ in range(256):
+    held, holds = os.pipe()
+    if not os.fork():
+        memory = b"x" * (16 << 20)
+        os.write(holds, b"x")
+        time.sleep(600)
+    os.close(holds)
+    os.read(held, 1)
 """
     trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script, check=False)
 

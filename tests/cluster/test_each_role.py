@@ -56,7 +56,7 @@ def test_the_training_ends_right(trainings: Trainings, tmp_path: Path, mode: str
         assert status["phase"] == "Succeeded", status
         assert [it["replica"] for it in status["failures"]] == [replica], status
         assert (status["attempt"], status["restarts"]) == (all_begin_anew, take is not taken_by_a_user), status
-        assert (status["failures"][0]["reason"] == "OOMKilled") == (take is out_of_memory), status
+        assert (status["failures"][0]["reason"] == "OutOfMemory") == (take is out_of_memory), status
         assert status["checkpoint"].get("resumedFrom", 0) >= before * all_begin_anew
         if mode == "Asynchronous":
             (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", trainings.kubectl("logs", f"{NAME}-worker-0"))

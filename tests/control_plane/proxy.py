@@ -24,6 +24,15 @@ BAD_REQUEST = 400
 UNTIL_KNOWN = 3  # turns of the event loop, until a runner knows, and can close, a connection that was just accepted
 
 
+async def close(runner: web.AppRunner) -> None:
+    """End a server with all its connections, also one that it has only just accepted."""
+    for site in runner.sites:
+        await site.stop()
+    for _ in range(UNTIL_KNOWN):
+        await asyncio.sleep(0)
+    await runner.cleanup()
+
+
 class ConnectionBroken(Exception):
     """Raised by a fault: the operator gets no answer."""
 
@@ -117,10 +126,7 @@ class Proxy:
         try:
             yield self
         finally:
-            await site.stop()
-            for _ in range(UNTIL_KNOWN):
-                await asyncio.sleep(0)
-            await runner.cleanup()
+            await close(runner)
             await self._session.close()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:

@@ -11,6 +11,7 @@ from aiohttp import web
 from paceline_core.launch import Launch, Role
 from paceline_operator.objects.pods import METRICS_PORT
 from tests.control_plane.admin import Object
+from tests.control_plane.proxy import close
 
 STEP, STEPS, LOSS = 10, 40, 0.5
 CHUNK = 1 << 16  # of a page that is large
@@ -74,12 +75,12 @@ class StatusPages:
         if runs and uid not in self._sites and tells(pod):
             await self._begin(pod, pods)
         elif not runs and uid in self._sites:
-            await self._sites.pop(uid).cleanup()
+            await close(self._sites.pop(uid))
 
     async def end(self) -> None:
         """End all."""
         while self._sites:
-            await self._sites.popitem()[1].cleanup()
+            await close(self._sites.popitem()[1])
 
     async def _begin(self, pod: Object, pods: Mapping[tuple[str, str], Object]) -> None:
         async def answer(request: web.Request) -> web.StreamResponse:
