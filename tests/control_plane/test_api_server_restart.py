@@ -11,7 +11,7 @@ from tests.control_plane.life import Life
 from tests.control_plane.operated import nodes
 from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # until they were timed on a machine that does nothing else
+pytestmark = [pytest.mark.slow, *SWEPT]  # it measures time
 
 BACK_SECONDS = 10.0  # after the API server
 

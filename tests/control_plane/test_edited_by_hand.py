@@ -12,9 +12,8 @@ from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.kubelet import path
 from tests.control_plane.life import POLICIES, SECRETS, SERVICES, Life, until
 from tests.control_plane.operated import Operated, beside, nodes
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # until they were timed on a machine that does nothing else
+pytestmark = pytest.mark.slow
 
 Edit = Callable[[Life], Awaitable[None]]
 RETRIES = 3  # in all, that the operator may need after errors

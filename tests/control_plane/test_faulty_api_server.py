@@ -15,7 +15,7 @@ from tests.control_plane.operated import Nodes, Operated, beside, nodes
 from tests.control_plane.proxy import Call, EventFault, Fault
 from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # until they were timed on a machine that does nothing else
+pytestmark = pytest.mark.slow
 
 Disturb = Callable[[Operated], None]
 

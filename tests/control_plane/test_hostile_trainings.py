@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,15 +16,23 @@ from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.kubelet import path
 from tests.control_plane.life import OWNED, Life
 from tests.control_plane.operated import Operated, nodes
-from tests.long_forms import SWEPT
 from tests.operator.builders import a_spec
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), *SWEPT]  # it measures time
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("deep_recursion")]
 EACH = 4  # trainings of each kind
 HONEST_SECONDS = 10.0  # for its whole life, which takes 1 to 3 s alone and 3 to 4 s among the others: 2 CPUs serve all
 DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 1000
 EVENT_SECONDS = 0.02  # between two events of one
 PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time left for anybody is not tested here
+
+
+@pytest.fixture
+def deep_recursion() -> Iterator[None]:
+    """For this process to write and read what is deep; operators have Python's own limit."""
+    before = sys.getrecursionlimit()
+    sys.setrecursionlimit(10 * DEPTH)
+    yield
+    sys.setrecursionlimit(before)
 
 
 def nested(depth: int, key: str = "x") -> Any:
@@ -55,7 +63,6 @@ async def deep(it: Hostile) -> None:
     def change(training: Object) -> None:
         training["spec"]["workers"]["template"]["spec"]["affinity"] = nested(DEPTH)
 
-    sys.setrecursionlimit(10 * DEPTH)  # this process's, to write it
     await it.begin(change)
 
 
@@ -114,6 +121,8 @@ async def live(it: Operated, name: str) -> float:
     return time.perf_counter() - begun
 
 
+@pytest.mark.sweep
+@pytest.mark.long_form  # it measures time
 def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
     async def main() -> None:
         async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("hostile") as it:
@@ -162,7 +171,6 @@ def test_managed_fields_of_any_depth_harm_nobody(plane: ControlPlane, tmp_path: 
             await hostile.delete()
             assert "Traceback" not in it.operator.log
 
-    sys.setrecursionlimit(30_000)  # this process's, to write and read it
     asyncio.run(main())
 
 

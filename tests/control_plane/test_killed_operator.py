@@ -16,9 +16,8 @@ from tests.control_plane.life import Life, Outcome, differences
 from tests.control_plane.operated import Nodes, beside, nodes
 from tests.control_plane.operator_process import OperatorProcess
 from tests.control_plane.proxy import Fault
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # until they were timed on a machine that does nothing else
+pytestmark = pytest.mark.slow
 
 SAVES = {"Synchronous": False, "Asynchronous": True, "AllReduce": True, "LocalSteps": True}  # checkpoints, by mode
 Kill = Callable[[OperatorProcess], Fault]
@@ -64,6 +63,8 @@ def test_killed_after_every_third_write(plane: ControlPlane, tmp_path: Path, mod
     assert unlike(plane, tmp_path, mode, killed)[0] == []
 
 
+@pytest.mark.sweep
+@pytest.mark.long_form
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", SAVES)
 def test_killed_after_each_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:
