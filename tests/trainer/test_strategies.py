@@ -74,7 +74,7 @@ def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> 
     assert set(pushes[: len(pushes) // 2]) == {wanted}, "later some have left"
 
 
-def test_a_killed_worker_is_replaced_alone_and_makes_each_step_once(run: Run, mode: Mode) -> None:
+def test_a_killed_worker_is_replaced_alone_and_no_step_is_lost(run: Run, mode: Mode) -> None:
     asked = {"strategy": mode.name, "workers": 3, "servers": 1 if mode.ring else 2, "checkpoint": {"everySteps": 1000}}
     outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **asked))
     assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
@@ -83,7 +83,9 @@ def test_a_killed_worker_is_replaced_alone_and_makes_each_step_once(run: Run, mo
     assert len(counted) == len(set(counted))
     for worker in outcome.result["workers"]:
         applied = outcome.result["version"] if mode.ring else worker["applied"]  # a ring has no server that counts
-        assert applied + (0 if mode.knobs.repeats else worker["rejected"]) == KILLED_STEPS
+        again = applied + (0 if mode.knobs.repeats else worker["rejected"]) - KILLED_STEPS
+        is_lost_learner = mode.knobs.local is not None and worker["worker"] == 1  # docs/strategies.md, *Local steps*
+        assert again in ((0, 1) if is_lost_learner else (0,))
         assert worker["loss"] < 1, "of 10 at the beginning"
 
 
