@@ -26,7 +26,7 @@ run: $(READY) ## train the digits example: 2 servers, 4 workers
 	@echo "  $(BIN)/paceline run manifests/examples/digits.yaml --slow worker-2=30ms   # who makes whom wait"
 	@echo "  $(BIN)/paceline run manifests/examples/digits-async.yaml                  # nobody waits"
 	@echo "  $(BIN)/paceline run manifests/examples/language.yaml                      # 51 MB of parameters"
-	@echo "  docs/tutorial.md                                                        # your own script"
+	@echo "  docs/tutorial.md                                                              # your own script"
 
 test: $(READY) ## every test
 	@$(BIN)/python -P tests/all.py

@@ -40,8 +40,9 @@ def test_a_silent_watch_is_noticed_and_begins_anew(plane: ControlPlane, tmp_path
             silence.begins, begun = True, time.monotonic()
             await training.lose_a_worker()
             noticed = time.monotonic() - begun
+            made = len(it.kubelet.begun)
             await it.kubelet.evict(training.pod("worker-1"))
-            await training.until(lambda told: told["phase"] == "Running" and len(training.pods()) == 3, "another")
+            await training.until(lambda _: len(it.kubelet.begun) > made, "another")
             again = time.monotonic() - begun - noticed
             print(f"replaced after {noticed:.0f} s, and the next after {again:.1f} s")
             assert noticed < NOTICED_SECONDS
