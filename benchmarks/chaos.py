@@ -250,9 +250,10 @@ def _drawn(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> str:
     ]
     chart = svg_chart.lines("Undisturbed training that was done", scale, scale, lines, "{:.0f} s".format)
     names = "".join(
-        f'<text class="w{number}" x="{80 + 150 * number}" y="16">{line.name}</text>'
+        f'<text class="w{number}" x="{80 + 150 * number}" y="-8">{line.name}</text>'
         for number, line in enumerate(lines)
     )
     colours = "".join(f".w{number} {{ --c: {colour}; }} " for number, colour in enumerate(COLOURS))
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 -24 {svg_chart.WIDTH} {svg_chart.HEIGHT + 24}">'
-    return f"{head}<style>{STYLE}{colours}</style>{names}{chart.svg}</svg>\n"
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 -24 1080 {svg_chart.HEIGHT + 24}">'
+    plot = f'<svg x="64" width="1004" overflow="visible">{chart.svg}</svg>'
+    return f"{head}<style>{STYLE}{colours}</style>{names}{plot}</svg>\n"

@@ -32,6 +32,9 @@ from .conftest import command, environment, manifest, write
 KEY = "a-path-that-nobody-guesses"
 SMALLEST_TEXT = """Math.min(...[...document.querySelectorAll("svg text")].map(
     it => parseFloat(getComputedStyle(it).fontSize) * it.getScreenCTM().a))"""  # in a chart, pixels
+CUT_OFF = """[...document.querySelectorAll("svg text")].filter(it => {
+    const box = it.getBoundingClientRect(), card = it.closest("section").getBoundingClientRect();
+    return box.width > 0 && (box.left < card.left || box.right > card.right)}).map(it => it.textContent)"""
 
 
 def launched(folder: Path) -> Launch:
@@ -178,23 +181,22 @@ def test_the_end_of_a_progress_bar_is_shown(tmp_path: Path, watched: WatchPage) 
 
 SCRIPT = """
 import time, torch, paceline
-from torch import nn
+from paceline.examples import digits
 torch.manual_seed(0)
-model = nn.Linear(16, 4)
-model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters(), lr=0.01))
-x = torch.randn(4096, 16)
-data = torch.utils.data.TensorDataset(x, 2 * x[:, :4])
+model, (data, _) = digits.network(), digits.data()
+model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters(), lr=0.001))
 step = 0
 for epoch in range(1000):
     for a, b in paceline.shard(torch.utils.data.DataLoader(data, batch_size=16)):
         optimizer.zero_grad()
-        loss = nn.functional.mse_loss(model(a), b)
-        loss.backward()
         if paceline.rank() == 2 and step == 400: print("from now on it is slow", flush=True)
+        scores = model(a)
         time.sleep(0.03 + 0.06 * (paceline.rank() == 2 and step >= 400))
+        loss = torch.nn.functional.cross_entropy(scores, b)
+        loss.backward()
         optimizer.step()
         step += 1
-        paceline.report(loss=loss, accuracy=1 / (1 + loss))
+        paceline.report(loss=loss, accuracy=(scores.argmax(1) == b).float().mean())
 """
 
 
@@ -268,6 +270,7 @@ def looked_at(chromium: Any, address: str, pictures: Path) -> None:
         page.screenshot(path=f"{pictures}-{width}-{scheme}.png", full_page=True)
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         assert page.evaluate(SMALLEST_TEXT) > 9
+        assert page.evaluate(CUT_OFF) == [], "each chart is seen whole"
         found = Axe().run(page).response["violations"]
         assert [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")] == []
         context.close()

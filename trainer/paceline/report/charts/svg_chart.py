@@ -1,4 +1,8 @@
-"""Charts as SVG without a script: colours come from the page's style, values are told where the pointer rests."""
+"""Charts as SVG without a script: colours come from the page's style, values are told where the pointer rests.
+
+Across they are drawn in per cent, so that they fit any screen with letters of one size; upwards in pixels. Labels stand
+in the margins that the page's style leaves for each kind.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -9,10 +13,11 @@ from markupsafe import Markup, escape
 from paceline.report.charts.axes import Scale
 from paceline.report.charts.downsampling import Point
 
-WIDTH, HEIGHT = 1080, 220
-LEFT, RIGHT, TOP, BOTTOM = 64, 12, 8, 24  # around the plot
+WIDTH, HEIGHT = 100, 220  # per cent, pixels
+TOP, BOTTOM, BESIDE = 8, 24, 8  # pixels above and below the plot, and between it and a label
+GAP, NEAR_THE_END = 0.1, 97  # per cent: on each side of a column; from where a tick's label ends at it
 STOPS = 120  # columns in which the pointer finds the values
-ROW, THICK, NAMES, VALUES = 25, 15, 84, 150  # rows of bars: distance, thickness, room for names and for values
+ROW, THICK = 25, 15  # rows of bars: distance and thickness
 FEWEST_WHOLE = 1000  # seconds, that are told without a fraction
 Tell = Callable[[float], str]
 
@@ -52,29 +57,29 @@ class Chart:
 def lines(caption: str, across: Scale, up: Scale, curves: Sequence[Line], tell: Tell, unit: str = "s") -> Chart:
     """Curves over time, or over what else has this unit, with their axes."""
     frame = _Frame(across, up, unit)
-    drawn = [*frame.grid()]
-    drawn += [frame.band(c) for c in curves if c.band]
-    drawn += [frame.curve(c) for c in curves]
+    stretched = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" overflow="visible">'
+    drawn = [*frame.grid(), stretched, *(frame.band(c) for c in curves if c.band), *map(frame.curve, curves), "</svg>"]
     legend = [(c.style, c.name) for c in curves] if len(curves) > 1 else []
-    return _chart(caption, HEIGHT, [*drawn, *frame.stops(curves, tell)], legend)
+    return _chart(caption, "plot", HEIGHT, [*drawn, *frame.stops(curves, tell)], legend)
 
 
 def rows(caption: str, bars: Sequence[Bar], tell: Tell, legend: Mapping[str, str] | None = None) -> Chart:
     """Bars below one another, on one scale; `legend` names the parts."""
     longest = max(sum(bar.parts.values()) for bar in bars)
-    room = NAMES if any(bar.name for bar in bars) else 0
-    scale = (WIDTH - room - VALUES) / (longest or 1.0)
+    scale = WIDTH / (longest or 1.0)
     drawn: list[str] = []
     for index, bar in enumerate(bars):
-        top, left = index * ROW + (ROW - THICK) / 2, float(room)
+        top, left = index * ROW + (ROW - THICK) / 2, 0.0
         text = "row strong" if bar.strong else "row"
-        drawn.append(_text(room - 8, top + 12, bar.name, text, "end"))
+        drawn.append(_text(0, top + 12, bar.name, text, "end", -BESIDE))
         for part, value in bar.parts.items():
             width = value * scale
             drawn.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {tell(value)}"))
             left += width
-        drawn.append(_text(left + 8, top + 12, bar.value, text))
-    return _chart(caption, len(bars) * ROW, drawn, _of_parts(legend or {}))
+        drawn.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
+    return _chart(
+        caption, "rows" if any(bar.name for bar in bars) else "bar", len(bars) * ROW, drawn, _of_parts(legend or {})
+    )
 
 
 def columns(caption: str, across: Scale, up: Scale, heights: Mapping[int, Mapping[str, float]], width: int) -> Chart:
@@ -88,8 +93,9 @@ def columns(caption: str, across: Scale, up: Scale, heights: Mapping[int, Mappin
         for part, value in parts.items():
             bottom, below = frame.y(below), below + value
             told = f"{names}: {part} {value:g}"
-            drawn.append(_rect(left + 1, frame.y(below), right - left - 2, bottom - frame.y(below), f"p-{part}", told))
-    return _chart(caption, HEIGHT, drawn, _of_parts(parts_there))
+            top = frame.y(below)
+            drawn.append(_rect(left + GAP, top, right - left - 2 * GAP, bottom - top, f"p-{part}", told))
+    return _chart(caption, "plot", HEIGHT, drawn, _of_parts(parts_there))
 
 
 @dataclass(frozen=True)
@@ -101,7 +107,7 @@ class _Frame:
     unit: str = ""
 
     def x(self, value: float) -> float:
-        return LEFT + self.across.place(value) * (WIDTH - LEFT - RIGHT)
+        return self.across.place(value) * WIDTH
 
     def y(self, value: float) -> float:
         return HEIGHT - BOTTOM - self.up.place(value) * (HEIGHT - TOP - BOTTOM)
@@ -109,17 +115,19 @@ class _Frame:
     def grid(self) -> Iterator[str]:
         for value, text in self.up.ticks:
             y = self.y(value)
-            yield f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y:.1f}" y2="{y:.1f}"/>'
-            yield _text(LEFT - 8, y + 4, text, "tick", "end")
+            yield f'<line class="grid" x2="{WIDTH}%" y1="{y:.1f}" y2="{y:.1f}"/>'
+            yield _text(0, y + 4, text, "tick", "end", -BESIDE)
         for value, text in self.across.ticks:
             x = self.x(value)
-            yield f'<line class="grid" x1="{x:.1f}" x2="{x:.1f}" y1="{HEIGHT - BOTTOM}" y2="{HEIGHT - BOTTOM + 4}"/>'
-            yield _text(x, HEIGHT - BOTTOM + 18, text, "tick", "end" if x > WIDTH - 40 else "middle")
+            yield f'<line class="grid" x1="{x:.2f}%" x2="{x:.2f}%" y1="{HEIGHT - BOTTOM}" y2="{HEIGHT - BOTTOM + 4}"/>'
+            yield _text(x, HEIGHT - BOTTOM + 18, text, "tick across", "end" if x > NEAR_THE_END else "middle")
 
     def curve(self, line: Line) -> str:
         places = [(p.time, p.mean) for p in line.points]
         places = places * 2 if len(places) == 1 else places  # a line to itself is a dot
-        return f'<polyline class="line {line.style}" points="{self._points(places)}"/>'
+        return (
+            f'<polyline class="line {line.style}" vector-effect="non-scaling-stroke" points="{self._points(places)}"/>'
+        )
 
     def band(self, line: Line) -> str:
         there = [(p.time, p.greatest) for p in line.points]
@@ -137,7 +145,7 @@ class _Frame:
                 yield _rect(x, TOP, self.x(begin + seconds) - x, HEIGHT - TOP - BOTTOM, "stop", title)
 
     def _points(self, places: Iterable[tuple[float, float]]) -> str:
-        return " ".join(f"{self.x(time):.1f},{self.y(value):.1f}" for time, value in places)
+        return " ".join(f"{self.x(time):.2f},{self.y(value):.1f}" for time, value in places)
 
 
 def _at(seconds: float) -> str:
@@ -153,8 +161,8 @@ def _told(line: Line, begin: float, end: float, tell: Tell) -> str:
     return f"{line.name}: {tell(mean)} (at most {tell(max(p.greatest for p in points))})"
 
 
-def _chart(caption: str, height: float, drawn: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
-    head = f'<svg viewBox="0 0 {WIDTH} {height:g}" role="img" aria-label="{escape(caption)}">'
+def _chart(caption: str, kind: str, height: float, drawn: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
+    head = f'<svg class="{kind}" height="{height:g}" overflow="visible" role="img" aria-label="{escape(caption)}">'
     return Chart(caption, Markup(f"{head}{''.join(drawn)}</svg>"), legend)  # all texts in it are escaped
 
 
@@ -162,10 +170,10 @@ def _of_parts(names: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(f"p-{part}", name) for part, name in names.items()]
 
 
-def _text(x: float, y: float, text: str, style: str, anchor: str = "start") -> str:
-    return f'<text class="{style}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'
+def _text(x: float, y: float, text: str, style: str, anchor: str, shift: int = 0) -> str:
+    return f'<text class="{style}" x="{x:.2f}%" dx="{shift}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'
 
 
 def _rect(x: float, y: float, width: float, height: float, style: str, title: str) -> str:
-    place = f'x="{x:.1f}" y="{y:.1f}" width="{max(0.0, width):.1f}" height="{max(0.0, height):.1f}"'
+    place = f'x="{x:.2f}%" y="{y:.1f}" width="{max(0.0, width):.2f}%" height="{max(0.0, height):.1f}"'
     return f'<rect class="{escape(style)}" {place}><title>{escape(title)}</title></rect>'
