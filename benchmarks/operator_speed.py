@@ -120,15 +120,16 @@ async def fairness() -> tuple[float, float]:
 
 async def made(controller: Controller, admin: Admin, gangs: Mapping[str, int]) -> tuple[float, float, int]:
     """Ask for these pods; gives the seconds until the first and the last are there, and what `ask` does."""
-    before = await admin.call("GET", PODS, query={"limit": "1"})
+    version = (await admin.call("GET", PODS, query={"limit": "1"}))["metadata"]["resourceVersion"]
     begun, missing, first = time.perf_counter(), sum(gangs.values()), None
     async with asyncio.timeout(LIMIT_SECONDS), asyncio.TaskGroup() as group:
         asking = group.create_task(controller.ask(admin, gangs))
-        async for event in admin.watch(PODS, before["metadata"]["resourceVersion"], METADATA):
-            missing -= event["type"] == "ADDED"
-            first = first or time.perf_counter() - begun
-            if not missing:
-                break
+        while missing:  # the API server ends a watch that reads too slowly, as where pods come fastest
+            async for event in admin.watch(PODS, version, METADATA):
+                missing -= event["type"] == "ADDED"
+                version, first = event["object"]["metadata"]["resourceVersion"], first or time.perf_counter() - begun
+                if not missing:
+                    break
         last = time.perf_counter() - begun
     return first or 0.0, last, asking.result()
 
