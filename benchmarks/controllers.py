@@ -21,7 +21,7 @@ from typing_extensions import override
 from paceline_core.launch import Role
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT
 from paceline_operator.objects import labels
-from paceline_operator.objects.pods import Subject, pod
+from paceline_operator.objects.pods import PodBuilder, Subject
 from tests.control_plane.admin import TRAININGS, Admin, Object, Refused
 from tests.control_plane.control_plane import DEFINITIONS, PROGRAMS, TOKEN, ControlPlane, flags
 from tests.control_plane.operator_process import CONTEXT, OperatorProcess
@@ -224,7 +224,7 @@ class BareClient(Controller):
         if same_pods:
             _, training = Paceline().resource("large", 1000)
             training["metadata"] |= {"namespace": NAMESPACE, "uid": "of-nobody"}
-            self._pod = pod(Subject.of(training), Role.WORKER, 0, 0, 0)
+            self._pod = PodBuilder(Subject.of(training), Role.WORKER, 0).pod(0)
             del self._pod["metadata"]["ownerReferences"]  # or the garbage collector takes them
 
     @override

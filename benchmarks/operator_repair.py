@@ -15,8 +15,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import psutil
-
 from benchmarks.controllers import template
 from benchmarks.operator_speed import METADATA
 from paceline_operator.objects import labels
@@ -24,7 +22,7 @@ from tests.control_plane.admin import TRAININGS, Admin, Object
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.kubelet import Kubelet, path
 from tests.control_plane.operated import nodes
-from tests.control_plane.operator_process import LONGEST, OperatorProcess
+from tests.control_plane.operator_process import OperatorProcess
 
 NAMESPACE = "repair"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
@@ -112,13 +110,12 @@ class Cluster:
         return sum(map(float, REQUESTS.findall(await self.admin.text("/metrics"))))
 
     def mib(self) -> float:
-        """Memory of the operator's process."""
-        return psutil.Process(self.operator.pid).memory_info().rss / 2**20
+        """The most memory that the operator's process has taken."""
+        return self.operator.most_bytes / 2**20
 
     def longest_stop(self) -> str:
         """Of the operator's event loop."""
-        found = [float(it) for it in re.findall(rf"{LONGEST} ([\d.]+) ms", self.operator.log)]
-        return f"{max(found):.0f} ms" if found else "below 50 ms"
+        return f"{max(self.operator.stops):.0f} ms" if self.operator.stops else "below 50 ms"
 
 
 @asynccontextmanager

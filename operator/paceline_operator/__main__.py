@@ -7,24 +7,28 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from operator import call
 from urllib.request import getproxies_environment
 
 from kubernetes.aio import client, config
 
-from paceline_operator import deep_json, garbage_collection, handlers
+from paceline_operator import garbage_collection, handlers
+from paceline_operator.kubernetes_api import deep_json
+from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT, LISTED, Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership, run_as_leader
-from paceline_operator.kubernetes_api.list_watch import ListWatch
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
-from paceline_operator.kubernetes_api.watch_health import Health
 from paceline_operator.observability import http_pages
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.reconcile import Reconciler
 from paceline_operator.settings import Settings, read
-from paceline_operator.workqueue import Work, WorkQueue
+from paceline_operator.watches.list_watch import ListWatch
+from paceline_operator.watches.training_cache import TrainingCache
+from paceline_operator.watches.watch_health import Health
+from paceline_operator.workqueue import WorkQueue
 
+Lead = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]  # calls the work when this process is to do it
 WATCHES = 10  # and what is read beside writes
 LIST_SECONDS = 30.0  # for the first list of pods
 log = logging.getLogger("paceline.operator")
@@ -58,12 +62,12 @@ async def _run(settings: Settings) -> int:
     asked.client_session_kwargs = {
         "trust_env": bool(getproxies_environment())
     }  # else each call would look for them anew
-    async with client.ApiClient(asked) as api, client.ApiClient(asked) as api_of_lease:  # which writes must not hold up
+    connect = partial(client.ApiClient, asked)  # which may read all authorities of the machine
+    async with await asyncio.to_thread(connect) as api, await asyncio.to_thread(connect) as api_of_lease:
         runner = await http_pages.serve(settings.web, metrics, health)
         cluster = Cluster(api, metrics, leadership.holds)
-        work = asyncio.create_task(
-            _begin(api_of_lease, settings, leadership, lambda: _work(cluster, settings, health, metrics, stop))
-        )
+        lead: Lead = partial(run_as_leader, api_of_lease, settings, leadership) if settings.leader_election else call
+        work = asyncio.create_task(_work(cluster, settings, health, metrics, stop, lead))
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait({work, stopped}, return_when=asyncio.FIRST_COMPLETED)
         ended = work.done() and not stop.is_set()
@@ -76,28 +80,28 @@ async def _run(settings: Settings) -> int:
     return 1 if ended else 0
 
 
-async def _begin(
-    api: client.ApiClient, settings: Settings, leadership: Leadership, work: Callable[[], Awaitable[None]]
+async def _work(
+    cluster: Cluster, settings: Settings, health: Health, metrics: Metrics, stop: asyncio.Event, lead: Lead
 ) -> None:
-    """Work at once, or while this process holds the lease."""
-    if settings.leader_election:
-        await run_as_leader(api, settings, leadership, work)
-    else:
-        await work()
-
-
-async def _work(cluster: Cluster, settings: Settings, health: Health, metrics: Metrics, stop: asyncio.Event) -> None:
-    """Watch, poll, resync and reconcile until cancelled, or until one of them breaks."""
+    """Watch from the start, and reconcile as the leader, until cancelled. Raises what breaks, and at a lost lease."""
     queue: WorkQueue[Key] = WorkQueue(lambda key: key.namespace)
-    poller = StatusPoller(settings.poll_seconds, queue.add)
-    series = TrainingSeries()
-    metrics.registry.register(series)
-    metrics.became_leader()
+    poller, series = StatusPoller(settings.poll_seconds, queue.add), TrainingSeries()
     cache, soon = TrainingCache(), asyncio.Event()
     reconciler = Reconciler(cluster, cache, poller, settings, metrics, series)
-    log.info("looking after trainings in %s", settings.watch or "all namespaces")
+
+    async def reconcile() -> None:
+        metrics.registry.register(series)
+        metrics.became_leader()
+        log.info("looking after trainings in %s", settings.watch or "all namespaces")
+        await _until_known(cluster, cache, settings)
+        standing_by.cancel()
+        await asyncio.wait({standing_by})
+        for key in cache.known():
+            queue.add(key)
+        await queue.run(metrics.measured("training", reconciler.reconcile))
+
     async with asyncio.TaskGroup() as group:
-        group.create_task(_reconcile(queue, cache, metrics.measured("training", reconciler.reconcile)))
+        standing_by = group.create_task(queue.run(lambda _: asyncio.sleep(0)))  # or keys would pile up for weeks
         group.create_task(poller.run())
         group.create_task(handlers.resync(cluster, cache, reconciler.owned_objects, queue, health, settings, soon))
         told = partial(handlers.pod_changed, queue, cache, health)
@@ -106,14 +110,27 @@ async def _work(cluster: Cluster, settings: Settings, health: Health, metrics: M
             changed = partial(handlers.owned_changed, queue, cache, reconciler.owned_objects, kind)
             group.create_task(ListWatch(cluster, kind, settings.watch, changed, soon.set).run())
         group.create_task(handlers.watch(cluster, queue, cache, health, settings, stop))
+        await lead(reconcile)
+        raise RuntimeError("the lease was lost")
 
 
-async def _reconcile(queue: WorkQueue[Key], cache: TrainingCache, work: Work[Key]) -> None:
-    """Begin when all pods are known: until then each training costs a list of its own."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(LIST_SECONDS):
-            await cache.pods_listed.wait()
-    await queue.run(work)
+async def _until_known(cluster: Cluster, cache: TrainingCache, settings: Settings) -> None:
+    """Wait until all pods are known: until then each training costs a list of its own.
+
+    A standby knows them, but its watches may not yet have told of what the leader did last: versions show that.
+    """
+    if not cache.pods_listed.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIST_SECONDS):
+                await cache.pods_listed.wait()
+        return
+    try:
+        trainings, pods, *versions = await cluster.versions(settings.watch)
+        behind = cache.missed({**trainings, **pods}, *versions)
+    except TEMPORARY_ERRORS:
+        behind = cache.known()
+    for key in behind:
+        cache.read_again(key)
 
 
 if __name__ == "__main__":

@@ -17,10 +17,10 @@ from paceline_operator.kubernetes_api.certificate_rotation import CertificateRot
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.concurrent_calls import for_each
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
-from paceline_operator.objects import labels, pods
-from paceline_operator.objects.pods import Subject
+from paceline_operator.objects import labels
+from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.settings import Settings
+from paceline_operator.watches.training_cache import TrainingCache
 
 
 class Applier:
@@ -48,11 +48,7 @@ class Applier:
             secret, trusted = self.certificates.last_seen(subject), any(p.phase == "Running" for p in it.current)
             await self.owned_objects.create(subject, secret, runs=it.state.formed, trusted=trusted)
             await self.certificates.update(training, subject, it.now)  # they may have ended in a suspension
-            _, refused = await for_each(
-                decision.create, lambda replica: self._create(subject, it, *replica), stops=True
-            )
-            if refused is not None:
-                raise refused
+            await self._create_all(subject, it, decision.create)
         elif it.pods and it.state.result is None:
             await self.owned_objects.update(subject)
         if isinstance(problem, CallFailed):  # now: the others are replaced all the same
@@ -66,13 +62,23 @@ class Applier:
         self.owned_objects.forget(key)
         self.certificates.forget(key)
 
-    async def _create(self, subject: Subject, it: Observed, role: Role, ordinal: int) -> None:
-        replica = labels.replica_name(role, ordinal)
-        pod = pods.pod(
-            subject, role, ordinal, it.state.attempt, it.state.incarnation(replica, it.now), resumption.resumes(it),
-            in_place=role is Role.COORDINATOR and it.coordinator_was_lost, rehearses=resumption.rehearses(it),
-            failures=it.state.in_a_row(replica),
-        )  # fmt: skip
+    async def _create_all(self, subject: Subject, it: Observed, replicas: Sequence[tuple[Role, int]]) -> None:
+        how = {"resumes": resumption.resumes(it), "rehearses": resumption.rehearses(it)}
+        in_place = Role.COORDINATOR if it.coordinator_was_lost else None
+        roles = {role for role, _ in replicas}
+        builders = {
+            role: PodBuilder(subject, role, it.state.attempt, in_place=role is in_place, **how) for role in roles
+        }
+
+        def pod(role: Role, ordinal: int) -> Object:
+            replica = labels.replica_name(role, ordinal)
+            return builders[role].pod(ordinal, it.state.incarnation(replica, it.now), it.state.in_a_row(replica))
+
+        _, refused = await for_each(replicas, lambda replica: self._create(subject, pod(*replica)), stops=True)
+        if refused is not None:
+            raise refused
+
+    async def _create(self, subject: Subject, pod: Object) -> None:
         made = await self._cluster.create_pod(pod)
         if made is None:
             name = pod["metadata"]["name"]

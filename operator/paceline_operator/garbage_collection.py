@@ -16,6 +16,7 @@ OFTEN = (700, 10, 3)  # Python's own thresholds, but for the last: three times a
 
 def keep_short() -> None:
     """From now on, in this process."""
+    gc.freeze()  # what was imported
     gc.set_threshold(*OFTEN)
     gc.callbacks.append(ShortCollections())
 

@@ -10,13 +10,14 @@ from typing import Any
 import kopf
 
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
-from paceline_operator.kubernetes_api.cluster import CONNECT_SECONDS, PART, WATCH_SECONDS, Cluster, Key, Object
-from paceline_operator.kubernetes_api.list_watch import is_cancelled
+from paceline_operator.kubernetes_api.cluster import PART, Cluster, Key, Object
+from paceline_operator.kubernetes_api.http_client import CONNECT_SECONDS, WATCH_SECONDS
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
-from paceline_operator.kubernetes_api.watch_health import Health, WatchHealth
 from paceline_operator.objects import labels
 from paceline_operator.settings import Settings
+from paceline_operator.watches.list_watch import is_cancelled
+from paceline_operator.watches.training_cache import TrainingCache
+from paceline_operator.watches.watch_health import Health, WatchHealth
 from paceline_operator.workqueue import WorkQueue
 
 log = logging.getLogger("paceline.operator")

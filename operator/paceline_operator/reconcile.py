@@ -24,7 +24,6 @@ from paceline_operator.kubernetes_api.api_errors import (
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.kubelet import KubeletWarnings
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
 from paceline_operator.objects import labels
 from paceline_operator.objects.labels import MANAGER
 from paceline_operator.objects.pods import Subject
@@ -33,6 +32,7 @@ from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.settings import Settings
 from paceline_operator.status_writer import StatusWriter
 from paceline_operator.validate import Validator
+from paceline_operator.watches.training_cache import TrainingCache
 
 STEPS = 10  # at once: what failed is recorded, then deleted, then made anew
 SOON_SECONDS = 1.0
@@ -96,6 +96,8 @@ class Reconciler:
         decision, refusal, pause = await _apart(items, decide, it), None, None
         if not is_read and (again := await self._look_again(key, it, decision)) is not None:
             return again
+        if decision.may_be_premature(it) and await self._poller.ask_first(key):
+            return 0.0  # as an operator that has just begun: workers that are gone may have been done
         if decision.state == state:
             try:
                 if await self._applier.apply(training, subject, it, decision, earlier):
@@ -123,7 +125,7 @@ class Reconciler:
         lost = decision.state.lost_pods - it.state.lost_pods
         if self._bursts.goes_on(key, lost):
             return QUIET_SECONDS
-        if decision.cannot_be_undone(it.state) or (lost and await self._is_a_server_lost(key, it)):
+        if decision.may_be_premature(it) or (lost and await self._is_a_server_lost(key, it)):
             self._cache.read_again(key)
             return 0.0
         return None
@@ -152,6 +154,8 @@ class Reconciler:
     async def _read(self, key: Key) -> None:
         """Ask the API server for the training and its pods."""
         before, training = self._cache.training(key), await self._cluster.training(key)
+        if training is None and before is None and not self._cache.pods(key):
+            return
         found, listed = set[str](), 0  # nothing else is kept: 10,000 pods take 500 MB
         async for part, version in self._cluster.in_parts("Pod", key.namespace, labels.selector(key.name)):
             for pod in part:  # now, so that no step has much to do

@@ -11,13 +11,14 @@ from paceline_operator.kubernetes_api.api_errors import (
 )
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.news import news
 from paceline_operator.observability.training_series import TrainingSeries
+from paceline_operator.watches.training_cache import TrainingCache
 
 WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
 WRITES_A_SECOND = 10.0  # and so many such writes for all trainings: one costs the API server 6 ms
+IDLE_WRITES_A_SECOND = 0.25  # where only time has passed, which the next write accounts for all the same
 FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
 COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
 MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
@@ -62,7 +63,8 @@ class StatusWriter:
     def _interval(self, before: Object, after: Object) -> float:
         """Seconds after the last write at which this change is due."""
         if _without(after, FIGURES) == _without(before, FIGURES):
-            return max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
+            is_idle = {**after, "goodput": None} == {**before, "goodput": None}
+            return max(WRITE_SECONDS, self._poller.followed / (IDLE_WRITES_A_SECOND if is_idle else WRITES_A_SECOND))
         is_large = after.get("attemptWorkers", 0) >= MANY_WORKERS
         return COUNT_SECONDS if is_large and _without(after, COUNTS) == _without(before, COUNTS) else 0.0
 

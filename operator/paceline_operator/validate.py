@@ -1,5 +1,6 @@
 """Validates a training once for each generation; an invalid one fails, or is left alone if it has begun."""
 
+import asyncio
 import time
 from collections.abc import Sequence
 
@@ -26,19 +27,12 @@ class Validator:
 
     async def subject(self, training: Object) -> Subject | None:
         """The training as a model; None, with a condition that says why, when it cannot be run as it is written."""
-        metadata, wrong = training["metadata"], list[str]()
-        key = Key.of(training)
+        metadata, key = training["metadata"], Key.of(training)
         made_of = (metadata["uid"], metadata["generation"], training.get("status", {}).get("scalings", 0))
         known = self._subjects.get(key)
         if known is not None and known[0] == made_of:
             return known[1]
-        try:
-            subject = Subject.of(training)
-            wrong = pods.problems(subject)
-        except SpecError as error:
-            subject, wrong = None, list(error.problems)
-        except (KeyError, TypeError, AttributeError, ValueError, RecursionError) as error:
-            subject, wrong = None, [f"a pod template cannot be read: {type(error).__name__}: {error}"]
+        subject, wrong = await asyncio.to_thread(_checked, training)  # it may be a megabyte
         if subject is not None and not wrong:
             self._subjects[key] = made_of, subject
             return subject
@@ -77,6 +71,17 @@ class Validator:
         now, before, generation = time.time(), training["status"], training["metadata"]["generation"]
         phase, wrong = before.get("phase", "Pending"), [*problems, LEFT_ALONE]
         await self._writer.write(training, status.refused(generation, now, before, "InvalidSpec", wrong, phase), now)
+
+
+def _checked(training: Object) -> tuple[Subject | None, list[str]]:
+    """The training as a model, if it can be read, and what is wrong with it."""
+    try:
+        subject = Subject.of(training)
+        return subject, pods.problems(subject)
+    except SpecError as error:
+        return None, list(error.problems)
+    except (KeyError, TypeError, AttributeError, ValueError, RecursionError) as error:
+        return None, [f"a pod template cannot be read: {type(error).__name__}: {error}"]
 
 
 def _goes_on(training: Object) -> bool:

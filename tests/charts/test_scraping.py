@@ -10,11 +10,10 @@ import pytest
 import yaml
 
 from paceline_core.launch import Role
-from paceline_operator.objects import pods
 from paceline_operator.objects.pods import METRICS_PORT, Object
 from tests.charts.test_chart import CHART, of_kind, render
 from tests.charts.test_monitoring import on, only, snippet
-from tests.operator.builders import a_spec, a_subject
+from tests.operator.builders import a_spec, a_subject, built_pod
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="needs promtool, from Debian's package prometheus"
@@ -50,7 +49,7 @@ def a_pod(role: Role, ordinal: int, level: str = "Auto", phase: str = "Running")
     raw = a_spec(observability={"level": level})
     raw["workers"]["processesPerReplica"] = PROCESSES
     raw["workers"]["template"]["spec"]["containers"] += [SIDECAR, PORTLESS]
-    pod = pods.pod(a_subject(raw), role, ordinal, 1, 0)
+    pod = built_pod(a_subject(raw), role, ordinal, 1, 0)
     return {**pod, "spec": {**pod["spec"], "nodeName": "node-1"}, "status": {"phase": phase}}
 
 

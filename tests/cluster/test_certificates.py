@@ -9,7 +9,7 @@ import pytest
 
 from paceline_core.launch import Role
 from paceline_credentials import Authority
-from paceline_operator.objects import credentials, labels, pods
+from paceline_operator.objects import credentials, labels, owned
 from paceline_operator.objects.pods import Subject
 from tests.cluster.conftest import Trainings, container_of, kubectl, training, wait_for
 
@@ -41,7 +41,7 @@ def old_secret(manifest: dict[str, Any]) -> dict[str, Any]:
     """The Secret of this training, as if it had been made some time ago."""
     subject = Subject.of(manifest)
     authority = Authority(subject.name, SECONDS, time.time() - OLD)
-    return pods.secret(subject, authority.issue(credentials.servers(subject.spec), credentials.workers(subject.spec)))
+    return owned.secret(subject, authority.issue(credentials.servers(subject.spec), credentials.workers(subject.spec)))
 
 
 def test_new_certificates_reach_pods_that_train(trainings: Trainings) -> None:

@@ -5,6 +5,7 @@ import ctypes
 import gc
 import multiprocessing
 import os
+import re
 import signal
 import sys
 import time
@@ -65,6 +66,17 @@ class OperatorProcess:
     def exit_code(self) -> int | None:
         """None while it runs."""
         return self._process.exitcode if self._process is not None else None
+
+    @property
+    def most_bytes(self) -> int:
+        """The most memory that the process which runs has taken."""
+        (kib,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.pid}/status").read_text())
+        return 1024 * int(kib)
+
+    @property
+    def stops(self) -> list[float]:
+        """Milliseconds for which one step held up the event loop, where that was long."""
+        return [float(it) for it in re.findall(rf"{LONGEST} ([\d.]+) ms", self.log)]
 
     @property
     def log(self) -> str:

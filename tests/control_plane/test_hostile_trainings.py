@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import pytest
@@ -21,7 +22,9 @@ from tests.operator.builders import a_spec
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("deep_recursion")]
 EACH = 4  # trainings of each kind
 HONEST_SECONDS = 10.0  # for its whole life, which takes 1 to 3 s alone and 3 to 4 s among the others: 2 CPUs serve all
-DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 1000
+TURNS, AS_IF_ALONE = 5, 1.5  # times the life of one that has an operator for itself
+DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 2000
+HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
 EVENT_SECONDS = 0.02  # between two events of one
 PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time left for anybody is not tested here
 
@@ -95,7 +98,7 @@ async def fails(it: Hostile) -> None:
 
 
 async def warns(it: Hostile) -> None:
-    """There are a thousand events about a pod that does not begin."""
+    """There are thousands of events about a pod that does not begin."""
     await it.begin()
     for turn in range(EVENTS):
         if it.over:
@@ -124,22 +127,59 @@ async def live(it: Operated, name: str) -> float:
 @pytest.mark.sweep
 @pytest.mark.long_form  # it measures time
 def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
+    """The hostile ones take processors and API server too. So it takes turns with one whose operator is its own."""
+
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("hostile") as it:
-            alone = await live(it, "alone")
+        async with (
+            nodes(plane, tmp_path) as all_nodes,
+            all_nodes.operated("hostile") as it,
+            all_nodes.operated("apart") as apart,
+        ):
+            alone = median([await live(it, f"alone-{turn}") for turn in range(3)])
             longest = "x" * 40  # 48 are allowed
             names = {f"{name}-{n}-{longest}"[:48]: what for name, what in KINDS.items() for n in range(EACH)}
             hostile = {Hostile(it, "Asynchronous", name=name): what for name, what in names.items()}
             tasks = [asyncio.create_task(what(training)) for training, what in hostile.items()]
             try:
                 await asyncio.sleep(2)  # until they are at their worst
-                among = await live(it, "among")
+                lives = [[await live(where, f"honest-{turn}") for where in (it, apart)] for turn in range(TURNS)]
             finally:
                 for training in hostile:
                     training.over = True
                 await asyncio.gather(*tasks)
-            print(f"alone {alone:.1f} s, among {len(hostile)} hostile ones {among:.1f} s")
-            assert among < HONEST_SECONDS
+            among, beside = map(median, zip(*lives, strict=True))
+            print(
+                f"alone {alone:.2f} s; among {len(hostile)} hostile ones {among:.2f} s, apart {beside:.2f} s: {lives}"
+            )
+            assert max(seconds for seconds, _ in lives) < HONEST_SECONDS
+            assert among < AS_IF_ALONE * beside
+
+    asyncio.run(main())
+
+
+@pytest.mark.sweep
+@pytest.mark.long_form  # it takes the API server a minute
+def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlane, tmp_path: Path) -> None:
+    """Its pods are 120 MB together, and a new operator lists them."""
+
+    def change(training: Object) -> None:
+        workers = training["spec"]["workers"]
+        workers["replicas"], workers["template"]["spec"]["schedulerName"] = HUGE_PODS, "nobody"
+        workers["template"]["spec"]["containers"][0]["args"] = [f"{n:020}" for n in range(HUGE_BYTES // 24)]
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("huge", RESYNC_SECONDS="60") as it:
+            hostile = Hostile(it, "Asynchronous", name="huge")
+            await hostile.begin(change)
+            await hostile.until(lambda status: status["formed"], "all pods")
+            most = [it.operator.most_bytes]
+            it.operator.end()
+            it.operator.start()
+            await live(it, "honest")
+            most.append(it.operator.most_bytes)
+            print(f"at most {max(most) / 1e6:.0f} MB; stops of the loop: {it.operator.stops}")
+            await hostile.delete()
+            assert max(most) < MOST_BYTES
 
     asyncio.run(main())
 

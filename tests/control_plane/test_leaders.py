@@ -42,10 +42,8 @@ class Recorder:
 
 
 @asynccontextmanager
-async def two(
-    plane: ControlPlane, it: Nodes, folder: Path
-) -> AsyncIterator[tuple[Operated, OperatorProcess, Recorder]]:
-    """The one that works, and the one that waits."""
+async def two(plane: ControlPlane, it: Nodes, folder: Path) -> AsyncIterator[tuple[Operated, Proxy, Recorder]]:
+    """The one that works, and the proxy of the one that waits."""
     recorder, second = Recorder(), Proxy(plane)
     async with second.serving():
         plane.write_kubeconfig(folder / "second.kubeconfig", second.url)
@@ -58,7 +56,7 @@ async def two(
             other.start()
             await until(lambda: _asks(second), "the second operator to wait")
             try:
-                yield first, other, recorder
+                yield first, second, recorder
             finally:
                 other.end()
 
@@ -88,6 +86,36 @@ def test_another_takes_the_place_of_a_leader(
             assert taken < limit
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("deaf", [False, True], ids=["warm", "its watches are behind"])
+def test_a_standby_knows_the_trainings_and_finds_out_what_it_missed(
+    plane: ControlPlane, tmp_path: Path, deaf: bool
+) -> None:
+    async def untold(*_: object) -> None:
+        """No event comes through."""
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as it, two(plane, it, tmp_path) as (first, second, recorder):
+            training = Life(first, "Asynchronous")
+            await until(lambda: _resyncs(second), "the standby to know all")
+            second.event_faults += [untold] * deaf
+            await training.lose_all()
+            pods = {pod["metadata"]["uid"] for pod in training.pods()}
+            assert "second" not in {name for name, *_ in recorder.writes}
+            first.operator.end(signal.SIGTERM)
+            second.event_faults.clear()
+            await training.lose_a_worker()
+            assert (await training.status())["attempt"] == 1
+            assert len(pods - {pod["metadata"]["uid"] for pod in training.pods()}) == 1
+            assert deaf or not second.asked["GET distributedtrainings digits"]
+            first.operator.start()
+
+    asyncio.run(main())
+
+
+async def _resyncs(proxy: Proxy) -> bool:
+    return proxy.asked["GET networkpolicies"] > 1
 
 
 def test_a_leader_that_stood_still_writes_nothing_when_it_goes_on(plane: ControlPlane, tmp_path: Path) -> None:

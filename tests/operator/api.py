@@ -18,13 +18,13 @@ from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.kubernetes_api import status_poller
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
-from paceline_operator.kubernetes_api.watch_health import Health
 from paceline_operator.objects import labels
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.reconcile import Reconciler
 from paceline_operator.settings import Settings
+from paceline_operator.watches.training_cache import TrainingCache
+from paceline_operator.watches.watch_health import Health
 from tests.operator.builders import a_spec
 
 KEY = Key("team", "digits")
@@ -215,7 +215,7 @@ class Api:
         if self.silent:
             return failure(500, "InternalError", "the etcd of events is gone")
         uid = request.query["fieldSelector"].partition("=")[2]
-        return web.json_response({"items": [e for e in self.pod_events if e["involvedObject"]["uid"] == uid]})
+        return self._list(e for e in self.pod_events if e["involvedObject"]["uid"] == uid)
 
     def _other(
         self, method: str, there: dict[str, Object], path: list[str], body: Any, dry_run: bool = False

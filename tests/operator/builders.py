@@ -8,7 +8,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.decision import DecisionSettings, Observed, pods_of
 from paceline_operator.decisions.observe import End, Pod
 from paceline_operator.decisions.persisted_state import PersistedState
-from paceline_operator.objects.pods import Subject
+from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.observability.metrics import Metrics
 
 NOW = 1_000_000.0
@@ -31,6 +31,13 @@ def a_spec(workers: int = 2, servers: int = 1, strategy: str = "Synchronous", **
 def a_subject(raw: dict[str, Any] | None = None) -> Subject:
     raw = raw or a_spec()
     return Subject("digits", "team", UID, TrainingSpec.model_validate(raw), raw)
+
+
+def built_pod(
+    subject: Subject, role: Role, ordinal: int, attempt: int, incarnation: int, resumes: bool = False, **more: bool
+) -> dict[str, Any]:
+    """One pod, as the operator sends it."""
+    return PodBuilder(subject, role, attempt, resumes, **more).pod(ordinal, incarnation)
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float | None:

@@ -20,10 +20,10 @@ from paceline_operator.kubernetes_api import leader_election
 from paceline_operator.kubernetes_api.api_errors import CallFailed
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
-from paceline_operator.kubernetes_api.watch_health import Health
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.settings import Settings
+from paceline_operator.watches.training_cache import TrainingCache
+from paceline_operator.watches.watch_health import Health
 from paceline_operator.workqueue import WorkQueue
 from tests.operator.api import KEY, Api, Operator, run
 

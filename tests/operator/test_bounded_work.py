@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 from collections import Counter
 
 import pytest
@@ -9,9 +10,10 @@ from kubernetes.aio import client
 
 from paceline_operator import failure_bursts, status_writer, workqueue
 from paceline_operator.failure_bursts import FailureBursts
+from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.objects import labels
 from paceline_operator.workqueue import WorkQueue
-from tests.operator.api import KEY, Api, Operator, finished, run, running
+from tests.operator.api import KEY, Api, Operator, answer, finished, run, running
 
 
 def watched(api: Api, operator: Operator, *names: str) -> None:
@@ -149,3 +151,45 @@ def test_a_namespace_whose_work_hangs_leaves_workers_to_others() -> None:
         await asyncio.gather(working, return_exceptions=True)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("step", "writes"), [(10, 0), (11, 1)], ids=["idle", "it has made a step"])
+def test_of_many_trainings_time_alone_is_seldom_written(
+    step: int, writes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
+    monkeypatch.setattr(status_writer, "WRITES_A_SECOND", math.inf)
+    monkeypatch.setattr(StatusPoller, "followed", 1000)
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create()
+        await running(api, operator, step=10)
+        before, known = api.writes, operator.progress
+        api.answer = answer(step, goodput={"productive": 5.0, "lost": {}})
+        await operator.ask(lambda: operator.progress is not known)
+        await operator.reconcile(1)
+        assert api.writes - before == writes
+
+    run(test)
+
+
+def test_no_pods_are_listed_for_a_training_that_ends_well_and_is_deleted() -> None:
+    """Such a list costs the API server as much as there are pods in the namespace."""
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create()
+        await running(api, operator)
+        api.calls.clear()
+        api.end(*api.pods)
+        watched(api, operator, *api.pods)
+        await operator.reconciler.reconcile(KEY)
+        assert api.status()["phase"] == "Succeeded"
+        operator.cache.tell_training(KEY, api.trainings.pop(KEY), gone=True)
+        for pod in operator.cache.pods(KEY):
+            operator.cache.tell_pod(KEY, pod, gone=True)
+        await operator.reconciler.reconcile(KEY)
+        assert ("GET", "pods") not in api.calls
+
+    run(test)

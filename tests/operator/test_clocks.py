@@ -8,9 +8,9 @@ from kubernetes.aio import client
 from paceline_core.launch import Role
 from paceline_operator.decisions import observe, pod_failures
 from paceline_operator.decisions.persisted_state import text
-from paceline_operator.kubernetes_api.training_cache import TrainingCache
 from paceline_operator.objects import labels
 from paceline_operator.objects.labels import INCARNATION
+from paceline_operator.watches.training_cache import TrainingCache
 from tests.operator.api import KEY, Api, Operator, run, running
 from tests.operator.builders import NOW, UID, Scene, a_spec
 from tests.operator.test_decide import settle

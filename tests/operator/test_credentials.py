@@ -8,7 +8,7 @@ from cryptography import x509
 
 import paceline_credentials
 from paceline_core.launch import Role
-from paceline_operator.objects import credentials, pods
+from paceline_operator.objects import credentials, owned, pods
 from tests.operator.builders import a_spec, a_subject
 
 MIB = 1 << 20
@@ -48,7 +48,7 @@ def test_each_process_is_named_by_the_certificate_of_its_pod(replicas: int, proc
 
 def test_a_secret_holds_the_certificates_of_ten_thousand_pods() -> None:
     subject = with_workers(10_000, 8)
-    data = pods.secret(subject, issued(subject))["data"]
+    data = owned.secret(subject, issued(subject))["data"]
     assert sum(len(base64.b64decode(text)) for text in data.values()) < MIB
     for pod in (0, 4321, 9999):
         assert {item["key"] for item in credentials.items(subject.spec, Role.WORKER, pod)} <= data.keys()

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline_operator.deep_json import KEPT_LEVELS, Decoder, cut
+from paceline_operator.kubernetes_api.deep_json import KEPT_LEVELS, Decoder, cut
 
 TEXTS = st.text('{}[]"\\,:aä\n', max_size=6)
 VALUES = st.recursive(st.none() | st.integers() | TEXTS, lambda it: st.lists(it) | st.dictionaries(TEXTS, it))

@@ -4,11 +4,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from kubernetes.aio import client
 
 from paceline_core.launch import Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import NEEDLESS_SECONDS
 from paceline_operator.decisions.observe import End
+from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import Scene, a_spec
 from tests.operator.test_decide import names, settle
 
@@ -119,3 +121,17 @@ def test_one_whose_node_vanished_then_is_not_waited_for_for_ever() -> None:
     settle(scene)
     assert scene.state.result == "Succeeded"
     assert [p.replica for p in decide(scene.observed).kill] == ["worker-1"]
+
+
+@pytest.mark.parametrize(("done", "phase"), [(True, "Running"), (False, "Failed")])
+def test_a_new_operator_asks_the_training_before_it_applies_a_deadline(done: bool, phase: str) -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        api.create(runPolicy={"activeDeadlineSeconds": 500})
+        await running(api, Operator(found))
+        api.end("digits-worker-0", "digits-worker-1", code=137)
+        api.answer["workers"] = [{**it, "done": done} for it in api.answer["workers"]]
+        api.age(1000)
+        await Operator(found).reconcile()
+        assert api.status()["phase"] == phase
+
+    run(test)

@@ -7,9 +7,9 @@ import aiohttp
 import pytest
 from kubernetes.aio import client
 
-from paceline_operator.kubernetes_api.watch_health import Health
 from paceline_operator.observability import http_pages
 from paceline_operator.observability.metrics import Metrics
+from paceline_operator.watches.watch_health import Health
 from tests.operator.api import Api, Operator, answer, run, running
 
 

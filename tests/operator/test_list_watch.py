@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from paceline_operator.kubernetes_api import cluster, list_watch
+from paceline_operator.kubernetes_api import http_client
 from paceline_operator.kubernetes_api.cluster import PART, Cluster
-from paceline_operator.kubernetes_api.list_watch import ListWatch
+from paceline_operator.kubernetes_api.http_client import PAGE_BYTES
 from paceline_operator.observability.metrics import Metrics
+from paceline_operator.watches import list_watch
+from paceline_operator.watches.list_watch import ListWatch
 from tests.operator.api import Object, failure, serving_at
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -165,7 +167,7 @@ def test_a_watch_of_a_quiet_cluster_begins_anew_at_once_and_without_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A pause after each silence would grow, and a pod that fails in it would be seen 15 s late."""
-    monkeypatch.setattr(cluster, "SILENT_SECONDS", 0.01)
+    monkeypatch.setattr(http_client, "SILENT_SECONDS", 0.01)
     monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 600.0)
     watches = asyncio.Queue[None]()
 
@@ -214,3 +216,23 @@ def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch
         assert [type(it) for it in await asyncio.gather(watching, return_exceptions=True)] == [asyncio.CancelledError]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("size", [PAGE_BYTES // 10, PAGE_BYTES + 1], ids=["large", "larger than a page"])
+def test_large_pods_are_listed_a_few_at_a_time_and_small_ones_after_them_many(size: int) -> None:
+    pods = [a_pod(str(n), n) | {"spec": "x" * size * (n < 12)} for n in range(500)]
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        first = int(request.query.get("continue", "0"))
+        after = first + int(request.query["limit"])
+        metadata = {"resourceVersion": "1", "continue": str(after) if after < len(pods) else ""}
+        return web.json_response({"metadata": metadata, "items": pods[first:after]})
+
+    async def main() -> list[list[Object]]:
+        async with serving_at(handle) as api:
+            return [items async for items, _ in Cluster(api, Metrics()).in_parts("Pod", None)]
+
+    pages = asyncio.run(main())
+    assert [pod for page in pages for pod in page] == [a_pod(str(n), n) for n in range(len(pods))]
+    assert len(pages[0]) <= max(1, PAGE_BYTES // size)
+    assert max(map(len, pages)) == PART

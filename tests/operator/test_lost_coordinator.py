@@ -5,8 +5,7 @@ import pytest
 from paceline_core.launch import Launch, Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import Trouble
-from paceline_operator.objects import pods
-from tests.operator.builders import NOW, Scene, a_spec, a_subject
+from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
 from tests.operator.test_decide import names, settle
 
 EVERYTHING = ["coordinator-0", "worker-0", "worker-1"]
@@ -89,7 +88,7 @@ def test_one_to_which_nobody_comes_back_because_all_had_ended_is_not_waited_for_
 
 @pytest.mark.parametrize("in_place", [True, False])
 def test_it_is_told_whether_it_takes_anothers_place(in_place: bool) -> None:
-    made = pods.pod(a_subject(a_spec(strategy="AllReduce")), Role.COORDINATOR, 0, 0, int(NOW), in_place=in_place)
+    made = built_pod(a_subject(a_spec(strategy="AllReduce")), Role.COORDINATOR, 0, 0, int(NOW), in_place=in_place)
     variables = {it["name"]: it.get("value", "") for it in made["spec"]["containers"][0]["env"]}
     launch = Launch.from_environment(variables)
     assert launch is not None

@@ -214,7 +214,7 @@ def test_errors_are_counted_where_they_happen() -> None:
         counted = "paceline_operator_reconcile_errors_total"
         assert value(operator.metrics, counted, handler="training", reason="CallFailed") == 1
         async with client.ApiClient(client.Configuration(host="http://127.0.0.1:9")) as nobody:
-            operator.cluster._api = nobody
+            operator.cluster._http._api = nobody
             with pytest.raises(aiohttp.ClientError):
                 await operator.reconcile(1)
         assert errors("none") == 1

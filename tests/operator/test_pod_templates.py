@@ -9,9 +9,9 @@ from kubernetes.aio import client
 
 from paceline_core.launch import Role
 from paceline_operator.kubernetes_api.api_errors import ObjectRefused
-from paceline_operator.objects import pods, quantity
+from paceline_operator.objects import quantity
 from tests.operator.api import Api, Operator, run
-from tests.operator.builders import a_spec, a_subject
+from tests.operator.builders import a_spec, a_subject, built_pod
 
 TEMPLATE = "workers.template"
 CONTAINER = {"name": "trainer", "image": "example/image:1", "command": ["python", "train.py"]}
@@ -225,7 +225,7 @@ def worker_template() -> dict[str, Any]:
 
 
 def test_servers_inherit_what_it_takes_to_run_the_image_and_no_hardware() -> None:
-    pod = pods.pod(a_subject(worker_template()), Role.SERVER, 0, 0, 0)
+    pod = built_pod(a_subject(worker_template()), Role.SERVER, 0, 0, 0)
     spec, container = pod["spec"], pod["spec"]["containers"][0]
     assert spec["imagePullSecrets"] == [{"name": "registry"}]
     assert (spec["securityContext"]["runAsUser"], spec["securityContext"]["fsGroup"]) == (1001, 1002)
@@ -247,11 +247,11 @@ def test_servers_inherit_what_it_takes_to_run_the_image_and_no_hardware() -> Non
 def test_servers_with_a_template_of_their_own_inherit_the_image_alone() -> None:
     raw = worker_template()
     raw["parameterServer"]["template"] = {"spec": {"containers": [{"name": "server"}]}}
-    spec = pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]
+    spec = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]
     assert spec["containers"][0]["image"] == "example/image:1"
     assert spec["imagePullSecrets"] == [{"name": "registry"}]
     assert spec["terminationGracePeriodSeconds"] == 120
     raw["parameterServer"]["template"]["spec"]["terminationGracePeriodSeconds"] = 60
-    assert pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["terminationGracePeriodSeconds"] == 60
+    assert built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["terminationGracePeriodSeconds"] == 60
     assert "runAsUser" not in spec["securityContext"]
     assert not {"tolerations", "nodeSelector", "priorityClassName", "serviceAccountName"} & set(spec)

@@ -10,8 +10,8 @@ import pytest
 
 from paceline_core.launch import Launch, Role, local_environments
 from paceline_core.modes import MODES
-from paceline_operator.objects import pods
-from tests.operator.builders import UID, a_spec, a_subject
+from paceline_operator.objects import owned, pods
+from tests.operator.builders import UID, a_spec, a_subject, built_pod
 
 OPERATOR = "paceline-system"
 
@@ -24,7 +24,7 @@ def environment(pod: dict[str, Any], name: str = "trainer") -> dict[str, str]:
 @pytest.mark.parametrize("strategy", MODES)
 def test_a_pod_is_told_what_the_launch_contract_asks_for(strategy: str) -> None:
     subject = a_subject(a_spec(strategy=strategy))
-    pod = pods.pod(subject, Role.WORKER, 1, attempt=2, incarnation=7)
+    pod = built_pod(subject, Role.WORKER, 1, attempt=2, incarnation=7)
     launch = Launch.from_environment(environment(pod))
     assert launch is not None
     assert (launch.role, launch.ordinal, launch.incarnation) == (Role.WORKER, 1, 7)
@@ -37,7 +37,7 @@ def test_a_pod_is_told_what_the_launch_contract_asks_for(strategy: str) -> None:
 
 @pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
 def test_a_pod_listens_on_ipv4_and_ipv6_and_knows_its_node(role: Role, name: str) -> None:
-    pod = pods.pod(a_subject(), role, 0, 0, 0)
+    pod = built_pod(a_subject(), role, 0, 0, 0)
     launch = Launch.from_environment(environment(pod, name))
     assert launch is not None
     assert (launch.listen, launch.metrics) == ("[::]:7070", "[::]:9090")
@@ -54,7 +54,7 @@ def test_a_pod_knows_how_long_it_may_take_to_end(
 ) -> None:
     raw = a_spec()
     raw["workers"]["template"]["spec"] |= {} if asked is None else {"terminationGracePeriodSeconds": asked}
-    launch = Launch.from_environment(environment(pods.pod(a_subject(raw), role, 0, 0, 0), name))
+    launch = Launch.from_environment(environment(built_pod(a_subject(raw), role, 0, 0, 0), name))
     assert launch is not None
     assert (launch.grace, launch.end_limit) == (grace, waits)
 
@@ -62,14 +62,14 @@ def test_a_pod_knows_how_long_it_may_take_to_end(
 def test_builders_do_not_edit_their_input() -> None:
     raw = a_spec()
     before = deepcopy(raw)
-    pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)
-    pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)
+    built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)
+    built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)
     assert raw == before
 
 
 @pytest.mark.parametrize("role", [Role.WORKER, Role.SERVER])
 def test_pods_pass_pod_security_restricted(role: Role) -> None:
-    spec = pods.pod(a_subject(), role, 0, 0, 0)["spec"]
+    spec = built_pod(a_subject(), role, 0, 0, 0)["spec"]
     assert spec["securityContext"] == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
     for container in spec["containers"]:
         security = container["securityContext"]
@@ -81,24 +81,24 @@ def test_pods_pass_pod_security_restricted(role: Role) -> None:
 def test_who_asks_for_root_has_a_pod_that_the_kubelet_starts(role: Role) -> None:
     raw = a_spec()
     raw["workers"]["template"]["spec"]["containers"][0]["securityContext"] = {"runAsUser": 0}
-    assert "runAsNonRoot" not in pods.pod(a_subject(raw), role, 0, 0, 0)["spec"]["securityContext"]
+    assert "runAsNonRoot" not in built_pod(a_subject(raw), role, 0, 0, 0)["spec"]["securityContext"]
 
 
 @pytest.mark.parametrize("asked", [{"privileged": True}, {"capabilities": {"add": ["CAP_SYS_ADMIN"]}}])
 def test_a_privileged_container_is_one_that_the_api_server_takes(asked: dict[str, Any]) -> None:
     raw = a_spec()
     raw["workers"]["template"]["spec"]["containers"][0]["securityContext"] = asked
-    container = pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
+    container = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
     assert "allowPrivilegeEscalation" not in container["securityContext"]
 
 
 def test_each_pod_mounts_its_own_credentials_only() -> None:
     for role, ordinal, name in ((Role.WORKER, 1, "worker-1."), (Role.SERVER, 0, "ps-0.")):
-        volumes = pods.pod(a_subject(), role, ordinal, 0, 0)["spec"]["volumes"]
+        volumes = built_pod(a_subject(), role, ordinal, 0, 0)["spec"]["volumes"]
         items = next(v for v in volumes if v["name"] == "paceline-tls")["secret"]["items"]
         assert [i["key"] for i in items] == ["ca.pem", f"{name}cert.pem", f"{name}key.pem"]
     insecure = a_subject(a_spec(security={"transport": "Insecure"}))
-    assert pods.pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"] == []
+    assert built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"] == []
 
 
 def test_the_template_is_passed_on_and_the_user_has_the_last_word() -> None:
@@ -109,7 +109,7 @@ def test_the_template_is_passed_on_and_the_user_has_the_last_word() -> None:
     template["spec"] |= {"runtimeClassName": "nvidia", "priorityClassName": "high"}
     template["spec"]["containers"][0]["env"] = [{"name": "OMP_NUM_THREADS", "value": "3"}]
     template["spec"]["containers"].append({"name": "sidecar", "image": "x"})
-    pod = pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)
+    pod = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)
     assert pod["metadata"]["labels"]["team"] == "vision"
     assert pod["metadata"]["annotations"]["a"] == "b"
     for name in ("nodeSelector", "tolerations", "runtimeClassName", "priorityClassName"):
@@ -126,7 +126,7 @@ def test_threads_follow_the_cpu_limit(limit: Any, processes: int, threads: str) 
     raw["workers"]["processesPerReplica"] = processes
     if limit is not None:
         raw["workers"]["template"]["spec"]["containers"][0]["resources"] = {"limits": {"cpu": limit}}
-    assert environment(pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0))["OMP_NUM_THREADS"] == threads
+    assert environment(built_pod(a_subject(raw), Role.WORKER, 0, 0, 0))["OMP_NUM_THREADS"] == threads
 
 
 def test_one_process_for_each_gpu() -> None:
@@ -134,14 +134,14 @@ def test_one_process_for_each_gpu() -> None:
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = {"limits": {"nvidia.com/gpu": 4}}
     subject = a_subject(raw)
     assert subject.spec.world_size == 8
-    pod = pods.pod(subject, Role.WORKER, 1, 0, 0)
+    pod = built_pod(subject, Role.WORKER, 1, 0, 0)
     told = local_environments(environment(pod))
     assert [e["PACELINE_ORDINAL"] for e in told] == ["4", "5", "6", "7"]
     assert [e["CUDA_VISIBLE_DEVICES"] for e in told] == ["0", "1", "2", "3"]
     assert [e["PACELINE_METRICS"].rpartition(":")[2] for e in told] == ["9090", "9091", "9092", "9093"]
     volumes = {v["name"]: v for v in pod["spec"]["volumes"]}
     assert volumes["paceline-shm"]["emptyDir"] == {"medium": "Memory"}
-    policy = pods.network_policy(subject, OPERATOR, [])
+    policy = owned.network_policy(subject, OPERATOR, [])
     assert policy["spec"]["ingress"][1]["ports"] == [{"protocol": "TCP", "port": 9090, "endPort": 9093}]
 
 
@@ -162,7 +162,7 @@ def test_gpus_have_many_names(resources: Any, processes: int) -> None:
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = resources
     subject = a_subject(raw)
     assert subject.spec.world_size == 2 * processes
-    pod = pods.pod(subject, Role.WORKER, 0, 0, 0)
+    pod = built_pod(subject, Role.WORKER, 0, 0, 0)
     assert "paceline-shm" in {v["name"] for v in pod["spec"]["volumes"]}
     assert "PACELINE_GPUS" in environment(pod)
 
@@ -173,7 +173,7 @@ def test_what_is_no_gpu_starts_no_process(resources: Any) -> None:
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = resources
     subject = a_subject(raw)
     assert subject.spec.world_size == 2
-    assert "PACELINE_GPUS" not in environment(pods.pod(subject, Role.WORKER, 0, 0, 0))
+    assert "PACELINE_GPUS" not in environment(built_pod(subject, Role.WORKER, 0, 0, 0))
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_each_process_sees_a_gpu_of_its_own(given: dict[str, str], seen: list[st
     raw = a_spec(workers=1)
     raw["workers"]["processesPerReplica"] = 2
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = {"claims": [{"name": "gpus"}]}
-    told = local_environments(environment(pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)) | given)
+    told = local_environments(environment(built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)) | given)
     assert [e["CUDA_VISIBLE_DEVICES"] for e in told] == seen
 
 
@@ -207,7 +207,7 @@ def test_each_process_sees_a_gpu_of_its_own(given: dict[str, str], seen: list[st
 )
 def test_workers_are_not_scraped_at_the_aggregated_level(workers: int, level: str, role: Role, scraped: bool) -> None:
     raw = a_spec(workers=workers, observability={"level": level})
-    metadata = pods.pod(a_subject(raw), role, 0, 0, 0)["metadata"]
+    metadata = built_pod(a_subject(raw), role, 0, 0, 0)["metadata"]
     assert metadata["labels"].get("paceline.dev/scrape") == ("true" if scraped else None)
     assert metadata["annotations"].get("prometheus.io/scrape") == ("true" if scraped else None)
 
@@ -215,21 +215,21 @@ def test_workers_are_not_scraped_at_the_aggregated_level(workers: int, level: st
 def test_each_process_has_a_named_metrics_port() -> None:
     raw = a_spec()
     raw["workers"]["processesPerReplica"] = 3
-    container = pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
+    container = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
     assert {p["name"]: p["containerPort"] for p in container["ports"]} == {
         "metrics": 9090, "metrics-1": 9091, "metrics-2": 9092,
     }  # fmt: skip
-    server = pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
+    server = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
     assert {p["name"]: p["containerPort"] for p in server["ports"]} == {"wire": 7070, "metrics": 9090}
 
 
 def test_servers_take_the_workers_image_or_a_template_of_their_own() -> None:
-    plain = pods.pod(a_subject(), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
+    plain = built_pod(a_subject(), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
     assert (plain["name"], plain["image"]) == ("server", "example/image:1")
     raw = a_spec()
     own = {"name": "server", "resources": {"limits": {"memory": "8Gi"}}}
     raw["parameterServer"]["template"] = {"spec": {"containers": [own]}}
-    container = pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
+    container = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
     assert container["image"] == "example/image:1"
     assert container["resources"] == own["resources"]
 
@@ -280,7 +280,7 @@ def allowed(policy: dict[str, Any], namespace: str, labels: dict[str, str], port
 )
 def test_who_reaches_the_pods(namespace: str, labels: dict[str, str], port: int, expected: bool) -> None:
     prometheus = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
-    policy = pods.network_policy(a_subject(), OPERATOR, [prometheus])
+    policy = owned.network_policy(a_subject(), OPERATOR, [prometheus])
     assert allowed(policy, namespace, labels, port) is expected
 
 
@@ -295,4 +295,16 @@ def test_the_operator_needs_neither_torch_nor_the_trainer() -> None:
 
 def test_the_environment_fits_into_a_process() -> None:
     subject = a_subject(a_spec(workers=10_000, servers=64))
-    assert len(json.dumps(pods.pod(subject, Role.WORKER, 0, 0, 0))) < 100_000
+    assert len(json.dumps(built_pod(subject, Role.WORKER, 0, 0, 0))) < 100_000
+
+
+def test_the_pods_of_one_builder_are_each_their_own() -> None:
+    raw = a_spec(workers=3, strategy="AllReduce")
+    raw["workers"]["template"]["spec"]["containers"][0]["env"] = [{"name": "GROUP_RANK", "value": "the user's"}]
+    builder = pods.PodBuilder(a_subject(raw), Role.WORKER, attempt=0)
+    made = [builder.pod(ordinal, incarnation=10 + ordinal) for ordinal in range(3)]
+    for ordinal, pod in enumerate(made):
+        told = environment(pod)
+        assert (told["PACELINE_ORDINAL"], told["PACELINE_INCARNATION"]) == (str(ordinal), str(10 + ordinal))
+        assert (told["RANK"], told["GROUP_RANK"]) == (str(ordinal), "the user's")
+        assert pod == built_pod(a_subject(raw), Role.WORKER, ordinal, 0, 10 + ordinal)

@@ -15,7 +15,7 @@ from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import CheckpointTold, TrainingProgress
 from paceline_operator.objects import pods
 from tests.operator.api import Api, Operator, run, running
-from tests.operator.builders import NOW, Scene, a_spec, a_subject
+from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
 from tests.operator.test_decide import settle
 from tests.operator.test_pods import environment
 from tests.operator.test_status import SLOW, status_of
@@ -47,7 +47,7 @@ def test_who_goes_on_from_the_newest_checkpoint(raw: dict[str, Any], trained: bo
 @pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
 @pytest.mark.parametrize("resumes", [True, False])
 def test_every_pod_is_told_whether_to_go_on(role: Role, name: str, resumes: bool) -> None:
-    launch = Launch.from_environment(environment(pods.pod(a_subject(saving()), role, 0, 1, 0, resumes), name))
+    launch = Launch.from_environment(environment(built_pod(a_subject(saving()), role, 0, 1, 0, resumes), name))
     assert launch is not None
     assert launch.resume == (NEWEST if resumes else None)
 
@@ -220,13 +220,13 @@ def test_who_writes_to_an_object_store_has_the_credentials_that_its_template_nam
 ) -> None:
     raw = a_spec(strategy=strategy, checkpoint={"everySteps": 5, "to": "s3://bucket/some"})
     raw["workers"]["template"]["spec"]["serviceAccountName"] = "saves"
-    plain = pods.pod(a_subject(raw), role, 0, 0, 0)["spec"]
+    plain = built_pod(a_subject(raw), role, 0, 0, 0)["spec"]
     assert plain["serviceAccountName"] == "saves", "without a template of their own"
     secret = [{"secretRef": {"name": "s3-credentials"}}]
     raw.setdefault(member, {})["template"] = {"spec": {"containers": [{"name": "server", "envFrom": secret}]}}
     assert pods.problems(a_subject(raw)) == []
-    (server,) = pods.pod(a_subject(raw), role, 0, 0, 0)["spec"]["containers"]
-    (trainer,) = pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"]
+    (server,) = built_pod(a_subject(raw), role, 0, 0, 0)["spec"]["containers"]
+    (trainer,) = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"]
     assert server["envFrom"] == secret
     assert server["image"] == trainer["image"]
     assert "envFrom" not in trainer
@@ -247,9 +247,9 @@ def test_in_a_ring_the_coordinator_and_every_worker_mount_the_folder() -> None:
 def test_workers_alone_may_mount_nothing() -> None:
     raw = saving()
     raw["parameterServer"] |= servers(MOUNT)
-    worker = pods.pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]
+    worker = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]
     assert "work" not in {v["name"] for v in worker["volumes"]}
-    server = pods.pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]
+    server = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]
     assert CLAIM in server["volumes"]
     assert MOUNT in server["containers"][0]["volumeMounts"]
 

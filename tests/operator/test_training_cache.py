@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kubernetes.aio import client
 
 from paceline_operator.kubernetes_api.cluster import Listed
-from paceline_operator.kubernetes_api.training_cache import GONE_SECONDS, TrainingCache
+from paceline_operator.watches.training_cache import GONE_SECONDS, TrainingCache
 from tests.operator.api import KEY, Api, Operator, run, running
 
 Object = dict[str, Any]

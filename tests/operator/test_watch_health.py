@@ -2,8 +2,8 @@
 
 import pytest
 
-from paceline_operator.kubernetes_api.watch_health import WatchHealth
 from paceline_operator.observability.metrics import Metrics
+from paceline_operator.watches.watch_health import WatchHealth
 from tests.operator.builders import value
 
 

@@ -133,12 +133,10 @@ class Launch:
         """The variables to start the process with."""
         texts: dict[str, str | None] = {
             "ROLE": str(self.role),
-            "ORDINAL": str(self.ordinal),
             "TRAINING": self.training,
             "TRAINING_ID": self.training_id,
             "SPEC": self.spec.without_templates().model_dump_json(by_alias=True, exclude_defaults=True),
             "SERVERS": ",".join(self.servers),
-            "INCARNATION": str(self.incarnation),
             "REPLACED": "1" if self.replaced else None,
             "IN_PLACE": "1" if self.in_place else None,
             "LISTEN": self.listen,
@@ -156,7 +154,13 @@ class Launch:
             "REHEARSES": "1" if self.rehearses else None,
         }
         own = {PREFIX + k: v for k, v in texts.items() if v is not None}
-        return own | self._rendezvous() | dict(self.extra)
+        return own | self.of_replica(self.ordinal, self.incarnation) | self._rendezvous() | dict(self.extra)
+
+    def of_replica(self, ordinal: int, incarnation: int) -> dict[str, str]:
+        """The variables in which the replicas of one role differ."""
+        own = {PREFIX + "ORDINAL": str(ordinal), PREFIX + "INCARNATION": str(incarnation)}
+        ranks = ("RANK", "GROUP_RANK")  # the latter is the number of its node, which Lightning asks for
+        return own | (dict.fromkeys(ranks, str(ordinal)) if self.role is Role.WORKER and self.spec.ring else {})
 
     def _rendezvous(self) -> dict[str, str]:
         """What a script reads that calls torch.distributed.init_process_group itself, as torchrun tells it."""
@@ -164,11 +168,9 @@ class Launch:
             return {}
         host, _, port = self.servers[0].rpartition(":")
         return {
-            "RANK": str(self.ordinal),
             "WORLD_SIZE": str(self.world_size),
             "LOCAL_RANK": "0",
             "LOCAL_WORLD_SIZE": "1",
-            "GROUP_RANK": str(self.ordinal),  # the number of its node, which Lightning asks for
             "MASTER_ADDR": host,
             "MASTER_PORT": port,
         }

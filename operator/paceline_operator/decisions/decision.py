@@ -146,6 +146,11 @@ class Decision:
         ends = self.state.result != before.result or (self.state.broken is not None and before.broken is None)
         return self.remove or ends or unseen or later
 
+    def may_be_premature(self, it: Observed) -> bool:
+        """Whether it cannot be undone, and what is not known yet might lead to another: not so when all ended well."""
+        has_succeeded = it.state.result is None and self.state.result == "Succeeded" and it.servers_ended
+        return self.cannot_be_undone(it.state) and not has_succeeded
+
 
 def pods_of(spec: TrainingSpec) -> list[tuple[Role, int]]:
     """The pods of a training: (role, ordinal)."""

@@ -9,7 +9,7 @@ from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.owned_objects import is_of_now
-from paceline_operator.objects import credentials, labels, pods
+from paceline_operator.objects import credentials, labels, owned
 from paceline_operator.objects.pods import Subject
 
 RETRY_SECONDS = 60.0  # after what could not be read or written
@@ -58,7 +58,7 @@ class CertificateRotation:
         found = self._secrets.get(Key(subject.namespace, subject.name))
         if found is None or not is_of_now(found, subject):
             return None
-        return {**found, "metadata": pods.secret(subject, {})["metadata"]}
+        return {**found, "metadata": owned.secret(subject, {})["metadata"]}
 
     def forget(self, key: Key) -> None:
         """The training is gone."""

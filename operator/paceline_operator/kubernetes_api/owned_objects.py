@@ -8,7 +8,7 @@ from paceline_core.spec import Transport
 from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.api_errors import Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import LISTED, Cluster, Key, Object
-from paceline_operator.objects import credentials, labels, pods
+from paceline_operator.objects import credentials, labels, owned
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
 
@@ -76,8 +76,8 @@ class OwnedObjects:
         return self._settled.get(Key(subject.namespace, subject.name), ("",))[0] == subject.uid
 
     def _wanted(self, subject: Subject) -> tuple[Object, Object]:
-        policy = pods.network_policy(subject, self._settings.namespace, self._settings.metrics_from)
-        return pods.service(subject), policy
+        policy = owned.network_policy(subject, self._settings.namespace, self._settings.metrics_from)
+        return owned.service(subject), policy
 
     async def _create_wanted(self, subject: Subject) -> None:
         key, versions = Key(subject.namespace, subject.name), dict[str, str]()
@@ -106,7 +106,7 @@ class OwnedObjects:
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
             if old is not None and is_of_now(old, subject):
                 return
-        elif again and not await self._cluster.create_owned(pods.secret(subject, {}), dry_run=True):
+        elif again and not await self._cluster.create_owned(owned.secret(subject, {}), dry_run=True):
             return
         if before is None and old is None and trusted:
             raise ObjectRefused("SecretLost", f"the Secret {name} is gone, {NOT_TRUSTED}")
@@ -114,7 +114,7 @@ class OwnedObjects:
             servers, workers = credentials.servers(subject.spec), credentials.workers(subject.spec)
             seconds = subject.spec.security.certificate_seconds
             issued = await asyncio.to_thread(paceline_credentials.issue, subject.name, servers, workers, seconds)
-            before = pods.secret(subject, issued)
+            before = owned.secret(subject, issued)
         if old is None:
             await self._cluster.create_owned(before)
         else:  # that of another number of workers, whose pods are gone

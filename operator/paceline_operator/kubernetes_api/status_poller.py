@@ -5,6 +5,7 @@ import json
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import aiohttp
@@ -37,6 +38,7 @@ class StatusPoller:
         self._period, self._changed = period, changed
         self._followed: dict[Key, _Asked] = {}
         self._known: dict[Key, TrainingProgress] = {}
+        self._unasked = set[Key]()
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
 
     def follow(self, key: Key, server: Pod | None, workers: int) -> TrainingProgress | None:
@@ -48,6 +50,7 @@ class StatusPoller:
         if self._followed.get(key) != asked:
             self._known.pop(key, None)
             self._followed[key] = asked
+            self._unasked.add(key)
         return self._known.get(key)
 
     @property
@@ -59,6 +62,17 @@ class StatusPoller:
         """Ask no more."""
         self._followed.pop(key, None)
         self._known.pop(key, None)
+        self._unasked.discard(key)
+
+    async def ask_first(self, key: Key) -> bool:
+        """Ask a pod that was never asked, now; gives whether it has answered, within ASK_SECONDS."""
+        if key not in self._unasked:
+            return False
+        self._unasked.discard(key)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ASK_SECONDS), aiohttp.ClientSession() as session:
+                await self._ask(session, key, self._followed[key])
+        return key in self._known
 
     async def run(self) -> None:
         """Ask all, again and again, until cancelled; nobody waits for one that is slow to answer."""
@@ -80,6 +94,8 @@ class StatusPoller:
             except (*WRONG, RecursionError) as error:  # pods are not trusted
                 log.warning("%s: %s answers something that is not a status: %s", key, asked.ip, error)
                 return
+            finally:
+                self._unasked.discard(key)
         if self._followed.get(key) != asked:
             return
         changed = self._known.get(key) != found

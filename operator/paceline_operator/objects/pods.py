@@ -1,9 +1,8 @@
-"""A training's pods, with their Service, Secret and NetworkPolicy. Pure: plain objects; no builder edits its input."""
+"""A training's pods. Pure: plain objects; no builder edits its input."""
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
-from copy import deepcopy
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -62,110 +61,61 @@ class Subject:
         return {"namespace": self.namespace, "labels": labels.of_training(self.name), "ownerReferences": [owner]}
 
 
-def service(it: Subject) -> Object:
-    """The headless Service that gives each pod a name."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {**it.metadata, "name": it.name},
-        "spec": {
-            "clusterIP": "None",
-            "publishNotReadyAddresses": True,  # servers are found before all of them are ready
-            "selector": {labels.TRAINING: it.name},
-            "ports": [_service_port("wire", WIRE_PORT), _service_port("metrics", METRICS_PORT)],
-        },
-    }
+class PodBuilder:
+    """The pods of one role in one attempt. What they have in common is built once, and shared by them.
 
-
-def _service_port(name: str, port: int) -> Object:
-    """Written out as the API server keeps it."""
-    return {"name": name, "protocol": "TCP", "port": port, "targetPort": port}
-
-
-def secret(it: Subject, issued: Mapping[str, Mapping[str, bytes]]) -> Object:
-    """The Secret of all certificates; each pod mounts its own. It is not immutable, because they are renewed in it."""
-    annotations = {labels.SCALINGS: str(it.scalings)}
-    return {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {**it.metadata, "name": labels.secret_name(it.name, it.uid), "annotations": annotations},
-        "type": "Opaque",
-        "data": credentials.secret_data(issued),
-    }
-
-
-def network_policy(it: Subject, operator_namespace: str, metrics_from: Sequence[Object]) -> Object:
-    """Only the training's own pods reach one another; the operator and the named peers reach the metrics."""
-    own = {"podSelector": {"matchLabels": {labels.TRAINING: it.name}}}
-    operator = {
-        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": operator_namespace}},
-        "podSelector": {"matchLabels": labels.OPERATOR},
-    }
-    last = METRICS_PORT + it.spec.workers.processes - 1
-    ports = [{"protocol": "TCP", "port": METRICS_PORT} | ({"endPort": last} if last > METRICS_PORT else {})]
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": {**it.metadata, "name": it.name},
-        "spec": {
-            "podSelector": {"matchLabels": {labels.TRAINING: it.name}},
-            "policyTypes": ["Ingress"],
-            "ingress": [{"from": [own]}, {"from": [operator, *metrics_from], "ports": ports}],
-        },
-    }
-
-
-def pod(
-    it: Subject,
-    role: Role,
-    ordinal: int,
-    attempt: int,
-    incarnation: int,
-    resumes: bool = False,
-    in_place: bool = False,
-    rehearses: bool = False,
-    failures: int = 0,
-) -> Object:
-    """The pod of one replica; with `resumes` it goes on from the newest checkpoint, if there is one.
-
-    `in_place`: workers know a coordinator before this one; `rehearses`: the script needs a batch of epochs that pass;
-    `failures`: of pods before it, in a row.
+    With `resumes` they go on from the newest checkpoint, if there is one; `in_place`: workers know a coordinator before
+    this one; `rehearses`: the script needs a batch of epochs that pass.
     """
-    template = pod_templates.of_role(it.spec, it.raw, role)
-    name = labels.pod_name(it.name, role, ordinal)
-    main = TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER
-    spec = deepcopy(template["spec"])
-    launch = _launch(it, role, ordinal, attempt, incarnation, pod_templates.mounts(named(spec, main)))
-    grace = float(spec.get("terminationGracePeriodSeconds", GRACE_SECONDS))
-    launch = replace(launch, resume=NEWEST if resumes else None, in_place=in_place, grace=grace, rehearses=rehearses)
-    spec["containers"] = [_container(it, c, launch) if c["name"] == main else c for c in spec["containers"]]
-    spec["containers"] = [_confined(c) for c in spec["containers"]]
-    if "initContainers" in spec:
-        spec["initContainers"] = [_confined(c) for c in spec["initContainers"]]
-    spec["volumes"] = [*spec.get("volumes", ()), *_volumes(it, role, ordinal, spec)]
-    given, own = template.get("metadata", {}), {labels.INCARNATION: str(incarnation)}
-    if failures:
-        own[labels.FAILURES] = str(failures)
-    scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(it.spec, role) else ({}, {})
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            **it.metadata,
-            "name": name,
-            "labels": {**scraped, **given.get("labels", {}), **labels.of_pod(it.name, role, ordinal, attempt)},
-            "annotations": {**annotations, **given.get("annotations", {}), **own},
-        },
-        "spec": {
-            "enableServiceLinks": False,
-            "automountServiceAccountToken": False,
-            **spec,
-            "restartPolicy": "Never",
-            "hostname": name,
-            "subdomain": it.name,
-            "securityContext": _pod_security(spec),
-        },
-    }
+
+    def __init__(
+        self,
+        it: Subject,
+        role: Role,
+        attempt: int,
+        resumes: bool = False,
+        in_place: bool = False,
+        rehearses: bool = False,
+    ) -> None:
+        template = pod_templates.of_role(it.spec, it.raw, role)
+        self._it, self._role, self._attempt, self._metadata = it, role, attempt, template.get("metadata", {})
+        given = named(template["spec"], TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER)
+        launch = replace(
+            _launch(it, role, attempt, pod_templates.mounts(given)),
+            grace=float(template["spec"].get("terminationGracePeriodSeconds", GRACE_SECONDS)),
+            resume=NEWEST if resumes else None, in_place=in_place, rehearses=rehearses,
+        )  # fmt: skip
+        self._launch, self._main = launch, _confined(_container(it, given, launch))
+        self._spec = _pod_spec(it, template["spec"], self._main)
+        own = len(self._main["env"]) - len(given.get("env", ()))  # what the template says comes last, and stays
+        self._places = {variable["name"]: place for place, variable in enumerate(self._main["env"][:own])}
+
+    def pod(self, ordinal: int, incarnation: int = 0, failures: int = 0) -> Object:
+        """The pod of one replica; `failures`: of pods before it, in a row."""
+        it, role, name = self._it, self._role, labels.pod_name(self._it.name, self._role, ordinal)
+        main = {**self._main, "env": list(self._main["env"])}
+        for variable, value in self._launch.of_replica(ordinal, incarnation).items():
+            if variable in self._places:
+                main["env"][self._places[variable]] = {"name": variable, "value": value}
+        own = {labels.INCARNATION: str(incarnation)} | ({labels.FAILURES: str(failures)} if failures else {})
+        scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(it.spec, role) else ({}, {})
+        names = labels.of_pod(it.name, role, ordinal, self._attempt)
+        return {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {
+                **it.metadata,
+                "name": name,
+                "labels": {**scraped, **self._metadata.get("labels", {}), **names},
+                "annotations": {**annotations, **self._metadata.get("annotations", {}), **own},
+            },
+            "spec": {
+                **self._spec,
+                "containers": [main if c is self._main else c for c in self._spec["containers"]],
+                "volumes": [*self._spec["volumes"], *_certificate_volume(it, role, ordinal)],
+                "hostname": name,
+            },
+        }
 
 
 def problems(it: Subject) -> list[str]:
@@ -182,7 +132,7 @@ def problems(it: Subject) -> list[str]:
         if role is Role.WORKER and not named(spec, TRAINER_CONTAINER).get("image"):
             out.append(f"{where}.containers[{TRAINER_CONTAINER}].image: is required in a cluster")
         if not out:
-            pod(it, role, 0, 0, 0)
+            PodBuilder(it, role, 0).pod(0)
     security = it.spec.security
     if security.transport is Transport.TLS and security.certificate_seconds < credentials.LEAST_SECONDS:
         least = f"{credentials.LEAST_SECONDS:g}"
@@ -209,7 +159,7 @@ def training_id(uid: str, attempt: int) -> str:
     return hashlib.sha256(f"{uid}/{attempt}".encode()).hexdigest()[:32]
 
 
-def _launch(it: Subject, role: Role, ordinal: int, attempt: int, incarnation: int, mounts: set[str]) -> Launch:
+def _launch(it: Subject, role: Role, attempt: int, mounts: set[str]) -> Launch:
     names = [labels.pod_name(it.name, r, i) for r, i in servers_of(it.spec)]
     extra = {}
     if role is Role.WORKER:
@@ -219,12 +169,11 @@ def _launch(it: Subject, role: Role, ordinal: int, attempt: int, incarnation: in
             extra[PREFIX + "GPUS"] = str(it.spec.workers.gpus or it.spec.workers.processes)
     return Launch(
         role=role,
-        ordinal=ordinal,
+        ordinal=0,
         training=it.name,
         training_id=training_id(it.uid, attempt),
         spec=it.spec,
         servers=tuple(f"{name}.{it.name}.{it.namespace}.svc:{WIRE_PORT}" for name in names),
-        incarnation=incarnation,
         replaced=it.spec.replaces_alone,
         listen=f"{EVERYWHERE}:{WIRE_PORT}",
         metrics=f"{EVERYWHERE}:{METRICS_PORT}",
@@ -288,16 +237,29 @@ def _limits(container: Mapping[str, Any]) -> Mapping[str, Any]:
     return limits
 
 
-def _volumes(it: Subject, role: Role, ordinal: int, spec: Mapping[str, Any]) -> list[Object]:
-    out: list[Object] = []
-    if it.spec.security.transport is Transport.TLS:
-        items = credentials.items(it.spec, role, ordinal)
-        name = labels.secret_name(it.name, it.uid)
-        out.append({"name": TLS_VOLUME, "secret": {"secretName": name, "items": items}})
+def _pod_spec(it: Subject, given: Mapping[str, Any], main: Object) -> Object:
+    """What the template says, with this main container, and with what all pods of a training have."""
+    spec = {**given, "containers": [main if c["name"] == main["name"] else _confined(c) for c in given["containers"]]}
+    if "initContainers" in spec:
+        spec["initContainers"] = [_confined(c) for c in spec["initContainers"]]
     mounted = {m.get("name") for c in spec["containers"] for m in c.get("volumeMounts", ())}
-    if SHARED_MEMORY_VOLUME in mounted:
-        out.append({"name": SHARED_MEMORY_VOLUME, "emptyDir": {"medium": "Memory"}})
-    return out
+    memory = [{"name": SHARED_MEMORY_VOLUME, "emptyDir": {"medium": "Memory"}}] * (SHARED_MEMORY_VOLUME in mounted)
+    return {
+        "enableServiceLinks": False,
+        "automountServiceAccountToken": False,
+        **spec,
+        "volumes": [*spec.get("volumes", ()), *memory],
+        "restartPolicy": "Never",
+        "subdomain": it.name,
+        "securityContext": _pod_security(spec),
+    }
+
+
+def _certificate_volume(it: Subject, role: Role, ordinal: int) -> list[Object]:
+    if it.spec.security.transport is not Transport.TLS:
+        return []
+    name, items = labels.secret_name(it.name, it.uid), credentials.items(it.spec, role, ordinal)
+    return [{"name": TLS_VOLUME, "secret": {"secretName": name, "items": items}}]
 
 
 def _pod_security(spec: Mapping[str, Any]) -> Object:

@@ -3,8 +3,8 @@
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from paceline_operator.kubernetes_api.watch_health import Health
 from paceline_operator.observability.metrics import Metrics
+from paceline_operator.watches.watch_health import Health
 
 
 async def serve(address: str, metrics: Metrics, health: Health) -> web.AppRunner:

@@ -109,6 +109,10 @@ class TrainingCache:
         }  # fmt: skip
         return newer | gone
 
+    def known(self) -> set[Key]:
+        """The trainings that are there, or of which pods are."""
+        return set(self._known)
+
     def unfinished(self) -> list[Key]:
         """The trainings that have not come to their end."""
         each = ((key, known.training) for key, known in self._known.items())

@@ -1,0 +1,29 @@
+"""What is read of a pod is all that is looked at, whatever else it holds."""
+
+import json
+
+import pytest
+
+from paceline_core.launch import Role
+from paceline_operator.decisions import observe
+from paceline_operator.kubernetes_api import deep_json, partial_objects
+from tests.operator.builders import UID, a_subject, built_pod
+
+WHEN = "2026-12-25T10:00:00Z"
+
+
+@pytest.mark.parametrize(
+    "fields", ["{}", r'{"f:\ud800": {}}', '{"f:x": ' * 10_000 + "{}" + "}" * 10_000], ids=["plain", "no text", "deep"]
+)
+def test_a_pod_is_observed_as_if_it_were_read_whole(fields: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json, "_default_decoder", deep_json.Decoder())
+    pod = built_pod(a_subject(), Role.WORKER, 1, attempt=2, incarnation=7) | {"status": {"phase": "Running"}}
+    pod["metadata"]["annotations"]["paceline.dev/failures"] = "3"
+    pod["metadata"] |= {
+        "uid": "1", "resourceVersion": "5", "creationTimestamp": WHEN, "deletionTimestamp": WHEN,
+        "deletionGracePeriodSeconds": 0, "finalizers": ["backup"], "managedFields": "FIELDS",
+    }  # fmt: skip
+    found = partial_objects.one(json.dumps(pod).replace('"FIELDS"', fields).encode())
+    assert observe.pods([found], UID) == [observe.pod(pod)]
+    assert set(observe.REMEMBERED) <= found["metadata"].keys()
+    assert not {"spec", "managedFields"} & {*found, *found["metadata"]}
