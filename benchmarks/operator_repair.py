@@ -1,7 +1,7 @@
 """From lost pods to others in their places, and what large and many trainings cost the operator.
 
-On a real API server with simulated nodes, on which pods begin at once. Seconds are from when the API server took the
-first loss until it had the last new pod. The longest stop is that of the operator's event loop, by its own clock.
+On a real API server with simulated nodes, on which pods begin at once. Seconds are from when the first loss is sent
+until the API server has the last new pod. The longest stop is that of the operator's event loop, by its own clock.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.controllers import template
-from benchmarks.operator_speed import METADATA
+from benchmarks.operator_speed import METADATA, cpu_seconds, server_seconds
 from paceline_operator.objects import labels
 from tests.control_plane.admin import TRAININGS, Admin, Object
 from tests.control_plane.control_plane import ControlPlane
@@ -109,6 +109,11 @@ class Cluster:
     async def _requests(self) -> float:
         return sum(map(float, REQUESTS.findall(await self.admin.text("/metrics"))))
 
+    def cpu_seconds(self) -> dict[str, float]:
+        """The processor time that each has taken."""
+        own = cpu_seconds(self.operator.pid)
+        return {"operator": own, "API server and etcd": server_seconds(), "simulated nodes": time.process_time()}
+
     def mib(self) -> float:
         """The most memory that the operator's process has taken."""
         return self.operator.most_bytes / 2**20
@@ -200,10 +205,13 @@ async def repaired() -> list[str]:
         deleted = await it.replaced(of("small", 0, 30), delete)
         out.append(f"| 30 of 32 are deleted | {deleted:.2f} s | 1 s |")
         await asyncio.sleep(SETTLE_SECONDS)
-        before = await it.status_writes()
+        before, cpu = await it.status_writes(), it.cpu_seconds()
         failed = await it.replaced(of("large", 0, 300), fail)
+        spent = ", ".join(f"{who} {seconds - cpu[who]:.1f} s" for who, seconds in it.cpu_seconds().items())
         writes = await it.status_writes() - before
-        out.append(f"| 300 of 1,000 fail | {failed:.2f} s, {writes:.0f} writes of the status | 3 s, 3 writes |")
+        out.append(
+            f"| 300 of 1,000 fail | {failed:.2f} s, {writes:.0f} writes of the status (CPU: {spent}) | 3 s, 3 writes |"
+        )
     return out
 
 
@@ -223,14 +231,14 @@ async def a_thousand_trainings() -> str:
         for number in range(1000):
             await it.create(f"it-{number}", 3)
         await it.runs(4000)
-        told = f"{it.mib():.0f} MiB | {it.longest_stop()}"
         running = await it.requests_a_second()
         for pod in list(it.kubelet.pods.values()):
             await it.kubelet.end(pod)
         while len(it.kubelet.pods) > 3000:  # the servers' are taken away
             await asyncio.sleep(0.5)
         await asyncio.sleep(SETTLE_SECONDS)
-        return f"| 1,000 trainings of 4 pods | {told} | | {running:.2f}; finished: {await it.requests_a_second():.2f} |"
+        finished, told = await it.requests_a_second(), f"{it.mib():.0f} MiB | {it.longest_stop()}"
+        return f"| 1,000 trainings of 4 pods | {told} | | {running:.2f}; finished: {finished:.2f} |"
 
 
 async def among_foreign_pods() -> str:

@@ -17,6 +17,8 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
+import psutil
+
 from benchmarks.controllers import NAMESPACE, PODS, BareClient, Controller, IndexedJob, JobSet, Paceline, TFJob
 from tests.control_plane.admin import JSON, Admin
 from tests.control_plane.control_plane import ControlPlane
@@ -49,13 +51,14 @@ class Cost:
     pods_a_second: float
     first_seconds: float  # from the request to the first pod
     cpu_ms: float  # for each pod
+    server_ms: float  # of the API server and etcd, for each pod
     writes: float  # for each pod
 
 
 def rows() -> Iterator[str]:
     """The table, row by row; controllers take turns."""
-    yield "| pods | made by | pods a second | first after | CPU a pod | writes a pod |"
-    yield "|---|---|---|---|---|---|"
+    yield "| pods | made by | pods a second | first after | CPU a pod | of API server and etcd | writes a pod |"
+    yield "|---|---|---|---|---|---|---|"
     for gangs, asked in GANGS.items():
         found = defaultdict(list)
         for turn in range(REPEATS):
@@ -66,7 +69,7 @@ def rows() -> Iterator[str]:
             middle = Cost(*map(statistics.median, zip(*map(astuple, costs), strict=True)))
             yield (
                 f"| {gangs} | {name} | {middle.pods_a_second:.0f} | {middle.first_seconds:.2f} s "
-                f"| {middle.cpu_ms:.1f} ms | {middle.writes:.2f} |"
+                f"| {middle.cpu_ms:.2f} ms | {middle.server_ms:.1f} ms | {middle.writes:.2f} |"
             )
     beside, alone = map(statistics.median, zip(*(asyncio.run(fairness()) for _ in range(REPEATS)), strict=True))
     yield f"\nThe first pod of a training of 10 takes {beside:.2f} s while 1,000 others are made, and {alone:.2f} s alone."
@@ -94,11 +97,12 @@ async def cost(controller: Controller, gangs: Mapping[str, int]) -> Cost:
     """Have these pods made on a new API server."""
     async with at_work(controller) as (admin, processes):
         seconds, writes = sum(map(cpu_seconds, processes)), await all_writes(admin)
+        served = server_seconds()
         first, last, asked = await made(controller, admin, gangs)
         await asyncio.sleep(SETTLE_SECONDS)
-        pods = sum(gangs.values())
+        pods, served = sum(gangs.values()), server_seconds() - served
         seconds, writes = sum(map(cpu_seconds, processes)) - seconds, await all_writes(admin) - writes
-        return Cost(pods / last, first, seconds * 1000 / pods, (writes - asked) / pods)
+        return Cost(pods / last, first, seconds * 1000 / pods, served * 1000 / pods, (writes - asked) / pods)
 
 
 async def fairness() -> tuple[float, float]:
@@ -137,6 +141,11 @@ async def made(controller: Controller, admin: Admin, gangs: Mapping[str, int]) -
 async def all_writes(admin: Admin) -> float:
     """How many the API server has carried out, or refused, but for those of leases."""
     return sum(map(float, WRITES.findall(await admin.text("/metrics"))))
+
+
+def server_seconds() -> float:
+    """The processor time that the API server and etcd have taken, of which this process has started one each."""
+    return sum(cpu_seconds(it.pid) for it in psutil.Process().children() if it.name() in ("kube-apiserver", "etcd"))
 
 
 def cpu_seconds(process: int) -> float:

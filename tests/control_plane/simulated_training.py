@@ -88,7 +88,7 @@ class StatusPages:
             if odd is None:
                 return web.json_response(status(pod, pods))
             response = web.StreamResponse()
-            with suppress(ConnectionResetError):  # who asked has enough
+            with suppress(ConnectionError):  # who asked has enough
                 await response.prepare(request)
                 for start in range(0, len(odd), CHUNK):
                     await response.write(odd[start : start + CHUNK])

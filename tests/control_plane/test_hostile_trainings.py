@@ -22,7 +22,7 @@ from tests.operator.builders import a_spec
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("deep_recursion")]
 EACH = 4  # trainings of each kind
 HONEST_SECONDS = 10.0  # for its whole life, which takes 1 to 3 s alone and 3 to 4 s among the others: 2 CPUs serve all
-TURNS, AS_IF_ALONE = 5, 1.5  # times the life of one that has an operator for itself
+TURNS, AS_IF_ALONE = 7, 1.5  # times the life of one that has an operator for itself
 DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 2000
 HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
 EVENT_SECONDS = 0.02  # between two events of one
@@ -127,7 +127,7 @@ async def live(it: Operated, name: str) -> float:
 @pytest.mark.sweep
 @pytest.mark.long_form  # it measures time
 def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
-    """The hostile ones take processors and API server too. So it takes turns with one whose operator is its own."""
+    """The hostile ones take processors and API server too. So it lives beside one whose operator is its own."""
 
     async def main() -> None:
         async with (
@@ -142,7 +142,9 @@ def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tm
             tasks = [asyncio.create_task(what(training)) for training, what in hostile.items()]
             try:
                 await asyncio.sleep(2)  # until they are at their worst
-                lives = [[await live(where, f"honest-{turn}") for where in (it, apart)] for turn in range(TURNS)]
+                lives = [
+                    await asyncio.gather(live(it, f"honest-{n}"), live(apart, f"honest-{n}")) for n in range(TURNS)
+                ]
             finally:
                 for training in hostile:
                     training.over = True

@@ -80,9 +80,13 @@ class StatusPoller:
         async with aiohttp.ClientSession(timeout=timeout) as session, asyncio.TaskGroup() as group:
             while True:
                 asking = {key: task for key, task in asking.items() if not task.done()}
-                for key in self._followed.keys() - asking.keys():
-                    asking[key] = group.create_task(self._ask(session, key, self._followed[key]))
-                await asyncio.sleep(self._period)
+                keys = list(self._followed)
+                for key in keys:  # spread over the period: a thousand at once would hold up all else
+                    if key in self._followed and key not in asking:
+                        asking[key] = group.create_task(self._ask(session, key, self._followed[key]))
+                    await asyncio.sleep(self._period / len(keys))
+                if not keys:
+                    await asyncio.sleep(self._period)
 
     async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
         async with self._limit.turn(key.namespace):
