@@ -31,7 +31,7 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# More than one is for availability: one works, the others wait for its lease.
+# More than one is for availability: one works, the others watch and wait for its lease.
 replicas: 1
 resources:
   requests: {cpu: 100m, memory: 192Mi}

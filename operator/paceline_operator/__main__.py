@@ -30,7 +30,7 @@ from paceline_operator.workqueue import WorkQueue
 
 Lead = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]  # calls the work when this process is to do it
 WATCHES = 10  # and what is read beside writes
-LIST_SECONDS = 30.0  # for the first list of pods
+LIST_SECONDS, COMPARE_SECONDS = 30.0, 5.0  # for the first list of pods, and of versions; then each training is read
 log = logging.getLogger("paceline.operator")
 
 
@@ -125,7 +125,8 @@ async def _until_known(cluster: Cluster, cache: TrainingCache, settings: Setting
                 await cache.pods_listed.wait()
         return
     try:
-        trainings, pods, *versions = await cluster.versions(settings.watch)
+        async with asyncio.timeout(COMPARE_SECONDS):
+            trainings, pods, *versions = await cluster.versions(settings.watch)
         behind = cache.missed({**trainings, **pods}, *versions)
     except TEMPORARY_ERRORS:
         behind = cache.known()

@@ -1,5 +1,6 @@
 """Applies a decision: deletes pods, and creates pods with the objects that they need."""
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -47,7 +48,7 @@ class Applier:
         if decision.create and not earlier:
             secret, trusted = self.certificates.last_seen(subject), any(p.phase == "Running" for p in it.current)
             await self.owned_objects.create(subject, secret, runs=it.state.formed, trusted=trusted)
-            await self.certificates.update(training, subject, it.now)  # they may have ended in a suspension
+            await self.certificates.update(training, subject, time.time())  # they may have ended in a suspension
             await self._create_all(subject, it, decision.create)
         elif it.pods and it.state.result is None:
             await self.owned_objects.update(subject)

@@ -57,6 +57,7 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
 
     @kopf.on.startup(registry=out)
     async def configure(settings: kopf.OperatorSettings, **_: Any) -> None:
+        settings.process.ultimate_exiting_timeout = None  # else SIGKILL follows ten minutes after a watch broke
         settings.posting.enabled = False
         settings.scanning.disabled = True
         settings.watching.server_timeout = WATCH_SECONDS
@@ -133,22 +134,20 @@ async def watch(
     settings: Settings,
     stop: asyncio.Event,
 ) -> None:
-    """Watch until cancelled, or until a signal tells kopf to stop: then set `stop`, for everything else."""
+    """Watch until cancelled. A signal sets `stop`."""
     scope: dict[str, Any] = {"namespaces": [settings.watch]} if settings.watch else {"clusterwide": True}
     # kopf would make up an identity from the user's name, which a container's user need not have
     scope["identity"] = settings.identity
     while not stop.is_set():
         await until_defined(cluster)
         try:
-            await _run(registry=registry(queue, cache, health), standalone=True, **scope)
-            stop.set()
+            await _run(stop, registry=registry(queue, cache, health), standalone=True, **scope)
         except Exception:  # whatever the API server put into a watch: that etcd has no leader, say
             log.exception("the watches broke, and begin anew in %g s", WATCH_AGAIN_SECONDS)
-            stop_on_signals(stop)  # kopf has put its own handlers in the place of these
             await asyncio.sleep(WATCH_AGAIN_SECONDS)
 
 
-async def _run(**how: Any) -> None:
+async def _run(stop: asyncio.Event, **how: Any) -> None:
     """Run kopf until it ends, and see to it that it does.
 
     It cancels each task once, and waits. But a watch that still waits for its answer takes that for the end of a pause,
@@ -156,6 +155,7 @@ async def _run(**how: Any) -> None:
     """
     others = asyncio.all_tasks()
     roots = set(await kopf.spawn_tasks(**how))
+    stop_on_signals(stop)  # in the place of kopf's handlers: the lease is given back before kopf takes its time to end
     running = asyncio.create_task(kopf.run_tasks(roots, ignored=others))
     try:
         await asyncio.wait(roots, return_when=asyncio.FIRST_COMPLETED)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import ParamSpec, TypeVar
 
 from paceline_core.launch import Role
+from paceline_operator import clock
 from paceline_operator.apply import Applier
 from paceline_operator.decisions import observe, pod_failures, status, training_answer
 from paceline_operator.decisions.decide import decide
@@ -96,7 +97,7 @@ class Reconciler:
         decision, refusal, pause = await _apart(items, decide, it), None, None
         if not is_read and (again := await self._look_again(key, it, decision)) is not None:
             return again
-        if decision.may_be_premature(it) and await self._poller.ask_first(key):
+        if progress is None and decision.may_be_premature(it) and await self._poller.ask_first(key):
             return 0.0  # as an operator that has just begun: workers that are gone may have been done
         if decision.state == state:
             try:
@@ -112,7 +113,7 @@ class Reconciler:
                     return None
                 refusal, pause = _refusal(problem), None if state.formed else _pause(problem)
         if it.pods and it.state.result is None:
-            await self._applier.certificates.update(training, subject, now)
+            await self._applier.certificates.update(training, subject, time.time())  # as peers check them
         warnings = await self._kubelet_warnings.warnings(key, it.pods, now)
         it = replace(it, state=decision.state)
         before = training.get("status", {})
@@ -146,7 +147,7 @@ class Reconciler:
         generation = training["metadata"]["generation"]
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.mended(workers.replicas)
-        it = Observed(subject.spec, key.namespace, generation, state, pods, time.time(), self._settings.decisions)
+        it = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         told = self._poller.follow(key, _server(it), workers.replicas * workers.processes)
         progress = training_answer.final_progress(it.current, it.as_begun.spec.world_size) or told
         return _with_answer(it, progress), progress

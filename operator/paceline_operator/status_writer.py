@@ -18,7 +18,7 @@ from paceline_operator.watches.training_cache import TrainingCache
 
 WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
 WRITES_A_SECOND = 10.0  # and so many such writes for all trainings: one costs the API server 6 ms
-IDLE_WRITES_A_SECOND = 0.25  # where only time has passed, which the next write accounts for all the same
+IDLE_WRITES_A_SECOND = 0.25  # for all those of which nothing but their time has changed
 FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
 COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
 MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
@@ -34,6 +34,7 @@ class StatusWriter:
         self._cluster, self._cache, self._poller = cluster, cache, poller
         self._metrics, self._series = metrics, series
         self._written: dict[Key, float] = {}  # when the status was last written, by a clock that nobody sets
+        self._idle = set[Key]()
 
     async def write(self, training: Object, after: Object, now: float) -> float | None:
         """Write the status, figures alone not too often: gives the seconds until those are due. Raises Conflict."""
@@ -41,7 +42,7 @@ class StatusWriter:
         before, clock = training.get("status", {}), time.monotonic()
         if after == before:
             return None
-        wait = self._written.get(key, -math.inf) + self._interval(before, after) - clock
+        wait = self._written.get(key, -math.inf) + self._interval(key, before, after) - clock
         if wait > 0:
             return wait
         self._cache.tell_training(key, await self._cluster.write_status(training, after))
@@ -59,12 +60,17 @@ class StatusWriter:
     def forget(self, key: Key) -> None:
         """The training is gone."""
         self._written.pop(key, None)
+        self._idle.discard(key)
 
-    def _interval(self, before: Object, after: Object) -> float:
+    def _interval(self, key: Key, before: Object, after: Object) -> float:
         """Seconds after the last write at which this change is due."""
+        usual = max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
+        if {**after, "goodput": None} == {**before, "goodput": None}:
+            self._idle.add(key)
+            return max(usual, len(self._idle) / IDLE_WRITES_A_SECOND)
+        self._idle.discard(key)
         if _without(after, FIGURES) == _without(before, FIGURES):
-            is_idle = {**after, "goodput": None} == {**before, "goodput": None}
-            return max(WRITE_SECONDS, self._poller.followed / (IDLE_WRITES_A_SECOND if is_idle else WRITES_A_SECOND))
+            return usual
         is_large = after.get("attemptWorkers", 0) >= MANY_WORKERS
         return COUNT_SECONDS if is_large and _without(after, COUNTS) == _without(before, COUNTS) else 0.0
 

@@ -1,10 +1,10 @@
 """Validates a training once for each generation; an invalid one fails, or is left alone if it has begun."""
 
 import asyncio
-import time
 from collections.abc import Sequence
 
 from paceline_core.errors import SpecError
+from paceline_operator import clock
 from paceline_operator.decisions import observe, status
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
@@ -48,7 +48,7 @@ class Validator:
         completion = observe.seconds(training.get("status", {}).get("completionTime"))
         if ttl is None or _goes_on(training):
             return None
-        now = time.time()
+        now = clock.now()
         left = float((completion or now) + ttl - now)
         if left <= 0:
             await self._cluster.delete_training(Key.of(training), metadata["uid"])
@@ -56,7 +56,7 @@ class Validator:
 
     async def fail(self, training: Object, reason: str, problems: Sequence[str]) -> None:
         """End it, unless it has ended for another reason."""
-        now, before = time.time(), training.get("status", {})
+        now, before = clock.now(), training.get("status", {})
         after = status.refused(training["metadata"]["generation"], now, before, reason, problems)
         if before.get("phase") not in ("Succeeded", "Failed") or before.get("reason") == reason:
             after.setdefault("completionTime", text(now))
@@ -68,7 +68,7 @@ class Validator:
 
     async def _leave_alone(self, training: Object, problems: Sequence[str]) -> None:
         """Tell of one that was begun, perhaps by an operator that asked for less, and that this one cannot run."""
-        now, before, generation = time.time(), training["status"], training["metadata"]["generation"]
+        now, before, generation = clock.now(), training["status"], training["metadata"]["generation"]
         phase, wrong = before.get("phase", "Pending"), [*problems, LEFT_ALONE]
         await self._writer.write(training, status.refused(generation, now, before, "InvalidSpec", wrong, phase), now)
 

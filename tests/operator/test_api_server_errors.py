@@ -3,7 +3,9 @@
 import asyncio
 import itertools
 import json
+import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,7 +17,7 @@ import pytest
 import yaml
 from kubernetes.aio import client
 
-from paceline_operator import handlers, workqueue
+from paceline_operator import clock, handlers, workqueue
 from paceline_operator.kubernetes_api import leader_election
 from paceline_operator.kubernetes_api.api_errors import CallFailed
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
@@ -140,6 +142,23 @@ def test_a_leader_that_is_stopped_in_order_lets_the_next_begin_at_once(quick: No
     run(test)
 
 
+def test_a_lease_does_not_end_because_a_clock_is_set(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_election, "PERIOD_SECONDS", 10)
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        leading = Candidate(found)
+        await leading.works.wait()
+        waiting, before, wall = Candidate(found, "another"), leases(api, "GET"), time.time
+        await until(lambda: leases(api, "GET") > before + 2)
+        monkeypatch.setattr(time, "time", lambda: wall() + 3600)
+        await until(lambda: leases(api, "GET") > before + 4)
+        assert not waiting.works.is_set()
+        await waiting.end()
+        await leading.end()
+
+    run(test)
+
+
 def test_a_leader_that_stood_still_for_too_long_writes_nothing(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(api: Api, found: client.ApiClient) -> None:
         leading = Candidate(found)
@@ -147,8 +166,8 @@ def test_a_leader_that_stood_still_for_too_long_writes_nothing(quick: None, monk
         cluster = Cluster(found, Metrics(), leading.leadership.holds)
         training = api.create()
         training = await cluster.write_status(training, {"step": 1})
-        late = leader_election.now() + leader_election.LEASE_SECONDS
-        monkeypatch.setattr(leader_election, "now", lambda: late)
+        late = clock.elapsed() + leader_election.LEASE_SECONDS
+        monkeypatch.setattr(clock, "elapsed", lambda: late)
         with pytest.raises(CallFailed, match="does not hold the lease"):
             await cluster.write_status(training, {"step": 2})
         assert api.status() == {"step": 1}
@@ -305,11 +324,15 @@ def test_the_watches_go_on(watched: Watched) -> None:
             asyncio.create_task(handlers.watch(defined, queue, TrainingCache(), Health(Metrics()), Settings(), stop)),
         ]
         await until(lambda: {KEY, Key("team", "changed")} <= set(seen))
+        signal.raise_signal(signal.SIGTERM)
+        await until(stop.is_set)
         watched.end.set()
         for task in reversed(tasks):
             assert not task.done()
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        later = asyncio.get_running_loop()._scheduled  # type: ignore[attr-defined]
+        assert "pthread_kill" not in repr(later), "kopf has set a time at which to kill the process"
 
     asyncio.run(main())
     assert (watched.failures, watched.errors) == (0, 0)

@@ -10,7 +10,6 @@ from kubernetes.aio import client
 
 from paceline_operator import failure_bursts, status_writer, workqueue
 from paceline_operator.failure_bursts import FailureBursts
-from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.objects import labels
 from paceline_operator.workqueue import WorkQueue
 from tests.operator.api import KEY, Api, Operator, answer, finished, run, running
@@ -154,12 +153,12 @@ def test_a_namespace_whose_work_hangs_leaves_workers_to_others() -> None:
 
 
 @pytest.mark.parametrize(("step", "writes"), [(10, 0), (11, 1)], ids=["idle", "it has made a step"])
-def test_of_many_trainings_time_alone_is_seldom_written(
+def test_time_alone_is_written_more_seldom_than_progress(
     step: int, writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", math.inf)
-    monkeypatch.setattr(StatusPoller, "followed", 1000)
+    monkeypatch.setattr(status_writer, "IDLE_WRITES_A_SECOND", 0.001)
 
     async def test(api: Api, found: client.ApiClient) -> None:
         operator = Operator(found)

@@ -1,11 +1,13 @@
 """Clocks that differ: those of nodes, and of the machines on which the operator has run."""
 
+import math
 from typing import Any
 
 import pytest
 from kubernetes.aio import client
 
 from paceline_core.launch import Role
+from paceline_operator.clock import SlewedClock
 from paceline_operator.decisions import observe, pod_failures
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.objects import labels
@@ -139,3 +141,13 @@ def test_an_operator_whose_clock_is_ahead_leaves_pods_their_time_of_grace() -> N
     cache.tell_pod(KEY, a_pod("worker-0"))
     cache.tell_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
     assert observe.pods(cache.pods(KEY), UID)[0].terminating == NOW + 120 + 30
+
+
+@pytest.mark.parametrize("step", [86400.0, -86400.0])
+def test_the_operators_clock_follows_one_that_is_set_without_a_jump(step: float) -> None:
+    times = {"wall": NOW, "steady": 0.0}
+    now = SlewedClock(lambda: times["wall"], lambda: times["steady"])
+    times.update(wall=NOW + 60 + step, steady=60.0)
+    assert now() == pytest.approx(NOW + 60 + math.copysign(5, step), abs=1e-3)
+    times.update(wall=NOW + 2e6 + step, steady=2e6)
+    assert now() == pytest.approx(times["wall"], abs=1e-3)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_operator import status_writer
+from paceline_operator import clock, status_writer
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.objects import pods
@@ -411,10 +411,10 @@ def test_figures_are_written_after_a_clock_was_set_back(monkeypatch: pytest.Monk
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", 1e9)
 
     async def test(api: Api, found: client.ApiClient) -> None:
-        operator, clock = Operator(found), time.time
+        operator = Operator(found)
         api.create()
         await running(api, operator)
-        monkeypatch.setattr(time, "time", lambda: clock() - 3600)
+        monkeypatch.setattr(clock, "now", lambda: time.time() - 3600)
         api.answer = answer(20)
         await operator.poll_until_step(20)
         assert api.status()["step"] == 20

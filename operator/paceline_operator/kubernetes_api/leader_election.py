@@ -19,6 +19,7 @@ from kubernetes.aio.leaderelection.leaderelection import LeaderElection
 from kubernetes.aio.leaderelection.leaderelectionrecord import LeaderElectionRecord
 from kubernetes.aio.leaderelection.resourcelock.leaselock import LeaseLock
 
+from paceline_operator import clock
 from paceline_operator.settings import Settings
 
 LEASE_SECONDS, PERIOD_SECONDS, RENEW_SECONDS = 15, 4, 8
@@ -38,12 +39,7 @@ class Leadership:
 
     def holds(self) -> bool:
         """Whether no other process can have taken the lease yet."""
-        return self._renewed is None or now() < self._renewed + LEASE_SECONDS
-
-
-def now() -> float:
-    """Seconds on a clock that goes on while the machine is suspended, and is never set."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+        return self._renewed is None or clock.elapsed() < self._renewed + LEASE_SECONDS
 
 
 class Lock(LeaseLock):
@@ -76,7 +72,7 @@ class Election(LeaderElection):
 
     def __init__(self, config: Config, leadership: Leadership) -> None:
         super().__init__(config)
-        self._leadership = leadership
+        self._leadership, self._observed = leadership, clock.elapsed()  # the latter: when the lease last changed
 
     async def renew_loop(self) -> None:
         """Renew the lease until that fails: less often than others ask for it, who are to begin soon."""
@@ -85,7 +81,9 @@ class Election(LeaderElection):
 
     async def try_acquire_or_renew(self) -> bool:
         """Whether the lease is held now; False also when the API server does not answer."""
-        asked = now()
+        asked, known = clock.elapsed(), self.observed_record
+        # The library lets another's lease end by the wall clock, which may be set: it is told how long ago that was.
+        self.observed_time_milliseconds = int(1000 * (time.time() - (asked - self._observed)))
         try:
             async with asyncio.timeout(TRY_SECONDS):
                 holds = bool(await super().try_acquire_or_renew())
@@ -95,6 +93,9 @@ class Election(LeaderElection):
         except (aiohttp.ClientError, OSError) as error:  # TimeoutError is one of them
             log.warning("the lease could not be asked for or renewed: %s: %s", type(error).__name__, error)
             return False
+        finally:
+            if self.observed_record is not known:
+                self._observed = clock.elapsed()
 
 
 async def run_as_leader(

@@ -3,13 +3,12 @@
 import asyncio
 import json
 import logging
-import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 
 import aiohttp
 
+from paceline_operator import clock
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.training_answer import WRONG, TrainingProgress
 from paceline_operator.kubernetes_api.cluster import Key
@@ -65,47 +64,49 @@ class StatusPoller:
         self._unasked.discard(key)
 
     async def ask_first(self, key: Key) -> bool:
-        """Ask a pod that was never asked, now; gives whether it has answered, within ASK_SECONDS."""
-        if key not in self._unasked:
-            return False
-        self._unasked.discard(key)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ASK_SECONDS), aiohttp.ClientSession() as session:
+        """Ask a pod that was never asked, now and before all others; gives whether an answer is known."""
+        if key in self._unasked:
+            async with _session() as session:
                 await self._ask(session, key, self._followed[key])
         return key in self._known
 
     async def run(self) -> None:
         """Ask all, again and again, until cancelled; nobody waits for one that is slow to answer."""
-        timeout, asking = aiohttp.ClientTimeout(total=ASK_SECONDS), dict[Key, asyncio.Task[None]]()
-        async with aiohttp.ClientSession(timeout=timeout) as session, asyncio.TaskGroup() as group:
+        asking, loop = dict[Key, asyncio.Task[None]](), asyncio.get_running_loop()
+        async with _session() as session, asyncio.TaskGroup() as group:
             while True:
                 asking = {key: task for key, task in asking.items() if not task.done()}
-                keys = list(self._followed)
-                for key in keys:  # spread over the period: a thousand at once would hold up all else
-                    if key in self._followed and key not in asking:
-                        asking[key] = group.create_task(self._ask(session, key, self._followed[key]))
-                    await asyncio.sleep(self._period / len(keys))
-                if not keys:
-                    await asyncio.sleep(self._period)
+                keys, begun = list(self._followed), loop.time()
+                for number, key in enumerate(keys):  # spread over the period: a thousand at once would hold up all else
+                    if (early := begun + self._period * number / len(keys) - loop.time()) > 0:
+                        await asyncio.sleep(early)
+                    if key in self._followed and (key not in asking or asking[key].done()):
+                        asking[key] = group.create_task(self._ask_in_turn(session, key, self._followed[key]))
+                await asyncio.sleep(begun + self._period - loop.time())
+
+    async def _ask_in_turn(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
+        async with self._limit.turn(key.namespace):
+            await self._ask(session, key, asked)
 
     async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
-        async with self._limit.turn(key.namespace):
-            try:
-                found = await asyncio.to_thread(_progress, await _answer(session, asked), time.time())
-            except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                log.debug("%s: no progress from %s: %s", key, asked.ip, error)
-                return
-            except (*WRONG, RecursionError) as error:  # pods are not trusted
-                log.warning("%s: %s answers something that is not a status: %s", key, asked.ip, error)
-                return
-            finally:
-                self._unasked.discard(key)
+        found = None
+        try:
+            found = await asyncio.to_thread(_progress, await _answer(session, asked), clock.now())
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            log.debug("%s: no progress from %s: %s", key, asked.ip, error)
+        except (*WRONG, RecursionError) as error:  # pods are not trusted
+            log.warning("%s: %s answers something that is not a status: %s", key, asked.ip, error)
         if self._followed.get(key) != asked:
             return
-        changed = self._known.get(key) != found
-        self._known[key] = found
-        if changed:
-            self._changed(key)
+        self._unasked.discard(key)
+        if found is not None:
+            changed, self._known[key] = self._known.get(key) != found, found
+            if changed:
+                self._changed(key)
+
+
+def _session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_SECONDS))
 
 
 async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:

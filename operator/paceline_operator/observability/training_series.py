@@ -3,7 +3,6 @@
 So a restart of the operator changes no value, and what belongs to a training goes with it.
 """
 
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +13,7 @@ from prometheus_client.registry import Collector
 
 from paceline_core.goodput import Loss
 from paceline_core.metric_series import Metric, MetricKind
+from paceline_operator import clock
 from paceline_operator.decisions import goodput
 from paceline_operator.decisions.goodput import Ledger
 from paceline_operator.decisions.observe import seconds
@@ -62,7 +62,7 @@ class TrainingSeries(Collector):
         """The series of all of them."""
         kinds = {MetricKind.COUNTER: CounterMetricFamily, MetricKind.GAUGE: GaugeMetricFamily}
         families = {m: kinds[m.kind](m.name, m.help, labels=m.labels) for m in metrics.OF_TRAINING}
-        now = time.time()
+        now = clock.now()
         for key, exported in self._exported.items():
             for metric, labels, value in (*exported.series, *self._times(key, exported, now)):
                 families[metric].add_metric((key.namespace, key.name, *labels), value)

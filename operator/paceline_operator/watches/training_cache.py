@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline_operator.clock import now as unix_time
 from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.cluster import Key, Listed
 
@@ -34,7 +35,7 @@ class TrainingCache:
     """Everything is told to it; what it does not know may be there nevertheless, as long as it is not complete."""
 
     def __init__(
-        self, clock: Callable[[], float] = time.monotonic, wall_clock: Callable[[], float] = time.time
+        self, clock: Callable[[], float] = time.monotonic, wall_clock: Callable[[], float] = unix_time
     ) -> None:
         self._clock, self._wall_clock = clock, wall_clock
         self._known: dict[Key, _Known] = {}
