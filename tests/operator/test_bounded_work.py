@@ -192,3 +192,18 @@ def test_no_pods_are_listed_for_a_training_that_ends_well_and_is_deleted() -> No
         assert ("GET", "pods") not in api.calls
 
     run(test)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_message_does_not_depend_on_which_pod_was_heard_of_first(order: int) -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        api.create()
+        await Operator(found).reconcile()
+        for pod in api.pods.values():
+            pod["status"] = {"conditions": [{"type": "PodScheduled", "status": "False", "message": "no room"}]}
+        operator = Operator(found)
+        watched(api, operator, *sorted(api.pods)[::order])
+        await operator.reconcile()
+        assert api.status()["message"].startswith("ps-0, worker-0, worker-1: no room")
+
+    run(test)

@@ -118,9 +118,9 @@ def seconds(text: str | None) -> float | None:
 
 
 def pods(items: Iterable[Object], owner: str) -> list[Pod]:
-    """The pods that belong to the training with the uid `owner`."""
+    """The pods that belong to the training with the uid `owner`; servers first, whichever was heard of first."""
     found = ((item["pod"] if "pod" in item else own_pod(item)) for item in items if is_owned(item, owner))
-    return [it for it in found if it is not None]
+    return sorted((it for it in found if it is not None), key=lambda it: (it.is_worker, it.ordinal))
 
 
 def own_pod(item: Object) -> Pod | None:
