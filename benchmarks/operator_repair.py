@@ -231,6 +231,8 @@ async def a_thousand_trainings() -> str:
         for number in range(1000):
             await it.create(f"it-{number}", 3)
         await it.runs(4000)
+        while any(t["status"]["reason"] != "Training" for t in await it.admin.items(TRAININGS.format(NAMESPACE))):
+            await asyncio.sleep(SETTLE_SECONDS)  # not at rest yet
         running = await it.requests_a_second()
         for pod in list(it.kubelet.pods.values()):
             await it.kubelet.end(pod)
