@@ -7,6 +7,7 @@ import pytest
 from paceline_core.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.observe import End, Trouble, seconds
+from paceline_operator.kubernetes_api.kubelet import newest_warning
 
 
 def pod(**more: Any) -> dict[str, Any]:
@@ -174,7 +175,7 @@ LATEST = {"lastTimestamp": None, "eventTime": "2026-11-24T10:01:00.5Z"}
 )
 def test_the_newest_warning_that_still_matters(events: list[dict[str, Any]], expected: str | None) -> None:
     found = observe.pod(pod(phase="Pending", conditions=[SCHEDULED], containerStatuses=waiting("ContainerCreating")))
-    trouble = observe.with_warning(found, events)
+    trouble = newest_warning(found, events)
     assert (trouble and trouble.reason) == expected
 
 

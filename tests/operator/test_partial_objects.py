@@ -7,6 +7,7 @@ import pytest
 from paceline_core.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api import deep_json, partial_objects
+from paceline_operator.watches.cached_pod import REMEMBERED
 from tests.operator.builders import UID, a_subject, built_pod
 
 WHEN = "2026-12-25T10:00:00Z"
@@ -25,5 +26,5 @@ def test_a_pod_is_observed_as_if_it_were_read_whole(fields: str, monkeypatch: py
     }  # fmt: skip
     found = partial_objects.one(json.dumps(pod).replace('"FIELDS"', fields).encode())
     assert observe.pods([found], UID) == [observe.pod(pod)]
-    assert set(observe.REMEMBERED) <= found["metadata"].keys()
+    assert set(REMEMBERED) <= found["metadata"].keys()
     assert not {"spec", "managedFields"} & {*found, *found["metadata"]}

@@ -26,7 +26,6 @@ LOST_REASONS = {
     "DeletionByTaintManager": "NodeLost",
     "DeletionByPodGC": "NodeLost",
 }
-REMEMBERED = ("name", "namespace", "uid", "resourceVersion", "labels", "ownerReferences", "deletionTimestamp")
 GRACE = "deletionGracePeriodSeconds"  # 0 once the kubelet has said that all has ended
 LONGEST_NUMBER = 18  # digits
 TRUSTED_SECONDS = 2.0  # by which a node's clock may be apart from the operator's, with the time until it is told
@@ -128,22 +127,6 @@ def own_pod(item: Object) -> Pod | None:
     return pod(item) if has_its_labels(item) else None
 
 
-def in_short(item: Object) -> dict[str, Any]:
-    """What has to be remembered of a pod: as it is read here, whose it is, and whether it is being taken away.
-
-    The rest is a hundred times as many objects, which would hold up everything when Python looks for garbage.
-    """
-    metadata, status = item["metadata"], item.get("status", {})
-    announced = [c for c in status.get("conditions", ()) if c["type"] == "DisruptionTarget"]
-    return {
-        "metadata": {name: metadata[name] for name in REMEMBERED if name in metadata},
-        "status": {"conditions": announced} if announced else {},
-        "ended": item["ended"],
-        "leaving": item["leaving"],
-        "pod": own_pod(item),
-    }
-
-
 def has_its_labels(item: Object) -> bool:
     """Whether a pod's labels are those that it was made with; people can change them."""
     given = item["metadata"].get("labels", {})
@@ -207,29 +190,11 @@ def pod(item: Object) -> Pod:
     )
 
 
-def seen_leaving(item: Object, before: Object | None, now: float) -> float | None:
-    """When the operator saw that a pod began to be deleted; None: it was not there, or nobody deletes it."""
-    if before is None or "deletionTimestamp" not in item["metadata"]:
-        return None
-    was_leaving = "deletionTimestamp" in before["metadata"]
-    return before.get("leaving") if was_leaving else now
-
-
 def _end_of_grace(item: Object) -> float | None:
     """When a pod's time of grace is over by the API server's clock and, if that saw it begin, by the operator's."""
     seen, metadata = item.get("leaving"), item["metadata"]
     told = seconds(metadata.get("deletionTimestamp"))
     return told if told is None or seen is None else max(told, seen + (metadata.get(GRACE) or 0))
-
-
-def seen_ended(item: Object, before: Object | None, now: float) -> Object | None:
-    """When the operator first saw that a pod has ended, and whether it was being taken away before; None: it runs."""
-    if before is not None and before.get("ended") is not None:
-        return dict(before["ended"])
-    if not _has_ended(item):
-        return None
-    taken = _is_taken(before) if before is not None and (_is_taken(before) or not _is_taken(item)) else None
-    return {"seen": now, "watched": before is not None, "taken": taken}
 
 
 def ends(finished: float | None, seen: float | None, watched: bool = True) -> dict[str, float | None]:
@@ -243,18 +208,6 @@ def ends(finished: float | None, seen: float | None, watched: bool = True) -> di
     return {"finished": finished, "noticed": seen if watched and finished < seen - TRUSTED_SECONDS else finished}
 
 
-def _has_ended(item: Object) -> bool:
-    status = item.get("status", {})
-    main = (c for c in status.get("containerStatuses", ()) if c["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER))
-    return status.get("phase") in ENDED or any("terminated" in c.get("state", {}) for c in main)
-
-
-def _is_taken(item: Object) -> bool:
-    conditions = item.get("status", {}).get("conditions", ())
-    disrupted = any(c["type"] == "DisruptionTarget" and c.get("status") == "True" for c in conditions)
-    return "deletionTimestamp" in item["metadata"] or disrupted
-
-
 def _number(metadata: Object, annotation: str) -> int | None:
     told = metadata.get("annotations", {}).get(annotation, "")
     return int(told) if told.isdecimal() and len(told) <= LONGEST_NUMBER else None  # people can write anything there
@@ -262,27 +215,6 @@ def _number(metadata: Object, annotation: str) -> int | None:
 
 def _goes_on(container: Object) -> bool:
     return "terminated" not in container.get("state", {})
-
-
-def with_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
-    """The newest warning about a pod whose containers are not made: a volume that cannot be mounted, say.
-
-    What was said before it was scheduled, or before its images were pulled, is over.
-    """
-    about = [(_said(e), e) for e in events if e["involvedObject"].get("uid") == pod.uid]
-    since = max([pod.scheduled or 0.0, *(time for time, e in about if e.get("reason") == "Pulling")])
-    warnings = [(t, e) for t, e in about if e.get("type") == "Warning" and t >= since]
-    warnings = [(t, e) for t, e in warnings if e.get("reason") != "FailedScheduling"]
-    if not warnings:
-        return None
-    _, newest = max(warnings, key=lambda each: each[0])
-    return Trouble(newest.get("reason", "Warning"), newest.get("message", ""))
-
-
-def _said(event: Object) -> float:
-    """When an event was last said; the scheduler's have no `lastTimestamp`."""
-    again = (event.get("series") or {}).get("lastObservedTime")
-    return seconds(again or event.get("lastTimestamp") or event.get("eventTime")) or 0.0
 
 
 def _phase(metadata: Object, status: Object, terminated: Object | None) -> str:

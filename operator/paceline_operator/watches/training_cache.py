@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline_operator.clock import now as unix_time
-from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.cluster import Key, Listed
+from paceline_operator.watches.cached_pod import cached_pod
 
 Object = dict[str, Any]
 GONE_SECONDS = 120.0  # for which an object that is gone is remembered: longer than an answer can be on its way
@@ -70,9 +70,7 @@ class TrainingCache:
         before = self._known[key].pods.get(_uid(pod)) if key in self._known else None
         short = before
         if not gone and (before is None or _version(before) != _version(pod)):  # first: what is odd is not known
-            now = self._wall_clock()
-            ended, leaving = observe.seen_ended(pod, before, now), observe.seen_leaving(pod, before, now)
-            short = observe.in_short({**pod, "ended": ended, "leaving": leaving})
+            short = cached_pod(pod, before, self._wall_clock())
         if self._is_late(pod, gone):
             return
         pods = self._known.setdefault(key, _Known()).pods

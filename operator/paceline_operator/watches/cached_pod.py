@@ -1,0 +1,56 @@
+"""What the cache keeps of a pod: as decisions read it, whose it is, and when its end and its deletion were first seen.
+
+The rest is a hundred times as many objects, which would hold up everything when Python looks for garbage.
+"""
+
+from typing import Any
+
+from paceline_core.pod_template import TRAINER_CONTAINER
+from paceline_operator.decisions import observe
+from paceline_operator.decisions.observe import ENDED, Object
+from paceline_operator.objects.pod_templates import SERVER_CONTAINER
+
+REMEMBERED = ("name", "namespace", "uid", "resourceVersion", "labels", "ownerReferences", "deletionTimestamp")
+
+
+def cached_pod(item: Object, before: Object | None, now: float) -> dict[str, Any]:
+    """From a pod's JSON, what was kept of its version before, and the operator's Unix time."""
+    seen = {"ended": _seen_ended(item, before, now), "leaving": _seen_leaving(item, before, now)}
+    metadata, status = item["metadata"], item.get("status", {})
+    announced = [c for c in status.get("conditions", ()) if c["type"] == "DisruptionTarget"]
+    return {
+        "metadata": {name: metadata[name] for name in REMEMBERED if name in metadata},
+        "status": {"conditions": announced} if announced else {},
+        **seen,
+        "pod": observe.own_pod({**item, **seen}),
+    }
+
+
+def _seen_leaving(item: Object, before: Object | None, now: float) -> float | None:
+    """When the operator saw that a pod began to be deleted; None: it was not there, or nobody deletes it."""
+    if before is None or "deletionTimestamp" not in item["metadata"]:
+        return None
+    was_leaving = "deletionTimestamp" in before["metadata"]
+    return before.get("leaving") if was_leaving else now
+
+
+def _seen_ended(item: Object, before: Object | None, now: float) -> Object | None:
+    """When the operator first saw that a pod has ended, and whether it was being taken away before; None: it runs."""
+    if before is not None and before.get("ended") is not None:
+        return dict(before["ended"])
+    if not _has_ended(item):
+        return None
+    taken = _is_taken(before) if before is not None and (_is_taken(before) or not _is_taken(item)) else None
+    return {"seen": now, "watched": before is not None, "taken": taken}
+
+
+def _has_ended(item: Object) -> bool:
+    status = item.get("status", {})
+    main = (c for c in status.get("containerStatuses", ()) if c["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER))
+    return status.get("phase") in ENDED or any("terminated" in c.get("state", {}) for c in main)
+
+
+def _is_taken(item: Object) -> bool:
+    conditions = item.get("status", {}).get("conditions", ())
+    disrupted = any(c["type"] == "DisruptionTarget" and c.get("status") == "True" for c in conditions)
+    return "deletionTimestamp" in item["metadata"] or disrupted
