@@ -9,11 +9,7 @@ from paceline_operator.decisions import observe, resumption
 from paceline_operator.decisions.decision import Decision, Observed, clear
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.kubernetes_api import owned_objects
-from paceline_operator.kubernetes_api.api_errors import (
-    CallFailed,
-    Conflict,
-    ObjectRefused,
-)
+from paceline_operator.kubernetes_api.api_errors import CallFailed, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.certificate_rotation import CertificateRotation
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.concurrent_calls import for_each

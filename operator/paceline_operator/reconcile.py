@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import ParamSpec, TypeVar
 
 from paceline_core.launch import Role
@@ -17,11 +18,7 @@ from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.failure_bursts import QUIET_SECONDS, FailureBursts
-from paceline_operator.kubernetes_api.api_errors import (
-    SERVER_BUSY,
-    Conflict,
-    ObjectRefused,
-)
+from paceline_operator.kubernetes_api.api_errors import SERVER_BUSY, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.kubelet import KubeletWarnings
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
@@ -93,7 +90,7 @@ class Reconciler:
             return await self._validator.remove_when_due(training)
         items = self._cache.pods(key)
         it, progress = await self._observe(key, training, subject, items)
-        state, now, earlier = it.state, it.now, observe.earlier(items, subject.uid)
+        state, now, earlier = it.state, it.now, await _apart(items, observe.earlier, items, subject.uid)
         decision, refusal, pause = await _apart(items, decide, it), None, None
         if not is_read and (again := await self._look_again(key, it, decision)) is not None:
             return again
@@ -148,9 +145,11 @@ class Reconciler:
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.mended(workers.replicas)
         it = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
-        told = self._poller.follow(key, _server(it), workers.replicas * workers.processes)
-        progress = training_answer.final_progress(it.current, it.as_begun.spec.world_size) or told
-        return _with_answer(it, progress), progress
+        servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
+        first = _first_server(servers) if state.result is None else None
+        told = self._poller.follow(key, first, workers.replicas * workers.processes)
+        progress = training_answer.final_progress(servers, it.as_begun.spec.world_size) or told
+        return _with_answer(it, servers, progress), progress
 
     async def _read(self, key: Key) -> None:
         """Ask the API server for the training and its pods."""
@@ -189,17 +188,14 @@ def _is_ours(training: Object) -> bool:
     return bool((training["spec"].get("runPolicy") or {}).get("managedBy", MANAGER) == MANAGER)
 
 
-def _server(it: Observed) -> Pod | None:
-    """Shard 0 or the coordinator of this attempt, while it runs."""
-    if it.state.result is not None:
-        return None
-    first = (p for p in it.current if not p.is_worker and p.ordinal == 0)
-    return next((p for p in first if p.phase == "Running" and p.terminating is None), None)
+def _first_server(servers: Sequence[Pod]) -> Pod | None:
+    """Shard 0 or the coordinator, while it runs."""
+    return next((p for p in servers if p.ordinal == 0 and p.phase == "Running" and p.terminating is None), None)
 
 
-def _with_answer(it: Observed, progress: TrainingProgress | None) -> Observed:
+def _with_answer(it: Observed, servers: Sequence[Pod], progress: TrainingProgress | None) -> Observed:
     """With what the training says."""
-    saved = training_answer.checkpoint_at_failure(it.current)
+    saved = training_answer.checkpoint_at_failure(servers)
     it = replace(it, joined=saved is not None or (progress is not None and progress.training))
     if progress is None:
         return it

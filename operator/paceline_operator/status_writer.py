@@ -6,9 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline_operator.kubernetes_api.api_errors import (
-    TEMPORARY_ERRORS,
-)
+from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.observability.metrics import Metrics

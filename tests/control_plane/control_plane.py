@@ -129,7 +129,8 @@ class ControlPlane:
 
     def write_kubeconfig(self, file: Path, server: str | None = None) -> None:
         """Write the administrator's; `server`: where to go instead of the API server itself."""
-        cluster = {"server": server} if server else {"server": self.url, "insecure-skip-tls-verify": True}
+        authority = self._folder / "certificates" / "apiserver.crt"  # as in a pod: not all those of the machine
+        cluster = {"server": server} if server else {"server": self.url, "certificate-authority": str(authority)}
         config = {
             "apiVersion": "v1",
             "kind": "Config",

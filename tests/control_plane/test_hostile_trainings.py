@@ -21,7 +21,7 @@ from tests.operator.builders import a_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("deep_recursion")]
 EACH = 4  # trainings of each kind
-HONEST_SECONDS = 10.0  # for its whole life, which takes 1 to 3 s alone and 3 to 4 s among the others: 2 CPUs serve all
+HONEST_SECONDS = 10.0  # for the longest of its lives; the median is compared with that of another, below
 TURNS, AS_IF_ALONE = 7, 1.5  # times the life of one that has an operator for itself
 DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 2000
 HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator

@@ -8,8 +8,12 @@ from collections import Counter
 import pytest
 from kubernetes.aio import client
 
+from paceline_core.launch import Role
 from paceline_operator import failure_bursts, status_writer, workqueue
+from paceline_operator.decisions import observe
 from paceline_operator.failure_bursts import FailureBursts
+from paceline_operator.kubernetes_api.cluster import Key
+from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.objects import labels
 from paceline_operator.workqueue import WorkQueue
 from tests.operator.api import KEY, Api, Operator, answer, finished, run, running
@@ -207,3 +211,24 @@ def test_a_message_does_not_depend_on_which_pod_was_heard_of_first(order: int) -
         assert api.status()["message"].startswith("ps-0, worker-0, worker-1: no room")
 
     run(test)
+
+
+def test_a_new_training_is_not_polled_after_all_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It came too late for one round, and would wait for nearly two."""
+    asked, server = asyncio.Queue[str](), observe.Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
+
+    async def ask(poller: StatusPoller, _session: object, key: Key, _asked: object) -> None:
+        poller.follow(Key("team", "new"), server, 1)  # while the first round goes on
+        asked.put_nowait(key.name)
+
+    async def main() -> list[str]:
+        poller = StatusPoller(0.01, lambda _: None)
+        for name in "abc":
+            poller.follow(Key("team", name), server, 1)
+        polling = asyncio.create_task(poller.run())
+        names = [await asked.get() for _ in range(4)]
+        polling.cancel()
+        return names
+
+    monkeypatch.setattr(StatusPoller, "_ask", ask)
+    assert asyncio.run(main())[-1] == "new"

@@ -76,7 +76,7 @@ class StatusPoller:
         async with _session() as session, asyncio.TaskGroup() as group:
             while True:
                 asking = {key: task for key, task in asking.items() if not task.done()}
-                keys, begun = list(self._followed), loop.time()
+                keys, begun = list(reversed(self._followed)), loop.time()  # the newest have waited for this round
                 for number, key in enumerate(keys):  # spread over the period: a thousand at once would hold up all else
                     if (early := begun + self._period * number / len(keys) - loop.time()) > 0:
                         await asyncio.sleep(early)
