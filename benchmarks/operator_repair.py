@@ -15,6 +15,9 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import aiohttp
+import psutil
+
 from benchmarks.controllers import template
 from benchmarks.operator_speed import METADATA, cpu_seconds, server_seconds
 from paceline_operator.objects import labels
@@ -26,7 +29,7 @@ from tests.control_plane.operator_process import OperatorProcess
 
 NAMESPACE = "repair"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
-LOST_ONE_BY_ONE, PAUSE_SECONDS, SETTLE_SECONDS = 40, 0.3, 5.0
+LOST_ONE_BY_ONE, PAUSE_SECONDS, SETTLE_SECONDS, LIMIT_SECONDS = 40, 0.3, 5.0, 1200.0
 FOREIGN_PODS, IN_FLIGHT, RESYNC_SECONDS = 50_000, 50, 60
 KINDS = "distributedtrainings|pods|services|secrets|networkpolicies|events"  # what the operator asks for
 REQUESTS = re.compile(rf'^apiserver_request_total\{{(?=.*resource="(?:{KINDS})")(?!.*verb="WATCH").* (\S+)$', re.M)
@@ -66,10 +69,22 @@ class Cluster:
 
     async def runs(self, pods: int) -> None:
         """Until so many pods run."""
-        async with asyncio.timeout(1200):
+        async with asyncio.timeout(LIMIT_SECONDS):
             while sum("podIP" in it["status"] for it in self.kubelet.pods.values()) < pods:
                 await asyncio.sleep(0.5)
         await asyncio.sleep(SETTLE_SECONDS)
+
+    async def all_train(self) -> None:
+        """Until the status of each training says so."""
+        async with asyncio.timeout(LIMIT_SECONDS):
+            while any(t["status"]["reason"] != "Training" for t in await self.admin.items(TRAININGS.format(NAMESPACE))):
+                await asyncio.sleep(SETTLE_SECONDS)
+
+    async def scrape(self) -> None:
+        """Read the operator's metrics, as Prometheus does: that takes memory and time too."""
+        (port,) = (c.laddr[1] for c in psutil.Process(self.operator.pid).net_connections() if c.status == "LISTEN")
+        async with aiohttp.request("GET", f"http://127.0.0.1:{port}/metrics", raise_for_status=True) as response:
+            await response.read()
 
     async def replaced(self, pods: Iterable[Object], lose: Callable[[Object], Awaitable[None]]) -> float:
         """Lose these pods at once; gives the seconds until the last of the new ones is there."""
@@ -231,13 +246,14 @@ async def a_thousand_trainings() -> str:
         for number in range(1000):
             await it.create(f"it-{number}", 3)
         await it.runs(4000)
-        while any(t["status"]["reason"] != "Training" for t in await it.admin.items(TRAININGS.format(NAMESPACE))):
-            await asyncio.sleep(SETTLE_SECONDS)  # not at rest yet
+        await it.all_train()
+        await it.scrape()
         running = await it.requests_a_second()
         for pod in list(it.kubelet.pods.values()):
             await it.kubelet.end(pod)
-        while len(it.kubelet.pods) > 3000:  # the servers' are taken away
-            await asyncio.sleep(0.5)
+        async with asyncio.timeout(LIMIT_SECONDS):
+            while len(it.kubelet.pods) > 3000:  # the servers' are taken away
+                await asyncio.sleep(0.5)
         await asyncio.sleep(SETTLE_SECONDS)
         finished, told = await it.requests_a_second(), f"{it.mib():.0f} MiB | {it.longest_stop()}"
         return f"| 1,000 trainings of 4 pods | {told} | | {running:.2f}; finished: {finished:.2f} |"

@@ -62,7 +62,9 @@ class Kubelet:
 
     async def _watch(self, group: asyncio.TaskGroup) -> None:
         found = await self._admin.call("GET", PODS)
-        self.pods = {_key(pod): pod for pod in found["items"]}
+        before, self.pods = self.pods, {_key(pod): pod for pod in found["items"]}
+        for pod in (*before.values(), *found["items"]):  # of what began or went meanwhile no event tells
+            await self.pages.update(pod, self.pods)
         for pod in found["items"]:
             group.create_task(self._look(pod))
         async for event in self._admin.watch(PODS, found["metadata"]["resourceVersion"]):
