@@ -56,6 +56,7 @@ class Api:
         self.garbled = False  # as by a proxy
         self.answer: Any = None  # of server 0, at /status
         self.asked = 0  # how often
+        self.kept_open = 0  # connections over which /status was asked
         self._numbers = itertools.count(1)
 
     def create(self, key: Key = KEY, **more: Any) -> Object:
@@ -130,6 +131,7 @@ class Api:
         """Answer any request."""
         if request.path == "/status":
             self.asked += 1
+            self.kept_open += request.keep_alive
             return web.json_response(self.answer) if self.answer is not None else web.Response(status=503)
         self.requests += 1
         body = json.loads(await request.read() or b"null")

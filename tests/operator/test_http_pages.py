@@ -2,10 +2,14 @@
 
 import asyncio
 import socket
+import threading
+from collections.abc import Iterator
 
 import aiohttp
 import pytest
 from kubernetes.aio import client
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
 
 from paceline_operator.observability import http_pages
 from paceline_operator.observability.metrics import Metrics
@@ -42,3 +46,41 @@ def test_a_training_is_asked_at_its_address_of_ipv6() -> None:
         await operator.poll_until_step(20)
 
     run(test)
+
+
+def test_no_connection_to_a_training_stays_open() -> None:
+    """There may be more trainings than files that a process may open: 1,024 by default."""
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        api.create()
+        await running(api, Operator(found))
+        assert api.asked
+        assert not api.kept_open
+
+    run(test)
+
+
+def test_a_long_scrape_holds_up_nothing_else() -> None:
+    begun, may_end = threading.Event(), threading.Event()
+
+    class Many(Collector):
+        def collect(self) -> Iterator[Metric]:
+            begun.set()
+            assert may_end.wait(10), "the event loop waits for this"
+            yield from ()
+
+    async def main() -> int:
+        metrics = Metrics()
+        metrics.registry.register(Many())
+        runner = await http_pages.serve("127.0.0.1:0", metrics, Health(metrics))
+        try:
+            async with aiohttp.ClientSession(f"http://127.0.0.1:{runner.addresses[0][1]}") as session:
+                scrape = asyncio.ensure_future(session.get("/metrics"))
+                await asyncio.to_thread(begun.wait, 10)
+                await session.get("/healthz")
+                may_end.set()
+                return (await scrape).status
+        finally:
+            await runner.cleanup()
+
+    assert asyncio.run(main()) == 200

@@ -106,7 +106,8 @@ class StatusPoller:
 
 
 def _session() -> aiohttp.ClientSession:
-    return aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_SECONDS))
+    connector = aiohttp.TCPConnector(force_close=True)  # there may be more trainings than files that can be open
+    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS))
 
 
 async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:

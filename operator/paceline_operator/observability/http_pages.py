@@ -1,5 +1,7 @@
 """The HTTP pages of the operator: /healthz for the kubelet and /metrics for Prometheus."""
 
+import asyncio
+
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
@@ -9,12 +11,15 @@ from paceline_operator.watches.watch_health import Health
 
 async def serve(address: str, metrics: Metrics, health: Health) -> web.AppRunner:
     """Serve on `host:port` until `cleanup()` of what this gives; without a host, on every address of IPv4 and IPv6."""
+    one_scrape = asyncio.Lock()
 
     async def healthz(_: web.Request) -> web.Response:
         return web.Response(status=200 if health.problem is None else 500, text=f"{health.problem or 'ok'}\n")
 
     async def scrape(_: web.Request) -> web.Response:
-        return web.Response(body=generate_latest(metrics), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        async with one_scrape:
+            body = await asyncio.to_thread(generate_latest, metrics)  # 1,000 trainings have 50,000 series
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     app = web.Application()
     app.add_routes([web.get("/healthz", healthz), web.get("/metrics", scrape)])

@@ -34,6 +34,7 @@ class ExportedTraining:
     series: tuple[Series, ...]
     ledger: Ledger | None
     end: float | None
+    lost: dict[str, float]  # seconds that were exported, by reason
 
 
 class TrainingSeries(Collector):
@@ -41,34 +42,32 @@ class TrainingSeries(Collector):
 
     def __init__(self) -> None:
         self._exported: dict[Key, ExportedTraining] = {}
-        self._lost: dict[Key, dict[str, float]] = {}  # what was exported, by reason
 
     def update(self, key: Key, training: Mapping[str, Any]) -> None:
         """The training as it is now; another of the same name takes its place."""
         uid, status = training["metadata"]["uid"], training.get("status", {})
-        if key in self._exported and self._exported[key].uid != uid:
-            self.forget(key)
+        before = self._exported.get(key)
+        lost = before.lost if before is not None and before.uid == uid else {}
         ledger = Ledger.from_status(status["goodput"]) if "goodput" in status else None
         self._exported[key] = ExportedTraining(
-            uid, tuple(series(uid, status)), ledger, seconds(status.get("completionTime"))
+            uid, tuple(series(uid, status)), ledger, seconds(status.get("completionTime")), lost
         )
 
     def forget(self, key: Key) -> None:
         """The training is gone, or is no longer looked after here."""
         self._exported.pop(key, None)
-        self._lost.pop(key, None)
 
     def collect(self) -> Iterator[Family]:
-        """The series of all of them."""
+        """The series of all of them; from any thread, one at a time."""
         kinds = {MetricKind.COUNTER: CounterMetricFamily, MetricKind.GAUGE: GaugeMetricFamily}
         families = {m: kinds[m.kind](m.name, m.help, labels=m.labels) for m in metrics.OF_TRAINING}
         now = clock.now()
-        for key, exported in self._exported.items():
-            for metric, labels, value in (*exported.series, *self._times(key, exported, now)):
+        for key, exported in self._exported.copy().items():
+            for metric, labels, value in (*exported.series, *self._times(exported, now)):
                 families[metric].add_metric((key.namespace, key.name, *labels), value)
         yield from families.values()
 
-    def _times(self, key: Key, exported: ExportedTraining, now: float) -> Iterator[Series]:
+    def _times(self, exported: ExportedTraining, now: float) -> Iterator[Series]:
         """The ledger, with the time since the last account where it is clear what that is.
 
         It may turn out to be something else, for the workers may train before the operator hears of it. Prometheus
@@ -78,7 +77,7 @@ class TrainingSeries(Collector):
             return
         ledger = goodput.settled(exported.ledger, now if exported.end is None else min(now, exported.end))
         yield metrics.PRODUCTIVE, (), ledger.productive
-        lost = self._lost.setdefault(key, {})
+        lost = exported.lost
         for reason in Loss:
             lost[reason] = max(ledger.seconds.get(reason, 0.0), lost.get(reason, 0.0))
             yield metrics.BADPUT, (reason,), lost[reason]
