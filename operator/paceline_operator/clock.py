@@ -4,6 +4,7 @@ Deadlines outlive the process in a status, so they are in Unix time. But a clock
 must not end every training that has one.
 """
 
+import threading
 import time
 from collections.abc import Callable
 
@@ -19,16 +20,17 @@ class SlewedClock:
     """Unix time that is monotonic: where the wall clock was set, it follows a little faster or slower."""
 
     def __init__(self, wall: Callable[[], float] = time.time, steady: Callable[[], float] = elapsed) -> None:
-        self._wall, self._steady = wall, steady
+        self._wall, self._steady, self._lock = wall, steady, threading.Lock()
         self._read = steady()
         self._offset = wall() - self._read
 
     def __call__(self) -> float:
-        """Seconds since the epoch."""
-        before, self._read = self._read, self._steady()
-        most = SLEW * (self._read - before)
-        self._offset += max(-most, min(most, self._wall() - self._read - self._offset))
-        return self._read + self._offset
+        """Seconds since the epoch; from any thread."""
+        with self._lock:
+            before, self._read = self._read, self._steady()
+            most = SLEW * (self._read - before)
+            self._offset += max(-most, min(most, self._wall() - self._read - self._offset))
+            return self._read + self._offset
 
 
 now = SlewedClock()

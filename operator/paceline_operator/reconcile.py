@@ -147,8 +147,9 @@ class Reconciler:
         it = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _first_server(servers) if state.result is None else None
-        told = self._poller.follow(key, first, workers.replicas * workers.processes)
-        progress = training_answer.final_progress(servers, it.as_begun.spec.world_size) or told
+        world_size = it.as_begun.spec.world_size
+        told = self._poller.follow(key, first, world_size)
+        progress = training_answer.final_progress(servers, world_size) or told
         return _with_answer(it, servers, progress), progress
 
     async def _read(self, key: Key) -> None:

@@ -62,7 +62,8 @@ async def nodes(plane: ControlPlane, folder: Path) -> AsyncIterator[Nodes]:
     """Nodes on which pods run, until the end of the block."""
     async with plane.admin() as admin:
         kubelet = Kubelet(admin)
-        running = asyncio.create_task(kubelet.run())
+        running, block = asyncio.create_task(kubelet.run()), asyncio.current_task()
+        running.add_done_callback(lambda _: running.cancelled() or (block and block.cancel()))  # or it waits in vain
         try:
             yield Nodes(plane, admin, kubelet, folder)
         finally:

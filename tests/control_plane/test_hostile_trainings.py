@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from paceline_operator.kubernetes_api.status_poller import BYTES
 from paceline_operator.objects import labels
 from tests.control_plane.admin import Object, Refused
 from tests.control_plane.control_plane import ControlPlane
@@ -70,8 +71,9 @@ async def deep(it: Hostile) -> None:
 
 
 async def talks(it: Hostile) -> None:
-    """What its server says of itself is 32 MiB long."""
-    it.kubelet.pages.odd[it.name] = b"[" + b"[]," * (LARGE_BYTES // 3) + b"[]]"
+    """What its server says of itself is 32 MiB long; of every other one, just short enough to be read to its end."""
+    size = LARGE_BYTES if len(it.kubelet.pages.odd) % 2 else BYTES
+    it.kubelet.pages.odd[it.name] = b"[" + b"[]," * (size // 3) + b"[]]"
     await it.begin()
 
 

@@ -81,3 +81,25 @@ def test_lists_of_known_objects_are_restarts_of_the_watch(told: str, restarts: i
     for word in told.split():
         watch.seen(word.strip("+-"), None if word[0] == "-" else "1", first=word[0] not in "+-")
     assert (value(metrics, "paceline_operator_watch_restarts_total", resource="pods") or 0) == restarts
+
+
+def test_what_went_without_a_word_of_the_watch_is_forgotten() -> None:
+    watch, clock, _ = a_watch()
+    watch.seen("told", "1")
+    for _ in range(2):
+        watch.listed({"told": "1", "untold": "2"})
+        clock.now += 60
+    assert watch.problem is not None
+    watch.listed({})
+    watch.listed({})
+    assert watch.problem is None
+    assert "told" not in repr(vars(watch))
+
+
+def test_what_is_newer_than_a_list_is_not_forgotten() -> None:
+    watch, clock, _ = a_watch()
+    watch.seen("a", "1")
+    for versions in ({}, {"a": "1"}, {"a": "1"}):
+        watch.listed(versions)
+        clock.now += 60
+    assert watch.problem is None

@@ -33,6 +33,7 @@ else:
     StrategyName = Literal[tuple(STRATEGIES)]
 
 
+MOST_WORKERS = 10_000  # pods
 LEAST_REPLICATED = 2  # servers, where each holds a copy of another's shard
 LOST_SECONDS = 60.0  # for which others wait for one in a lost worker's place, if they may go on without
 
@@ -174,7 +175,7 @@ class OnLoss(StrEnum):
 class Workers(Strict):
     """Processes that compute gradients."""
 
-    replicas: int = Field(default=1, ge=1, le=10_000, description="Worker pods. Default: 1.")
+    replicas: int = Field(default=1, ge=1, le=MOST_WORKERS, description="Worker pods. Default: 1.")
     min_replicas: int | None = Field(
         default=None,
         ge=1,

@@ -119,10 +119,11 @@ class Observed:
 
     def _is_needless(self, pod: Pod) -> bool:
         """Whether it was made in the place of one that had come to its end, and all servers have ended since."""
-        if pod.failures == 0 or not self.servers_ended:  # of a thousand pods that is asked for each
-            return False
-        ended = max(p.noticed or self.now for p in self.current if not p.is_worker)
-        return self.now >= ended + NEEDLESS_SECONDS
+        return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + NEEDLESS_SECONDS
+
+    @cached_property  # it is asked for each pod
+    def _end_of_servers(self) -> float:
+        return max(p.noticed or self.now for p in self.current if not p.is_worker)
 
 
 @dataclass(frozen=True)

@@ -4,9 +4,11 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
 
 from paceline_core.number_ranges import numbers, ranges
+from paceline_core.spec import MOST_WORKERS
 from paceline_operator.decisions.observe import ENDED, Pod, seconds
 
 KEPT_FAILURES = 10
@@ -92,10 +94,10 @@ class PersistedState:
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> "PersistedState":
         """Read what `to_status` wrote."""
+        each = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
         delays = {
             scope: Delay(d["count"], seconds(d["until"]) or 0.0, d.get("incarnation", 0))
-            for d in status.get("delays", ())
-            for scope in _scopes(d["scope"])
+            for scope, d in islice(each, 2 * MOST_WORKERS)  # servers are far fewer
         }
         ended = status.get("phase") in ENDED  # people can write a time into the status of one that runs
         result = status["phase"] if ended and status.get("completionTime") else None
@@ -106,7 +108,7 @@ class PersistedState:
             formed=status.get("formed", False),
             joined=status.get("joined", False),
             trained=status.get("trained", False),
-            ended=numbers(status.get("endedWorkers", "")),
+            ended=_ordinals(status.get("endedWorkers", "")),
             ended_time=seconds(status.get("endedTime")),
             suspended=status.get("phase") == "Suspended",
             workers=status.get("attemptWorkers"),
@@ -238,7 +240,15 @@ def _scopes(written: str) -> Iterable[str]:
     if written == TRAINING:
         return [written]
     role, _, ordinals = written.partition("-")
-    return [f"{role}-{ordinal}" for ordinal in sorted(numbers(ordinals))]
+    return [f"{role}-{ordinal}" for ordinal in sorted(_ordinals(ordinals))]
+
+
+def _ordinals(written: str) -> frozenset[int]:
+    """None of what the operator cannot have written: people can write a million in eight letters."""
+    try:
+        return numbers(written, MOST_WORKERS)
+    except ValueError:
+        return frozenset()
 
 
 def backoff(times: int, first: float, longest: float) -> float:

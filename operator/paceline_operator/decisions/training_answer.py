@@ -21,6 +21,7 @@ from paceline_operator.decisions.observe import Pod
 LOST_SECONDS = 5.0  # after which a pod that runs is not about to be seen to fail
 WRONG = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED, NAME_LENGTH = 20, 100  # values that the script reported
+MOST_DONE = 65_536  # workers that last words may name in a few letters, however many the specification claims
 NOT_FINITE = ("nan", "inf", "-inf")  # as texts: JSON has no such numbers
 GREATEST_COUNT = 2**53  # greater whole numbers are not exact in JSON
 GREATEST_SECONDS = 1e11  # of a time, or of a sum of times; the year 5138
@@ -127,7 +128,7 @@ def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
 
 def _done(written: Any, world_size: int) -> frozenset[int]:
     try:
-        return numbers(written, world_size)
+        return numbers(written, min(world_size, MOST_DONE))
     except WRONG:
         return frozenset()
 

@@ -3,7 +3,9 @@
 import asyncio
 import json
 import logging
+import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import aiohttp
@@ -17,17 +19,21 @@ from paceline_operator.objects.pods import METRICS_PORT
 
 ASK_SECONDS = 3.0
 AT_ONCE, OF_ONE_NAMESPACE = 64, 32
-LIMIT_BYTES, WORKER_BYTES = 1 << 20, 4096  # of an answer: in any case, and more for each worker, which tells of 1 kB
+# Of an answer: in any case, more for each worker, and at most, for anybody may claim to have 640,000 of them.
+BYTES, WORKER_BYTES, MOST_BYTES = 1 << 20, 4096, 16 << 20  # a worker tells of 1 kB
+VALUES, WORKER_VALUES, MOST_VALUES = 10_000, 160, 600_000  # and of 40 values, beside up to 100 of its script
+MANY_WORKERS, LARGE_AT_ONCE = 128, 2  # of trainings with more, so many are asked at once, and one of a namespace
+REST = 4  # after the answer of such a one, times as long as it took to read: all else waits while JSON is read
 log = logging.getLogger("paceline.operator")
 
 
 @dataclass(frozen=True)
 class _Asked:
-    """A pod, and how long its answer may be. An address may be another pod's later."""
+    """A pod, and of how many workers it may tell. An address may be another pod's later."""
 
     uid: str
     ip: str
-    limit: int
+    workers: int
 
 
 class StatusPoller:
@@ -39,13 +45,14 @@ class StatusPoller:
         self._known: dict[Key, TrainingProgress] = {}
         self._unasked = set[Key]()
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
+        self._large = NamespaceLimit(LARGE_AT_ONCE, 1)
 
     def follow(self, key: Key, server: Pod | None, workers: int) -> TrainingProgress | None:
         """Ask this pod from now on (none, if None), and give what is known of the training of so many workers."""
         if server is None or server.ip is None:
             self.forget(key)
             return None
-        asked = _Asked(server.uid, server.ip, LIMIT_BYTES + workers * WORKER_BYTES)
+        asked = _Asked(server.uid, server.ip, workers)
         if self._followed.get(key) != asked:
             self._known.pop(key, None)
             self._followed[key] = asked
@@ -64,10 +71,10 @@ class StatusPoller:
         self._unasked.discard(key)
 
     async def ask_first(self, key: Key) -> bool:
-        """Ask a pod that was never asked, now and before all others; gives whether an answer is known."""
+        """Ask a pod that was never asked, now and before all other small ones; gives whether an answer is known."""
         if key in self._unasked:
             async with _session() as session:
-                await self._ask(session, key, self._followed[key])
+                await self._ask_in_turn(session, key, self._followed[key], is_first=True)
         return key in self._known
 
     async def run(self) -> None:
@@ -84,20 +91,39 @@ class StatusPoller:
                         asking[key] = group.create_task(self._ask_in_turn(session, key, self._followed[key]))
                 await asyncio.sleep(begun + self._period - loop.time())
 
-    async def _ask_in_turn(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
-        async with self._limit.turn(key.namespace):
-            await self._ask(session, key, asked)
+    async def _ask_in_turn(
+        self, session: aiohttp.ClientSession, key: Key, asked: _Asked, is_first: bool = False
+    ) -> None:
+        if asked.workers > MANY_WORKERS:
+            async with self._large.turn(key.namespace):
+                await asyncio.sleep(REST * await self._ask(session, key, asked))
+        else:
+            async with nullcontext() if is_first else self._limit.turn(key.namespace):
+                await self._ask(session, key, asked)
 
-    async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> None:
-        found = None
+    async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> float:
+        """Gives the processor's seconds that its answer took to read."""
+        found, spent = None, 0.0
+
+        def read(answer: bytes, at: float) -> TrainingProgress:
+            nonlocal spent
+            begun = time.thread_time()
+            try:
+                return _progress(answer, asked, at)
+            finally:
+                spent = time.thread_time() - begun
+
         try:
-            found = await asyncio.to_thread(_progress, await _answer(session, asked), clock.now())
+            found = await asyncio.to_thread(read, await _answer(session, asked), clock.now())
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             log.debug("%s: no progress from %s: %s", key, asked.ip, error)
         except (*WRONG, RecursionError) as error:  # pods are not trusted
             log.warning("%s: %s answers something that is not a status: %s", key, asked.ip, error)
-        if self._followed.get(key) != asked:
-            return
+        if self._followed.get(key) == asked:
+            self._keep(key, found)
+        return spent
+
+    def _keep(self, key: Key, found: TrainingProgress | None) -> None:
         self._unasked.discard(key)
         if found is not None:
             changed, self._known[key] = self._known.get(key) != found, found
@@ -113,14 +139,18 @@ def _session() -> aiohttp.ClientSession:
 async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:
     """What a pod answers. Raises ValueError when it is too long."""
     body, place = bytearray(), f"[{asked.ip}]" if ":" in asked.ip else asked.ip
+    most = min(BYTES + asked.workers * WORKER_BYTES, MOST_BYTES)
     async with session.get(f"http://{place}:{METRICS_PORT}/status", allow_redirects=False) as response:
         async for part in response.content.iter_any():
             body += part
-            if len(body) > asked.limit:
-                raise ValueError(f"longer than {asked.limit} bytes")
+            if len(body) > most:
+                raise ValueError(f"longer than {most} bytes")
     return bytes(body)
 
 
-def _progress(answer: bytes, at: float) -> TrainingProgress:
+def _progress(answer: bytes, asked: _Asked, at: float) -> TrainingProgress:
     """What it says, if it is the JSON of a status. Raises RecursionError, and what `WRONG` has."""
+    most = min(VALUES + asked.workers * WORKER_VALUES, MOST_VALUES)
+    if sum(map(answer.count, b",[{")) > most:  # time and memory follow from these: `[]` is two bytes, and sixty here
+        raise ValueError(f"more than {most} values")
     return TrainingProgress.from_status(json.loads(answer, cls=json.JSONDecoder), at)  # which reads nothing too deep

@@ -17,6 +17,7 @@ class WatchHealth:
         self._unheard: dict[str, tuple[str, float]] = {}  # uid -> version, and when it was first listed
         self._dead: set[str] = set()
         self._listed: set[str] = set()  # uids in the list that the watch begins with
+        self._unlisted: set[str] = set()  # uids that the watch told of, and the last list did not show
 
     def seen(self, uid: str, version: str | None, first: bool = False) -> None:
         """The watch told of this version; None: it is gone. `first`: in the list that a watch begins with."""
@@ -29,11 +30,13 @@ class WatchHealth:
             self._seen[uid] = version
         self._unheard.pop(uid, None)
         self._dead.discard(uid)
+        self._unlisted.discard(uid)
         self._metrics.watch_alive(self._resource)
 
     def listed(self, versions: Mapping[str, str]) -> None:
         """A list shows these versions."""
         now = self._clock()
+        self._forget_all_but(versions)
         for uid, version in versions.items():
             before, since = self._unheard.get(uid, ("", now))
             if self._seen.get(uid) == version:
@@ -53,6 +56,16 @@ class WatchHealth:
     def problem(self) -> str | None:
         """Why the watch is taken for dead."""
         return f"the watch did not tell of {len(self._dead)} changed {self._resource}" if self._dead else None
+
+    def _forget_all_but(self, listed: Mapping[str, str]) -> None:
+        """No watch tells of what went while it was away. What only one list lacks may be newer than that list."""
+        self._unheard = {uid: it for uid, it in self._unheard.items() if uid in listed}
+        self._dead &= listed.keys()
+        unlisted = self._seen.keys() - listed.keys()
+        for uid in unlisted & self._unlisted:
+            del self._seen[uid]
+            self._listed.discard(uid)
+        self._unlisted = unlisted - self._unlisted
 
     def _count_restart(self, uid: str) -> None:
         """A known object in the list that a watch begins with: it began anew, if not by an object of the same list."""

@@ -1,0 +1,105 @@
+"""A training may claim 640,000 processes and run one pod: what it says, or its status holds, is bounded all the same."""
+
+import asyncio
+import json
+import sys
+from typing import Any
+
+import pytest
+
+from paceline_core.launch import Role
+from paceline_operator.decisions.observe import Pod
+from paceline_operator.decisions.persisted_state import PersistedState
+from paceline_operator.decisions.training_answer import TrainingProgress
+from paceline_operator.kubernetes_api import status_poller
+from paceline_operator.kubernetes_api.cluster import Key
+from paceline_operator.kubernetes_api.status_poller import StatusPoller
+from tests.operator.api import KEY, TIME, Api, answer, run
+from tests.operator.builders import Scene, a_spec
+
+CLAIMED = 10_000 * 64
+SERVER = Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
+
+
+def told(workers: int, values: int) -> dict[str, Any]:
+    """An answer in which each worker has so many values."""
+    (one, _), more = answer(10)["workers"], {f"figure_{n}": 0.123456789 for n in range(values)}
+    return answer(10, workers=[{**one, "worker": n, "phases": more} for n in range(workers)])
+
+
+@pytest.mark.parametrize(
+    ("claimed", "workers", "values", "letters", "is_read"),
+    [
+        pytest.param(100, 100, 140, 0, True, id="all that workers may report"),
+        pytest.param(10_000, 10_000, 40, 0, True, id="10,000 workers"),
+        pytest.param(2, 2, 10_000, 0, False, id="short, and of many values"),
+        pytest.param(2, 2, 0, 2 << 20, False, id="long"),
+        pytest.param(CLAIMED, 2, 350_000, 0, False, id="many values, and more workers claimed"),
+        pytest.param(CLAIMED, 2, 0, 17 << 20, False, id="long, and more workers claimed"),
+    ],
+)
+def test_which_answers_are_read(claimed: int, workers: int, values: int, letters: int, is_read: bool) -> None:
+    async def test(api: Api, _: object) -> None:
+        api.answer, poller = told(workers, values) | {"training": "x" * letters}, StatusPoller(1.0, lambda _: None)
+        poller.follow(KEY, SERVER, claimed)
+        assert await poller.ask_first(KEY) == is_read
+        assert api.asked == 1
+
+    run(test)
+
+
+def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, may_answer = list[str](), asyncio.Event()
+
+    async def slow(_session: object, pod: Any) -> bytes:
+        asked.append(pod.uid)
+        await may_answer.wait()
+        return json.dumps(answer(10)).encode()
+
+    async def main() -> None:
+        poller = StatusPoller(1.0, lambda _: None)
+        claims = {"a/first": CLAIMED, "a/second": CLAIMED, "a/small": 2, "b/other": CLAIMED}
+        for name, workers in claims.items():
+            poller.follow(Key(*name.split("/")), Pod(**vars(SERVER) | {"uid": name}), workers)
+        answers = asyncio.gather(*(poller.ask_first(Key(*name.split("/"))) for name in claims))
+        while "b/other" not in asked:
+            await asyncio.sleep(0)
+        assert asked == ["a/first", "a/small", "b/other"]
+        may_answer.set()
+        assert all(await answers)
+
+    monkeypatch.setattr(status_poller, "_answer", slow)
+    asyncio.run(main())
+
+
+def test_last_words_do_not_name_all_that_were_claimed() -> None:
+    summary = {"step": 1, "loss": None, "reported": {}, "verdict": None, "done": f"0-{CLAIMED - 1}"}
+    assert not TrainingProgress.from_summary(summary, CLAIMED).done
+
+
+@pytest.mark.parametrize(("ordinals", "read"), [("0-9999", 10_000), ("0-999999", 0), ("0-9999999", 0), ("5-3", 0)])
+def test_a_status_names_no_more_workers_than_a_training_can_have(ordinals: str, read: int) -> None:
+    delays = [{"scope": f"worker-{ordinals}", "count": 1, "until": TIME}]
+    state = PersistedState.from_status({"endedWorkers": ordinals, "delays": delays})
+    assert (len(state.ended), len(state.delays)) == (read, read)
+
+
+def test_nor_does_it_in_many_delays() -> None:
+    delays = [{"scope": f"worker-{n}0000-{n}9999", "count": 1, "until": TIME} for n in range(1, 100)]
+    assert len(PersistedState.from_status({"delays": delays}).delays) <= 20_000
+
+
+def test_work_grows_with_the_pods_where_all_were_replaced_and_servers_have_ended() -> None:
+    def calls(workers: int) -> int:
+        scene, counted = Scene(a_spec(workers)).running().succeed("ps-0"), [0]
+        for ordinal in range(workers):
+            scene.change(f"worker-{ordinal}", failures=1)
+        observed, before = scene.observed, sys.getprofile()
+        sys.setprofile(lambda *_: counted.__setitem__(0, counted[0] + 1))
+        try:
+            assert not observed.ended_workers
+        finally:
+            sys.setprofile(before)
+        return counted[0]
+
+    assert calls(200) < 3 * calls(100)
