@@ -31,8 +31,7 @@ def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
 
 def tells(pod: Object) -> bool:
     """Whether it is server 0 or the coordinator."""
-    it = launch(pod)
-    return it.name == it.first_server
+    return bool(pod["metadata"]["name"].endswith((f"-{Role.SERVER}-0", f"-{Role.COORDINATOR}-0")))
 
 
 def summary(pod: Object) -> str:
