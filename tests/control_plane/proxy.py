@@ -26,8 +26,9 @@ UNTIL_KNOWN = 3  # turns of the event loop, until a runner knows, and can close,
 
 async def close(runner: web.AppRunner) -> None:
     """End a server with all its connections, also one that it has only just accepted."""
-    for site in runner.sites:
-        await site.stop()
+    for site in runner.sites:  # asyncio drops, unclosed, what it has accepted for a server that is closed meanwhile
+        for listening in getattr(site._server, "sockets", ()):
+            asyncio.get_running_loop().remove_reader(listening)
     for _ in range(UNTIL_KNOWN):
         await asyncio.sleep(0)
     await runner.cleanup()
