@@ -197,7 +197,7 @@ class TFJob(OfResources):
         certificates = its / "k8s-webhook-server/serving-certs"
         certificates.mkdir(parents=True)
         _certificate(certificates)
-        plane.write_kubeconfig(its / "kubeconfig")
+        plane.write_kubeconfig(its / "kubeconfig", embeds=True)
         options: dict[str, object] = {
             "enable-scheme": "tfjob", "metrics-bind-address": "0", "health-probe-bind-address": "0", "webhook-server-port": 0,
         }  # fmt: skip

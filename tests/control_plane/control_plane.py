@@ -17,6 +17,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
+from base64 import b64encode
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
@@ -127,10 +128,12 @@ class ControlPlane:
         """The last lines of what a program wrote."""
         return "\n".join((self._folder / f"{name}.log").read_text(errors="replace").splitlines()[-20:])
 
-    def write_kubeconfig(self, file: Path, server: str | None = None) -> None:
-        """Write the administrator's; `server`: where to go instead of the API server itself."""
+    def write_kubeconfig(self, file: Path, server: str | None = None, embeds: bool = False) -> None:
+        """Write the administrator's; `server`: where to go instead; `embeds`: for a process that sees other files."""
         authority = self._folder / "certificates" / "apiserver.crt"  # as in a pod: not all those of the machine
         cluster = {"server": server} if server else {"server": self.url, "certificate-authority": str(authority)}
+        if embeds:
+            cluster = {"server": self.url, "certificate-authority-data": b64encode(authority.read_bytes()).decode()}
         config = {
             "apiVersion": "v1",
             "kind": "Config",
