@@ -11,7 +11,7 @@ from tests.control_plane.proxy import close
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_a_server_is_closed_while_it_accepts(turns: int) -> None:
+def test_a_server_is_closed_while_it_accepts(turns: int, recwarn: pytest.WarningsRecorder) -> None:
     async def main() -> None:
         runner = web.AppRunner(web.Application(), shutdown_timeout=0)
         await runner.setup()
@@ -23,3 +23,4 @@ def test_a_server_is_closed_while_it_accepts(turns: int) -> None:
 
     asyncio.run(main())
     gc.collect()  # which warns of what is not closed
+    assert [str(warning.message) for warning in recwarn] == []

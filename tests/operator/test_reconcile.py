@@ -101,7 +101,7 @@ def test_pods_that_are_late_are_asked_about_a_few_at_a_time() -> None:
         api.create(workers=5)
         await operator.reconcile()
         api.make(*api.pods)
-        last = operator.cache.pods(KEY)[-1]["metadata"]  # they are made at once, and known in the order of the answers
+        last = api.pods["digits-worker-4"]["metadata"]  # in the order of their ordinals, whichever was made first
         about = {"type": "Warning", "reason": "FailedMount", "involvedObject": {"uid": last["uid"]}}
         api.pod_events = [about | {"message": 'configmap "missing" not found', "lastTimestamp": TIME}]
         api.calls.clear()
@@ -112,7 +112,7 @@ def test_pods_that_are_late_are_asked_about_a_few_at_a_time() -> None:
             await operator.reconcile(1)
             assert api.calls.count(("GET", "events")) == 3 * times
             told = api.status()["reason"], api.status()["message"]
-            assert told == ("FailedMount", f'{last["name"].removeprefix("digits-")}: configmap "missing" not found')
+            assert told == ("FailedMount", 'worker-4: configmap "missing" not found')
         api.pod_events = []
         await operator.reconcile(2)
         assert api.status()["reason"] == "PodsStarting"
