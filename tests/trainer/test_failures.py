@@ -255,18 +255,21 @@ def test_a_file_that_is_no_manifest(tmp_path: Path, text: str, message: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a mount namespace of its own, and so root")
-@pytest.mark.parametrize("size", ["4k", "40k"])
-def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str) -> None:
-    file = write(
-        tmp_path, with_line("STEP", "print('x' * 500)").replace("30", "1000"), manifest(["python", "train.py"])
-    )
+@pytest.mark.parametrize(("size", "seconds"), [("4k", 600), ("40k", 3)], ids=["at once", "later"])
+def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, seconds: int) -> None:
+    """After the `seconds` for which room is waited for; without them, where nothing has begun."""
+    file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))
     (tmp_path / "disk").mkdir()
-    ours = shlex.join(command(file, tmp_path / "disk/run"))
-    mounted = f"mount -t tmpfs -o size={size} none {tmp_path}/disk && cd {tmp_path} && {ours}"
-    done = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", mounted], env=environment(), capture_output=True, text=True, timeout=60
+    (tmp_path / "sitecustomize.py").write_text(
+        f"import paceline.files.patient_log as log; log.PATIENCE_SECONDS = {seconds}"
     )
-    assert done.returncode in (1, 2), done.stdout
+    ours = shlex.join(command(file, tmp_path / "disk/run"))
+    mounted = f"mount -t tmpfs -o size={size} none {tmp_path}/disk && cd {tmp_path} && exec {ours}"
+    done = subprocess.run(
+        ["unshare", "--mount", "sh", "-c", mounted], env=environment() | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True, text=True, timeout=120,
+    )  # fmt: skip
+    assert done.returncode == 1, done.stdout
     assert "No space left on device" in done.stdout + done.stderr
 
 

@@ -33,6 +33,15 @@ def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> 
         log.close()
 
 
+def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any) -> None:
+    log = PatientLog(Path("/dev/full"))
+    log.write(b"1")
+    log._since -= patient_log.PATIENCE_SECONDS  # as when the weights were waited for meanwhile
+    with pytest.raises(OSError, match="No space left"):
+        log.close()
+    assert "the run waits" not in capsys.readouterr().err
+
+
 def test_what_a_full_disk_refuses_is_tried_again_until_the_run_is_over(tmp_path: Path, capsys: Any) -> None:
     places = iter([Path("/dev/full"), Path("/dev/full"), tmp_path / "file"])
     assert patiently(lambda: next(places).write_text("12"), lambda: False) == 2

@@ -60,16 +60,18 @@ class PatientLog:
     def close(self) -> None:
         """Write what waits, and close."""
         with self._file:
-            patiently(self._write_waiting, lambda: False)
+            patiently(self._write_waiting, self._has_waited_enough)
+
+    def _has_waited_enough(self) -> bool:
+        return bool(self._since) and time.monotonic() - self._since > PATIENCE_SECONDS
 
     def _write_waiting(self) -> None:
         while self._waiting:
             del self._waiting[: self._file.write(self._waiting)]
 
     def _bear(self, error: OSError) -> None:
-        now = time.monotonic()
         if not self._since:
-            self._since = now
+            self._since = time.monotonic()
             standard_streams.say(f"{self._path}: {error.strerror}; the run goes on for {PATIENCE_SECONDS / 60:.0f} min")
-        if error.errno not in FULL or now - self._since > PATIENCE_SECONDS or len(self._waiting) > MOST_BYTES:
+        if error.errno not in FULL or self._has_waited_enough() or len(self._waiting) > MOST_BYTES:
             raise error

@@ -140,7 +140,7 @@ class RunMonitor:
         summary = self._summary(result, status or {}, weights)
         try:
             text, path = json_text.dumps(summary, indent=1) + "\n", self._request.folder / "result.json"
-            patiently(partial(path.write_text, text), self._interrupts.once)
+            patiently(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
         except OSError as error:
             summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
             self._display.failure(own_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
