@@ -131,9 +131,10 @@ class ControlPlane:
     def write_kubeconfig(self, file: Path, server: str | None = None, embeds: bool = False) -> None:
         """Write the administrator's; `server`: where to go instead; `embeds`: for a process that sees other files."""
         authority = self._folder / "certificates" / "apiserver.crt"  # as in a pod: not all those of the machine
-        cluster = {"server": server} if server else {"server": self.url, "certificate-authority": str(authority)}
+        trust = {"certificate-authority": str(authority)}
         if embeds:
-            cluster = {"server": self.url, "certificate-authority-data": b64encode(authority.read_bytes()).decode()}
+            trust = {"certificate-authority-data": b64encode(authority.read_bytes()).decode()}
+        cluster = {"server": server} if server else {"server": self.url} | trust
         config = {
             "apiVersion": "v1",
             "kind": "Config",
