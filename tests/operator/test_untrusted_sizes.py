@@ -21,6 +21,12 @@ CLAIMED = 10_000 * 64
 SERVER = Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
 
 
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Size alone decides: on a busy machine the test's own server takes longer for 14 MB than anybody waits."""
+    monkeypatch.setattr(status_poller, "ASK_SECONDS", 120.0)
+
+
 def told(workers: int, values: int) -> dict[str, Any]:
     """An answer in which each worker has so many values."""
     (one, _), more = answer(10)["workers"], {f"figure_{n}": 0.123456789 for n in range(values)}
@@ -38,6 +44,7 @@ def told(workers: int, values: int) -> dict[str, Any]:
         pytest.param(CLAIMED, 2, 0, 17 << 20, False, id="long, and more workers claimed"),
     ],
 )
+@pytest.mark.usefixtures("patient")
 def test_which_answers_are_read(claimed: int, workers: int, values: int, letters: int, is_read: bool) -> None:
     async def test(api: Api, _: object) -> None:
         api.answer, poller = told(workers, values) | {"training": "x" * letters}, StatusPoller(1.0, lambda _: None)
