@@ -3,6 +3,8 @@
 import asyncio
 import json
 import sys
+import time
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -53,6 +55,29 @@ def test_which_answers_are_read(claimed: int, workers: int, values: int, letters
         assert api.asked == 1
 
     run(test)
+
+
+def test_who_answers_wrongly_is_asked_less_often_and_logged_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    period, times, enough = 0.01, list[float](), asyncio.Event()
+
+    async def wrong_six_times(*_: object) -> bytes:
+        times.append(time.monotonic())
+        return b"[]" if len(times) <= 6 else json.dumps(answer(10)).encode()
+
+    async def main() -> None:
+        poller = StatusPoller(period, lambda _: enough.set())
+        poller.follow(KEY, SERVER, 2)
+        polling = asyncio.create_task(poller.run())
+        await enough.wait()
+        polling.cancel()
+
+    monkeypatch.setattr(status_poller, "_answer", wrong_six_times)
+    asyncio.run(main())
+    for (before, after), rounds in zip(pairwise(times), (1, 2, 4, 8, 8, 8), strict=False):
+        assert after - before >= rounds * period
+    assert caplog.text.count("not a status") == 1
 
 
 def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ import aiohttp
 
 from paceline_operator import clock
 from paceline_operator.decisions.observe import Pod
+from paceline_operator.decisions.persisted_state import backoff
 from paceline_operator.decisions.training_answer import WRONG, TrainingProgress
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
@@ -24,6 +25,7 @@ BYTES, WORKER_BYTES, MOST_BYTES = 1 << 20, 4096, 16 << 20  # a worker tells of 1
 VALUES, WORKER_VALUES, MOST_VALUES = 10_000, 160, 600_000  # and of 40 values, beside up to 100 of its script
 MANY_WORKERS, LARGE_AT_ONCE = 128, 2  # of trainings with more, so many are asked at once, and one of a namespace
 REST = 4  # after the answer of such a one, times as long as it took to read: all else waits while JSON is read
+MOST_SKIPPED = 8  # rounds, after wrong answers in a row
 log = logging.getLogger("paceline.operator")
 
 
@@ -44,6 +46,7 @@ class StatusPoller:
         self._followed: dict[Key, _Asked] = {}
         self._known: dict[Key, TrainingProgress] = {}
         self._unasked = set[Key]()
+        self._wrong: dict[Key, tuple[int, float]] = {}  # answers in a row, and until when it is not asked
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
         self._large = NamespaceLimit(LARGE_AT_ONCE, 1)
 
@@ -55,6 +58,7 @@ class StatusPoller:
         asked = _Asked(server.uid, server.ip, workers)
         if self._followed.get(key) != asked:
             self._known.pop(key, None)
+            self._wrong.pop(key, None)
             self._followed[key] = asked
             self._unasked.add(key)
         return self._known.get(key)
@@ -68,6 +72,7 @@ class StatusPoller:
         """Ask no more."""
         self._followed.pop(key, None)
         self._known.pop(key, None)
+        self._wrong.pop(key, None)
         self._unasked.discard(key)
 
     async def ask_first(self, key: Key) -> bool:
@@ -87,9 +92,12 @@ class StatusPoller:
                 for number, key in enumerate(keys):  # spread over the period: a thousand at once would hold up all else
                     if (early := begun + self._period * number / len(keys) - loop.time()) > 0:
                         await asyncio.sleep(early)
-                    if key in self._followed and (key not in asking or asking[key].done()):
+                    if self._is_due(key) and (key not in asking or asking[key].done()):
                         asking[key] = group.create_task(self._ask_in_turn(session, key, self._followed[key]))
                 await asyncio.sleep(begun + self._period - loop.time())
+
+    def _is_due(self, key: Key) -> bool:
+        return key in self._followed and (key not in self._wrong or self._wrong[key][1] <= time.monotonic())
 
     async def _ask_in_turn(
         self, session: aiohttp.ClientSession, key: Key, asked: _Asked, is_first: bool = False
@@ -118,14 +126,24 @@ class StatusPoller:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             log.debug("%s: no progress from %s: %s", key, asked.ip, error)
         except (*WRONG, RecursionError) as error:  # pods are not trusted
-            log.warning("%s: %s answers something that is not a status: %s", key, asked.ip, error)
+            self._back_off(key, asked, error)
         if self._followed.get(key) == asked:
             self._keep(key, found)
         return spent
 
+    def _back_off(self, key: Key, asked: _Asked, error: Exception) -> None:
+        """Ask less and less often; the log tells of the first wrong answer in a row."""
+        if self._followed.get(key) != asked:
+            return
+        times = 1 + self._wrong.get(key, (0, 0.0))[0]
+        self._wrong[key] = times, time.monotonic() + self._period * backoff(times, 1, MOST_SKIPPED)
+        level = logging.WARNING if times == 1 else logging.DEBUG
+        log.log(level, "%s: %s answers something that is not a status: %s", key, asked.ip, error)
+
     def _keep(self, key: Key, found: TrainingProgress | None) -> None:
         self._unasked.discard(key)
         if found is not None:
+            self._wrong.pop(key, None)
             changed, self._known[key] = self._known.get(key) != found, found
             if changed:
                 self._changed(key)
