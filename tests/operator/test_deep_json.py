@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.deep_json import KEPT_LEVELS, Decoder, cut
 
 TEXTS = st.text('{}[]"\\,:aä\n', max_size=6)
@@ -41,3 +42,11 @@ def test_what_stands_beside_something_too_deep_is_read() -> None:
 def test_what_is_no_json_is_refused_at_any_depth(rest: str) -> None:
     with pytest.raises(json.JSONDecodeError):
         Decoder().decode("[" * DEEP + rest)
+
+
+def test_last_words_that_are_too_deep_are_not_worked_through(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would be at each change of the pod, for nothing."""
+    monkeypatch.setattr(json, "_default_decoder", Decoder())
+    end = observe._end({"exitCode": 1, "message": f'{{"a": {"[" * 2000}{"]" * 2000}}}'}, {})
+    assert end is not None
+    assert not end.details

@@ -241,7 +241,7 @@ def _end(terminated: Object | None, status: Object) -> End | None:
             return End(-1, status.get("reason", ""), status.get("message", ""))
     message = terminated.get("message", "")
     try:
-        details = json.loads(message)
+        details = json.loads(message, cls=json.JSONDecoder)  # which spends no time on what is too deep
     except (ValueError, RecursionError):  # pods are not trusted
         details = {}
     details = details if isinstance(details, dict) else {}
