@@ -167,6 +167,9 @@ class Proxy:
                 await response.prepare(request)
                 async for line in upstream.content:
                     self.events += 1
+                    if not self.event_faults:
+                        await response.write(line)
+                        continue
                     event: Object | None = json.loads(line)
                     for fault in self.event_faults:
                         event = event and await fault(call, event)

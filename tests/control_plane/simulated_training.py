@@ -22,7 +22,7 @@ def launch(pod: Object) -> Launch:
     return _launch(tuple((e["name"], e["value"]) for c in pod["spec"]["containers"] for e in c["env"] if "value" in e))
 
 
-@lru_cache(20_000)  # each look at a page asks it of all pods
+@lru_cache(20_000)  # each look at a page asks it of all pods of the training
 def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
     found = Launch.from_environment(dict(variables))
     assert found is not None, "every pod of a training is told what it is"
@@ -42,9 +42,9 @@ def summary(pod: Object) -> str:
 
 def status(server: Object, pods: Mapping[tuple[str, str], Object]) -> Object:
     """The answer at /status: all workers of this attempt that run have joined, and keep their places."""
-    own = launch(server)
+    own, name = launch(server), server["spec"]["subdomain"]
     phases = {}
-    for pod in pods.values():
+    for pod in (pod for pod in pods.values() if pod["spec"].get("subdomain") == name):
         it = launch(pod)
         if it.role is Role.WORKER and it.training_id == own.training_id:
             phases[it.ordinal] = pod["status"]["phase"]
