@@ -77,6 +77,8 @@ class Reconciler:
             self._forget(key)
             return None
         self._series.update(key, training)
+        if backoff := await self._writer.backoff(training, clock.now()):
+            return backoff
         try:
             return await self._reconcile(key, training, is_read)
         except Conflict:

@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
@@ -12,6 +12,7 @@ from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.news import news
 from paceline_operator.observability.training_series import TrainingSeries
+from paceline_operator.watches.edit_backoff import EditBackoff
 from paceline_operator.watches.training_cache import TrainingCache
 
 WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
@@ -20,6 +21,10 @@ IDLE_WRITES_A_SECOND = 0.25  # for all those of which nothing but their time has
 FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
 COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
 MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
+EDITED_AGAIN = (
+    "somebody has edited its status or the labels of its pods again, so it is left alone for {} s: "
+    "only the operator may write these"
+)
 log = logging.getLogger("paceline.operator")
 
 
@@ -32,7 +37,7 @@ class StatusWriter:
         self._cluster, self._cache, self._poller = cluster, cache, poller
         self._metrics, self._series = metrics, series
         self._written: dict[Key, float] = {}  # when the status was last written, by a clock that nobody sets
-        self._idle = set[Key]()
+        self._idle, self._edits = set[Key](), EditBackoff()
 
     async def write(self, training: Object, after: Object, now: float) -> float | None:
         """Write the status, figures alone not too often: gives the seconds until those are due. Raises Conflict."""
@@ -43,22 +48,37 @@ class StatusWriter:
         wait = self._written.get(key, -math.inf) + self._interval(key, before, after) - clock
         if wait > 0:
             return wait
-        self._cache.tell_training(key, await self._cluster.write_status(training, after))
+        self._edits.writes(key, after)
+        written = await self._cluster.write_status(training, after)
+        self._cache.tell_training(key, written)
+        self._edits.wrote(key, written)
         self._written[key] = clock
         self._series.update(key, {**training, "status": after})
         if "completionTime" in after and "completionTime" not in before:
             self._metrics.finished(after)
-        try:
-            for kind, reason, message in news(before, after):
-                await self._cluster.post_event(training, kind, reason, message, now)
-        except TEMPORARY_ERRORS as error:  # in a namespace that is being deleted, say
-            log.warning("%s: no event was posted: %s", key, error)
+        await self._post(training, news(before, after), now)
         return None
+
+    async def backoff(self, training: Object, now: float) -> float:
+        """Seconds for which to leave a training alone that others keep editing; an event says so."""
+        key = Key.of(training)
+        wait = self._edits.wait(training, self._cache.relabelled(key))
+        if wait and self._edits.is_news(key):
+            await self._post(training, [("Warning", "EditedAgain", EDITED_AGAIN.format(math.ceil(wait)))], now)
+        return wait
 
     def forget(self, key: Key) -> None:
         """The training is gone."""
         self._written.pop(key, None)
         self._idle.discard(key)
+        self._edits.forget(key)
+
+    async def _post(self, training: Object, events: Iterable[tuple[str, str, str]], now: float) -> None:
+        try:
+            for kind, reason, message in events:
+                await self._cluster.post_event(training, kind, reason, message, now)
+        except TEMPORARY_ERRORS as error:  # in a namespace that is being deleted, say
+            log.warning("%s: no event was posted: %s", Key.of(training), error)
 
     def _interval(self, key: Key, before: Object, after: Object) -> float:
         """Seconds after the last write at which this change is due."""

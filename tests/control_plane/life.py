@@ -19,7 +19,7 @@ from tests.operator.builders import a_spec
 
 LIMIT_SECONDS, LOOK_SECONDS = 120.0, 0.1
 SAVED = {"everySteps": 10, "to": "s3://bucket/digits"}
-SERVICES, SECRETS = (f"/api/v1/namespaces/{{}}/{plural}" for plural in ("services", "secrets"))
+SERVICES, SECRETS, EVENTS = (f"/api/v1/namespaces/{{}}/{plural}" for plural in ("services", "secrets", "events"))
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/{}/networkpolicies"
 OWNED = (SERVICES, SECRETS, POLICIES)
 # From one run to the next, beside times; and servers, whose pods are taken away at the end.
@@ -62,7 +62,8 @@ class Life:
             await self.scale(3)
         await self.pause()
         await self.succeed()
-        outcome = await self.outcome()
+        outcome, events = await self.outcome(), await self.admin.items(EVENTS.format(self.namespace))
+        assert "EditedAgain" not in [it["reason"] for it in events], "only operators have written the status"
         await self.delete()
         return outcome
 

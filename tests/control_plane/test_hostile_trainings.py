@@ -1,6 +1,7 @@
 """Twenty trainings that do their worst, in one cluster with one that is honest: which is served as if it were alone."""
 
 import asyncio
+import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -13,6 +14,7 @@ import pytest
 
 from paceline_operator.kubernetes_api.status_poller import BYTES
 from paceline_operator.objects import labels
+from paceline_operator.watches import edit_backoff
 from tests.control_plane.admin import Object, Refused
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.kubelet import path
@@ -24,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixture
 EACH = 4  # trainings of each kind
 HONEST_SECONDS = 10.0  # for the longest of its lives; the median is compared with that of another, below
 TURNS, AS_IF_ALONE = 7, 1.5  # times the life of one that has an operator for itself
-DEPTH, LARGE_BYTES, EVENTS = 1000, 32 << 20, 2000
+DEPTH, LARGE_BYTES, EVENTS, EDITS = 1000, 32 << 20, 2000, 6
 HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
 EVENT_SECONDS = 0.02  # between two events of one
 PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time left for anybody is not tested here
@@ -157,6 +159,25 @@ def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tm
             )
             assert max(seconds for seconds, _ in lives) < HONEST_SECONDS
             assert among < AS_IF_ALONE * beside
+
+    asyncio.run(main())
+
+
+def test_edits_without_end_cost_few_pods(plane: ControlPlane, tmp_path: Path) -> None:
+    """Each of them would cost all pods. When they stop, it trains again."""
+
+    async def main() -> None:
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("edits") as it:
+            hostile, begun = Life(it, "Asynchronous", name="edits"), time.monotonic()
+            await hostile.start()
+            for turn in range(1, EDITS + 1):
+                await it.admin.change(f"{hostile.path}/status", {"status": {"attempt": turn, "formed": False}})
+                await live(it, f"honest-{turn}")
+            await hostile.until(lambda status: status["formed"] and status["reason"] == "Training", "the repair")
+            repairs = 1 + math.log2(1 + (time.monotonic() - begun) / edit_backoff.FIRST_SECONDS)
+            assert it.proxy.writes.count("POST pods edits-ps-0") <= 1 + repairs
+            events = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/events")
+            assert {e["involvedObject"]["name"] for e in events if e["reason"] == "EditedAgain"} <= {"edits"}
 
     asyncio.run(main())
 

@@ -249,6 +249,8 @@ class Operator:
         self.cache = TrainingCache(wall_clock=lambda: observe.seconds(TIME) or 0.0)  # what is done is seen at once
         given = settings or Settings()
         self.reconciler = Reconciler(self.cluster, self.cache, self.poller, given, self.metrics, self.series)
+        self.seconds = 0.0  # by which edits are repaired
+        self.reconciler._writer._edits._clock = lambda: self.seconds
 
     @property
     def progress(self) -> TrainingProgress | None:

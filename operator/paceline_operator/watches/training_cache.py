@@ -12,6 +12,7 @@ from typing import Any
 
 from paceline_operator.clock import now as unix_time
 from paceline_operator.kubernetes_api.cluster import Key, Listed
+from paceline_operator.objects import labels
 from paceline_operator.watches.cached_pod import cached_pod
 
 Object = dict[str, Any]
@@ -25,6 +26,7 @@ class _Known:
     training: Object | None = None
     pods: dict[str, Object] = field(default_factory=dict)  # by uid
     complete: bool | None = None  # it was read plainly, or has to be; None: only watches have told of it
+    relabelled: int = 0  # how often somebody has changed what a pod's labels say of its place
 
     def uids(self) -> Iterable[str]:
         """Of the training and its pods."""
@@ -56,6 +58,10 @@ class TrainingCache:
         """The pods with this training's label, as `observe.pods` reads them: without their large specifications."""
         return list(self._known[key].pods.values()) if key in self._known else []
 
+    def relabelled(self, key: Key) -> int:
+        """How often one of its pods was given another training, role, ordinal or attempt."""
+        return self._known[key].relabelled if key in self._known else 0
+
     def tell_training(self, key: Key, training: Object, gone: bool = False) -> None:
         """A training is, or was when it went, like this. Of two with one name the newer counts: the other has gone."""
         if self._is_late(training, gone):
@@ -73,11 +79,12 @@ class TrainingCache:
             short = cached_pod(pod, before, self._wall_clock())
         if self._is_late(pod, gone):
             return
-        pods = self._known.setdefault(key, _Known()).pods
+        known = self._known.setdefault(key, _Known())
         if gone or short is None:
-            pods.pop(_uid(pod), None)
+            known.pods.pop(_uid(pod), None)
         else:
-            pods[_uid(pod)] = short
+            known.pods[_uid(pod)] = short
+            known.relabelled += before is not None and _place(before) != _place(short)
         self._drop_empty(key)
 
     def tell_all(
@@ -147,6 +154,11 @@ class TrainingCache:
 def _without_fields(metadata: Object) -> Object:
     """Without who has set which field: half of all that there is of a training, and nobody asks here."""
     return {name: value for name, value in metadata.items() if name != "managedFields"}
+
+
+def _place(pod: Object) -> list[str | None]:
+    given = pod["metadata"].get("labels", {})
+    return [given.get(name) for name in (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)]
 
 
 def _at(item: Object, version: int) -> Object:

@@ -1,0 +1,136 @@
+"""Whoever keeps editing a training gets few repairs; nothing else is taken for an edit."""
+
+from collections.abc import Callable
+
+import pytest
+from kubernetes.aio import client
+
+from paceline_operator.decisions.persisted_state import CALM_SECONDS
+from paceline_operator.objects import labels
+from tests.operator.api import KEY, Api, Operator, run, running
+
+WORKER = "digits-worker-0"
+Edit = Callable[[Api, int], None]
+
+
+def status(api: Api, turn: int) -> None:
+    api.trainings[KEY]["status"] |= {"attempt": turn, "formed": False}
+    api.touch(api.trainings[KEY])
+
+
+def label(name: str) -> Edit:
+    def edit(api: Api, turn: int) -> None:
+        api.pods[WORKER]["metadata"]["labels"][name] = str(turn)
+        api.touch(api.pods[WORKER])
+
+    return edit
+
+
+def annotation(api: Api, turn: int) -> None:
+    api.trainings[KEY]["metadata"]["annotations"] = {"turn": str(turn)}
+    api.touch(api.trainings[KEY])
+
+
+async def repaired(api: Api, operator: Operator, edit: Edit, seconds: range) -> list[int]:
+    """Edit in each of these seconds; gives those in which a pod was deleted."""
+    found = []
+    for second in seconds:
+        operator.seconds, before = second, api.calls.count(("DELETE", "pods"))
+        edit(api, 100 + second)
+        await operator.reconcile(3)
+        found += [second] * (api.calls.count(("DELETE", "pods")) > before)
+    return found
+
+
+@pytest.mark.parametrize(
+    "edit", [status, label(labels.ATTEMPT), label(labels.ORDINAL), label(labels.ROLE)],
+    ids=["status", "attempt", "ordinal", "role"],
+)  # fmt: skip
+def test_the_first_edit_is_repaired_at_once_and_others_later_and_later(edit: Edit) -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        assert await repaired(api, operator, edit, range(0, 200, 5)) == [0, 5, 15, 35, 75, 135, 195]
+        calm = 195 + 60 + int(CALM_SECONDS) + 1
+        assert await repaired(api, operator, edit, range(calm, calm + 10)) == [calm, calm + 5]
+
+    run(test)
+
+
+def test_who_waits_is_told_once_and_is_come_back_to() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        await repaired(api, operator, status, range(4))
+        assert [(kind, reason) for kind, reason, _ in api.events].count(("Warning", "EditedAgain")) == 1
+        requests = api.requests
+        assert await operator.reconciler.reconcile(KEY) == 2
+        assert api.requests == requests
+        operator.seconds = 5
+        await operator.reconcile()
+        assert {pod["metadata"]["labels"][labels.ATTEMPT] for pod in api.pods.values()} == {"103"}
+
+    run(test)
+
+
+def test_another_training_of_the_name_does_not_wait() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        await repaired(api, operator, status, range(2))
+        api.create(strategy="Asynchronous")
+        api.collect()
+        await operator.reconcile()
+        assert len(api.pods) == 3
+
+    run(test)
+
+
+def specification(api: Api, turn: int) -> None:
+    api.change("runPolicy.backoffLimit", turn)
+
+
+def failure(api: Api, _: int) -> None:
+    api.end(*api.pods, code=1)
+
+
+@pytest.mark.parametrize("change", [annotation, label("topology.kubernetes.io/zone"), specification, failure])
+def test_what_others_may_change_is_no_edit(change: Edit) -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        for turn in range(10, 14):
+            change(api, turn)
+            await operator.reconcile()
+        assert "EditedAgain" not in [reason for _, reason, _ in api.events]
+
+    run(test)
+
+
+def test_nor_is_a_status_whose_answer_was_lost() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        write = operator.cluster.write_status
+
+        async def unanswered(*given: dict[str, object]) -> None:
+            await write(*given)
+            raise TimeoutError
+
+        for suspend in (True, False, True):
+            api.change("runPolicy.suspend", suspend)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(operator.cluster, "write_status", unanswered)
+                with pytest.raises(TimeoutError):
+                    await operator.reconcile(1)
+            api.change("runPolicy.backoffLimit", 5)
+            await operator.reconciler.reconcile(KEY)  # no watch has told of it, so another status is sent in vain
+            await operator.reconcile()
+        assert "EditedAgain" not in [reason for _, reason, _ in api.events]
+
+    run(test)
