@@ -83,6 +83,8 @@ class Applier:
             made = owned_objects.check_owner(found, subject, "Pod", name)
             if not observe.has_its_labels(made):  # the Service and the watch do not see it any more
                 await self._cluster.delete_pod(subject.namespace, name, made["metadata"]["uid"])
+                if labels.TRAINING not in made["metadata"].get("labels", {}):  # of other edits the watch has told
+                    self._cache.tell_pod_edit(Key(subject.namespace, subject.name), made)
                 raise Conflict
         self._cache.tell_pod(Key(subject.namespace, subject.name), made)
 

@@ -62,7 +62,7 @@ class StatusWriter:
     async def backoff(self, training: Object, now: float) -> float:
         """Seconds for which to leave a training alone that others keep editing; an event says so."""
         key = Key.of(training)
-        wait = self._edits.wait(training, self._cache.relabelled(key))
+        wait = self._edits.wait(training, self._cache.pod_edits(key))
         if wait and self._edits.is_news(key):
             await self._post(training, [("Warning", "EditedAgain", EDITED_AGAIN.format(math.ceil(wait)))], now)
         return wait

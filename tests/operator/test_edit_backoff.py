@@ -7,7 +7,7 @@ from kubernetes.aio import client
 
 from paceline_operator.decisions.persisted_state import CALM_SECONDS
 from paceline_operator.objects import labels
-from tests.operator.api import KEY, Api, Operator, run, running
+from tests.operator.api import KEY, TIME, Api, Operator, run, running
 
 WORKER = "digits-worker-0"
 Edit = Callable[[Api, int], None]
@@ -24,6 +24,12 @@ def label(name: str) -> Edit:
         api.touch(api.pods[WORKER])
 
     return edit
+
+
+def unlabelled(api: Api, _: int) -> None:
+    """To the operator's lists and watches the pod is gone."""
+    api.pods[WORKER]["metadata"]["labels"].pop(labels.TRAINING, None)
+    api.touch(api.pods[WORKER])
 
 
 def annotation(api: Api, turn: int) -> None:
@@ -54,6 +60,50 @@ def test_the_first_edit_is_repaired_at_once_and_others_later_and_later(edit: Edi
         assert await repaired(api, operator, edit, range(0, 200, 5)) == [0, 5, 15, 35, 75, 135, 195]
         calm = 195 + 60 + int(CALM_SECONDS) + 1
         assert await repaired(api, operator, edit, range(calm, calm + 10)) == [calm, calm + 5]
+
+    run(test)
+
+
+def test_so_it_is_with_a_pod_that_the_operator_sees_no_more() -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        for _ in range(10):
+            if WORKER in api.pods:
+                await repaired(api, operator, unlabelled, range(1))
+        assert api.calls.count(("DELETE", "pods")) == 2
+
+    run(test)
+
+
+def test_and_with_a_pod_that_is_made_to_look_like_one_that_has_failed() -> None:
+    def earlier(api: Api, _: int) -> None:
+        api.pods[WORKER]["metadata"]["annotations"][labels.INCARNATION] = "0"
+        api.touch(api.pods[WORKER])
+
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        api.end(WORKER, code=1)
+        await operator.reconcile()
+        assert await repaired(api, operator, earlier, range(20)) == [0, 5, 15]
+
+    run(test)
+
+
+@pytest.mark.parametrize("incarnation", [10**17, 10**18 - 1, 10**18, 2**63 - 1])
+def test_no_incarnation_in_a_status_has_pods_made_without_end(incarnation: int) -> None:
+    async def test(api: Api, found: client.ApiClient) -> None:
+        operator = Operator(found)
+        api.create(strategy="Asynchronous")
+        await running(api, operator)
+        delay = {"scope": "worker-0-1", "count": 1, "until": TIME, "incarnation": incarnation}
+        api.trainings[KEY]["status"]["delays"] = [delay]
+        api.touch(api.trainings[KEY])
+        await operator.reconcile(10)
+        assert (api.calls.count(("DELETE", "pods")), len(api.pods)) == (2, 3)
 
     run(test)
 
@@ -97,7 +147,15 @@ def failure(api: Api, _: int) -> None:
     api.end(*api.pods, code=1)
 
 
-@pytest.mark.parametrize("change", [annotation, label("topology.kubernetes.io/zone"), specification, failure])
+def copy(api: Api, turn: int) -> None:
+    """Of a pod, as `kubectl debug` makes one: it is nobody's."""
+    metadata = {"name": "copy", "namespace": KEY.namespace, "uid": "copy", "creationTimestamp": TIME}
+    given = {labels.TRAINING: KEY.name, labels.ROLE: str(turn)}
+    api.pods["copy"] = {**api.pods[WORKER], "metadata": {**metadata, "labels": given}}
+    api.touch(api.pods["copy"])
+
+
+@pytest.mark.parametrize("change", [annotation, copy, label("topology.kubernetes.io/zone"), specification, failure])
 def test_what_others_may_change_is_no_edit(change: Edit) -> None:
     async def test(api: Api, found: client.ApiClient) -> None:
         operator = Operator(found)

@@ -75,7 +75,7 @@ def test_who_answers_wrongly_is_asked_less_often_and_logged_once(
 
     monkeypatch.setattr(status_poller, "_answer", wrong_six_times)
     asyncio.run(main())
-    for (before, after), rounds in zip(pairwise(times), (1, 2, 4, 8, 8, 8), strict=False):
+    for (before, after), rounds in zip(pairwise(times), (1, 2, 4, 4, 4, 4), strict=False):
         assert after - before >= rounds * period
     assert caplog.text.count("not a status") == 1
 

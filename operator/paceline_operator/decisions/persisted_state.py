@@ -9,9 +9,10 @@ from typing import Any
 
 from paceline_core.number_ranges import numbers, ranges
 from paceline_core.spec import MOST_WORKERS
-from paceline_operator.decisions.observe import ENDED, Pod, seconds
+from paceline_operator.decisions.observe import ENDED, LONGEST_NUMBER, Pod, seconds
 
 KEPT_FAILURES = 10
+MOST_INCARNATION = 10 ** (LONGEST_NUMBER - 1)  # people can write any: the next must be one that is read from a pod
 CALM_SECONDS = 600.0  # without a failure, after which delays begin anew
 # In a row, the first failure delays nothing, nor do the first few that are not the training's fault.
 FREE, FREE_OF_FAULT = 1, 3
@@ -96,7 +97,7 @@ class PersistedState:
         """Read what `to_status` wrote."""
         each = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
         delays = {
-            scope: Delay(d["count"], seconds(d["until"]) or 0.0, d.get("incarnation", 0))
+            scope: Delay(d["count"], seconds(d["until"]) or 0.0, min(d.get("incarnation", 0), MOST_INCARNATION))
             for scope, d in islice(each, 2 * MOST_WORKERS)  # servers are far fewer
         }
         ended = status.get("phase") in ENDED  # people can write a time into the status of one that runs

@@ -25,7 +25,7 @@ BYTES, WORKER_BYTES, MOST_BYTES = 1 << 20, 4096, 16 << 20  # a worker tells of 1
 VALUES, WORKER_VALUES, MOST_VALUES = 10_000, 160, 600_000  # and of 40 values, beside up to 100 of its script
 MANY_WORKERS, LARGE_AT_ONCE = 128, 2  # of trainings with more, so many are asked at once, and one of a namespace
 REST = 4  # after the answer of such a one, times as long as it took to read: all else waits while JSON is read
-MOST_SKIPPED = 8  # rounds, after wrong answers in a row
+MOST_SKIPPED = 4  # rounds, after wrong answers in a row: a failure waits a minute for a right one
 log = logging.getLogger("paceline.operator")
 
 

@@ -19,7 +19,7 @@ class _Accepted:
     """A training as the operator has written it, or has taken it."""
 
     training: Object
-    relabelled: int  # how often its pods were
+    pod_edits: int
     sent: tuple[Object, ...] = ()  # statuses for this version, of which one may have been written without an answer
     repairs: int = 0  # in a row
     until: float = 0.0  # before which there is no other
@@ -33,22 +33,22 @@ class EditBackoff:
         self._clock = clock
         self._accepted: dict[Key, _Accepted] = {}
 
-    def wait(self, training: Object, relabelled: int) -> float:
-        """Seconds for which to leave it alone; with 0 its edits count as repaired. `relabelled`: its pods, so far."""
+    def wait(self, training: Object, pod_edits: int) -> float:
+        """Seconds for which to leave it alone; with 0 its edits count as repaired. `pod_edits`: all so far."""
         key = Key.of(training)
         it = self._accepted.get(key)
         if it is None or it.training["metadata"]["uid"] != training["metadata"]["uid"]:
-            self._accepted[key] = _Accepted(training, relabelled)
+            self._accepted[key] = _Accepted(training, pod_edits)
             return 0.0
         is_newer = training["metadata"]["resourceVersion"] != it.training["metadata"]["resourceVersion"]
         own = it.training.get("status", {}), *it.sent
-        if relabelled > it.relabelled or (is_newer and training.get("status", {}) not in own):
+        if pod_edits > it.pod_edits or (is_newer and training.get("status", {}) not in own):
             now = self._clock()
             if now < it.until:
                 return it.until - now
             it.repairs = 1 + (it.repairs if now - it.until <= CALM_SECONDS else 0)
             it.until, it.is_told = now + backoff(it.repairs, FIRST_SECONDS, LONGEST_SECONDS), False
-        it.training, it.relabelled, it.sent = training, relabelled, () if is_newer else it.sent
+        it.training, it.pod_edits, it.sent = training, pod_edits, () if is_newer else it.sent
         return 0.0
 
     def is_news(self, key: Key) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline_operator.clock import now as unix_time
+from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.cluster import Key, Listed
 from paceline_operator.objects import labels
 from paceline_operator.watches.cached_pod import cached_pod
@@ -26,7 +27,7 @@ class _Known:
     training: Object | None = None
     pods: dict[str, Object] = field(default_factory=dict)  # by uid
     complete: bool | None = None  # it was read plainly, or has to be; None: only watches have told of it
-    relabelled: int = 0  # how often somebody has changed what a pod's labels say of its place
+    pod_edits: int = 0
 
     def uids(self) -> Iterable[str]:
         """Of the training and its pods."""
@@ -58,9 +59,15 @@ class TrainingCache:
         """The pods with this training's label, as `observe.pods` reads them: without their large specifications."""
         return list(self._known[key].pods.values()) if key in self._known else []
 
-    def relabelled(self, key: Key) -> int:
-        """How often one of its pods was given another training, role, ordinal or attempt."""
-        return self._known[key].relabelled if key in self._known else 0
+    def pod_edits(self, key: Key) -> int:
+        """How often somebody has changed the training, role, ordinal, attempt or incarnation of one of its pods."""
+        return self._known[key].pod_edits if key in self._known else 0
+
+    def tell_pod_edit(self, key: Key, pod: Object) -> None:
+        """That has happened to this pod; it counts if that is the training's own."""
+        training = self.training(key)
+        if training is not None and observe.is_owned(pod, _uid(training)):
+            self._known[key].pod_edits += 1
 
     def tell_training(self, key: Key, training: Object, gone: bool = False) -> None:
         """A training is, or was when it went, like this. Of two with one name the newer counts: the other has gone."""
@@ -79,12 +86,13 @@ class TrainingCache:
             short = cached_pod(pod, before, self._wall_clock())
         if self._is_late(pod, gone):
             return
-        known = self._known.setdefault(key, _Known())
+        pods = self._known.setdefault(key, _Known()).pods
         if gone or short is None:
-            known.pods.pop(_uid(pod), None)
+            pods.pop(_uid(pod), None)
         else:
-            known.pods[_uid(pod)] = short
-            known.relabelled += before is not None and _place(before) != _place(short)
+            pods[_uid(pod)] = short
+            if before is not None and _place(before) != _place(short):
+                self.tell_pod_edit(key, before)
         self._drop_empty(key)
 
     def tell_all(
@@ -156,9 +164,9 @@ def _without_fields(metadata: Object) -> Object:
     return {name: value for name, value in metadata.items() if name != "managedFields"}
 
 
-def _place(pod: Object) -> list[str | None]:
-    given = pod["metadata"].get("labels", {})
-    return [given.get(name) for name in (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)]
+def _place(pod: Object) -> list[object]:
+    given, names = pod["metadata"].get("labels", {}), (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)
+    return [*map(given.get, names), pod["pod"] and pod["pod"].incarnation]
 
 
 def _at(item: Object, version: int) -> Object:
