@@ -1,7 +1,8 @@
 """What a training that goes well tells of itself: at /status while it runs, and when its server 0 ends."""
 
+import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -72,9 +73,9 @@ class StatusPages:
         uid, now = metadata["uid"], pods.get((metadata["namespace"], metadata["name"]))
         runs = now is not None and now["metadata"]["uid"] == uid and pod["status"]["phase"] == "Running"
         if runs and uid not in self._sites and tells(pod):
-            await self._begin(pod, pods)
+            await _to_its_end(self._begin(pod, pods))
         elif not runs and uid in self._sites:
-            await close(self._sites.pop(uid))
+            await _to_its_end(close(self._sites.pop(uid)))
 
     async def end(self) -> None:
         """End all."""
@@ -98,3 +99,12 @@ class StatusPages:
         runner = self._sites[pod["metadata"]["uid"]] = web.AppRunner(app, access_log=None, shutdown_timeout=0)
         await runner.setup()
         await web.TCPSite(runner, pod["status"]["podIP"], METRICS_PORT).start()
+
+
+async def _to_its_end(work: Awaitable[None]) -> None:
+    """Also where the caller is cancelled: of a server that is half begun, or half closed, a socket stays open."""
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.shield(task)
+    finally:
+        await task
