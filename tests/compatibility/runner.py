@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import subprocess
 import sys
 import threading
@@ -22,7 +23,7 @@ from paceline_core.spec import TrainingSpec
 from tests.compatibility.table import Row
 from tests.trainer.inprocess import end_at_once
 
-ID, WORKERS = "5b" * 16, 2
+WORKERS = 2
 START_SECONDS, LIMIT_SECONDS = 90, 100  # on a busy machine a host that is started anew is long in loading PyTorch
 Weights = list[dict[str, torch.Tensor]]  # of each model
 
@@ -117,9 +118,9 @@ class Server:
     def __init__(self, row: Row, mode: str, folder: Path) -> None:
         self._spec, self._folder = _spec(row, mode), folder
         ring = mode == "AllReduce"
-        self._launch = Launch(
-            Role.COORDINATOR if ring else Role.SERVER, 0, "test", ID, self._spec, ("127.0.0.1:1",), output=str(folder)
-        )
+        self._id = secrets.token_hex(16)  # what an earlier row left in its host may still try this server's port
+        role = Role.COORDINATOR if ring else Role.SERVER
+        self._launch = Launch(role, 0, "test", self._id, self._spec, ("127.0.0.1:1",), output=str(folder))
         self.service = Coordinator(self._launch) if ring else ParameterService(self._launch)
         self._failure: Exception | None = None
         self._thread = threading.Thread(target=self._run)
@@ -128,7 +129,7 @@ class Server:
     def worker(self, rank: int) -> Launch:
         """What a worker is told."""
         address = self.service.acceptor.address
-        return Launch(Role.WORKER, rank, "test", ID, self._spec, (address,), output=str(self._folder))
+        return Launch(Role.WORKER, rank, "test", self._id, self._spec, (address,), output=str(self._folder))
 
     def end(self, failed: bool) -> str | None:
         """Wait for the end; why it failed, if it did."""
