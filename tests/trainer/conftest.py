@@ -17,7 +17,7 @@ import yaml
 
 from paceline.server.membership import acceptor
 
-from . import s3
+from . import leftover_threads, s3
 
 Run = Callable[..., "Outcome"]
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it, and so would the runs
@@ -28,6 +28,19 @@ def _everybody_may_knock_often() -> Iterator[None]:
     """Tests try a thousand wrong things from one address, for which servers in their process make nobody wait."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(acceptor, "FREE_SHORT", 10**9)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _leftover_threads_halt() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        leftover_threads.halt_at_next_connection(patch)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _threads_are_of_their_test() -> Iterator[None]:
+    with leftover_threads.leaving_threads():
         yield
 
 
