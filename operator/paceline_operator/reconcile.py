@@ -22,7 +22,7 @@ from paceline_operator.kubernetes_api.api_errors import SERVER_BUSY, Conflict, O
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.kubelet import KubeletWarnings
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.objects import labels
+from paceline_operator.objects import labels, owner_references
 from paceline_operator.objects.labels import MANAGER
 from paceline_operator.objects.pods import Subject
 from paceline_operator.observability.metrics import Metrics
@@ -92,7 +92,7 @@ class Reconciler:
             return await self._validator.remove_when_due(training)
         items = self._cache.pods(key)
         it, progress = await self._observe(key, training, subject, items)
-        state, now, earlier = it.state, it.now, await _apart(items, observe.earlier, items, subject.uid)
+        state, now, earlier = it.state, it.now, await _apart(items, owner_references.earlier, items, subject.uid)
         decision, refusal, pause = await _apart(items, decide, it), None, None
         if not is_read and (again := await self._look_again(key, it, decision)) is not None:
             return again

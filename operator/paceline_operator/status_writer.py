@@ -22,7 +22,7 @@ FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime",
 COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
 MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
 EDITED_AGAIN = (
-    "somebody has edited its status or the labels of its pods again, so it is left alone for {} s: "
+    "somebody has edited its status, or labels or the incarnation of its pods, again, so it is left alone for {} s: "
     "only the operator may write these"
 )
 log = logging.getLogger("paceline.operator")

@@ -4,7 +4,7 @@ A pod has ended when its main container has, whatever runs beside it.
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -12,6 +12,7 @@ from typing import Any
 from paceline_core.launch import Role
 from paceline_core.pod_template import TRAINER_CONTAINER
 from paceline_operator.objects import labels
+from paceline_operator.objects.owner_references import is_owned
 from paceline_operator.objects.pod_templates import SERVER_CONTAINER
 
 Object = Mapping[str, Any]
@@ -135,21 +136,6 @@ def has_its_labels(item: Object) -> bool:
         return bool(name == item["metadata"]["name"] and int(given[labels.ATTEMPT]) >= 0)
     except (KeyError, ValueError):
         return False
-
-
-def earlier(items: Iterable[Object], owner: str) -> list[Object]:
-    """Those that belong to an earlier training of the same name."""
-    return [i for i in items if any(r["kind"] == labels.KIND and r["uid"] != owner for r in _owners(i))]
-
-
-def is_owned(item: Object, owner: str) -> bool:
-    """Whether an object belongs to the training with the uid `owner`."""
-    return any(r["uid"] == owner for r in _owners(item))
-
-
-def _owners(item: Object) -> Sequence[Object]:
-    owners: Sequence[Object] = item["metadata"].get("ownerReferences", ())
-    return owners
 
 
 def pod(item: Object) -> Pod:

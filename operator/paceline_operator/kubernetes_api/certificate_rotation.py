@@ -5,11 +5,10 @@ import logging
 
 from paceline_core.spec import Transport
 from paceline_credentials.rotation import Rotation, RotationStep
-from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.owned_objects import is_of_now
-from paceline_operator.objects import credentials, labels, owned
+from paceline_operator.objects import credentials, labels, owned, owner_references
 from paceline_operator.objects.pods import Subject
 
 RETRY_SECONDS = 60.0  # after what could not be read or written
@@ -72,7 +71,7 @@ class CertificateRotation:
         found = await self._cluster.owned("Secret", secret)
         if found is None and before is not None:
             found = await self._cluster.create_owned(before)
-        if found is None or not observe.is_owned(found, subject.uid):
+        if found is None or not owner_references.is_owned(found, subject.uid):
             raise ValueError("it is gone, or is somebody else's; it is made anew when the training begins anew")
         self._secrets[key] = found
         change, at = await asyncio.to_thread(rotation.look, *credentials.public(subject.spec, found), now)

@@ -5,10 +5,9 @@ from collections.abc import Mapping
 
 import paceline_credentials
 from paceline_core.spec import Transport
-from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.api_errors import Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import LISTED, Cluster, Key, Object
-from paceline_operator.objects import credentials, labels, owned
+from paceline_operator.objects import credentials, labels, owned, owner_references
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
 
@@ -51,7 +50,7 @@ class OwnedObjects:
             there = await self._cluster.owned(wanted["kind"], key) or await self._cluster.create_owned(wanted)
             if there is None:
                 raise Conflict  # it came between the two
-            if observe.is_owned(there, subject.uid):
+            if owner_references.is_owned(there, subject.uid):
                 there = await self._mend(there, wanted)
             versions[wanted["kind"]] = there["metadata"]["resourceVersion"]
         self._settled[key] = subject.uid, versions
@@ -125,13 +124,13 @@ class OwnedObjects:
 def is_of_now(secret: Object, subject: Subject) -> bool:
     """Whether a Secret is this training's, and has certificates for as many workers as there are now."""
     made = secret["metadata"].get("annotations", {}).get(labels.SCALINGS)
-    return observe.is_owned(secret, subject.uid) and made == str(subject.scalings)
+    return owner_references.is_owned(secret, subject.uid) and made == str(subject.scalings)
 
 
 def check_owner(found: Object | None, subject: Subject, kind: str, name: str) -> Object:
     """An object that was there, if it is the training's. Raises ObjectRefused; Conflict when it goes away by itself."""
-    if found is None or observe.earlier([found], subject.uid):
+    if found is None or owner_references.earlier([found], subject.uid):
         raise Conflict
-    if not observe.is_owned(found, subject.uid):
+    if not owner_references.is_owned(found, subject.uid):
         raise ObjectRefused("NameTaken", f"a {kind} {name} exists that is not this training's: rename one of them")
     return found

@@ -11,9 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline_operator.clock import now as unix_time
-from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.cluster import Key, Listed
-from paceline_operator.objects import labels
+from paceline_operator.objects import labels, owner_references
 from paceline_operator.watches.cached_pod import cached_pod
 
 Object = dict[str, Any]
@@ -66,7 +65,7 @@ class TrainingCache:
     def tell_pod_edit(self, key: Key, pod: Object) -> None:
         """That has happened to this pod; it counts if that is the training's own."""
         training = self.training(key)
-        if training is not None and observe.is_owned(pod, _uid(training)):
+        if training is not None and owner_references.is_owned(pod, _uid(training)):
             self._known[key].pod_edits += 1
 
     def tell_training(self, key: Key, training: Object, gone: bool = False) -> None:

@@ -1,0 +1,23 @@
+"""Whose an object is, by its ownerReferences. Pure."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from paceline_operator.objects import labels
+
+Object = Mapping[str, Any]
+
+
+def earlier(items: Iterable[Object], owner: str) -> list[Object]:
+    """Those that belong to an earlier training of the same name."""
+    return [i for i in items if any(r["kind"] == labels.KIND and r["uid"] != owner for r in _owners(i))]
+
+
+def is_owned(item: Object, owner: str) -> bool:
+    """Whether an object belongs to the training with the uid `owner`."""
+    return any(r["uid"] == owner for r in _owners(item))
+
+
+def _owners(item: Object) -> Sequence[Object]:
+    owners: Sequence[Object] = item["metadata"].get("ownerReferences", ())
+    return owners
