@@ -24,7 +24,6 @@ from tests.cluster.conftest import (
 )
 from tests.cluster.test_training import evict, local_sha
 from tests.cluster.test_trouble import explained, suspend
-from tests.long_forms import SWEPT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NAME = "digits-checkpoint"
@@ -181,15 +180,15 @@ def unplugged(trainings: Trainings) -> None:
 @pytest.mark.parametrize(
     ("take", "counted", "ring"),
     [
-        pytest.param(unplugged, 0, False, marks=[OWN_ONLY, *SWEPT]),
+        pytest.param(unplugged, 0, False, marks=[OWN_ONLY, pytest.mark.sweep]),
         pytest.param(unplugged, 0, True, marks=OWN_ONLY),
         (taken_by_a_user, 0, False),
-        pytest.param(killed, 1, False, marks=SWEPT),
-        pytest.param(stopped, 1, False, marks=SWEPT),
+        pytest.param(killed, 1, False, marks=pytest.mark.sweep),
+        pytest.param(stopped, 1, False, marks=pytest.mark.sweep),
         (out_of_memory, 1, False),
-        pytest.param(taken_by_a_user, 0, True, marks=SWEPT),
+        pytest.param(taken_by_a_user, 0, True, marks=pytest.mark.sweep),
         (stopped, 1, True),
-        pytest.param(out_of_memory, 1, True, marks=SWEPT),
+        pytest.param(out_of_memory, 1, True, marks=pytest.mark.sweep),
     ],
 )
 def test_a_worker_that_is_taken_goes_on_where_it_was(
@@ -215,7 +214,7 @@ def test_a_worker_that_is_taken_goes_on_where_it_was(
     assert sha(trainings) == undisturbed(manifest, tmp_path)
 
 
-@pytest.mark.parametrize("deleted", [False, pytest.param(True, marks=SWEPT)])
+@pytest.mark.parametrize("deleted", [False, pytest.param(True, marks=pytest.mark.sweep)])
 def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
     trainings: Trainings, volume: None, tmp_path: Path, deleted: bool
 ) -> None:
@@ -251,7 +250,7 @@ if os.environ["PACELINE_ORDINAL"] == "1":
 """
 
 
-@pytest.mark.parametrize("take", [taken_by_a_user, pytest.param(killed, marks=SWEPT)])
+@pytest.mark.parametrize("take", [taken_by_a_user, pytest.param(killed, marks=pytest.mark.sweep)])
 def test_a_worker_that_is_taken_after_its_end_has_lost_nothing(
     trainings: Trainings, volume: None, take: Callable[[Trainings], None]
 ) -> None:
@@ -303,7 +302,7 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
 
 
 @pytest.mark.parametrize(
-    "mode", ["Synchronous", pytest.param("AllReduce", marks=SWEPT), pytest.param("Asynchronous", marks=SWEPT)]
+    "mode", ["Synchronous", pytest.param("AllReduce", marks=pytest.mark.sweep), pytest.param("Asynchronous", marks=pytest.mark.sweep)]
 )
 def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, volume: None, mode: str) -> None:
     manifest = a_training(epochs=15, steps=100_000, resume="Never")
@@ -330,7 +329,7 @@ def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, 
     sha(trainings)
 
 
-@pytest.mark.parametrize("ring", [pytest.param(False, marks=SWEPT), True], ids=["servers", "ring"])
+@pytest.mark.parametrize("ring", [pytest.param(False, marks=pytest.mark.sweep), True], ids=["servers", "ring"])
 def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     trainings: Trainings, volume: None, ring: bool
 ) -> None:

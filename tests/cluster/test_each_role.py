@@ -19,9 +19,8 @@ from tests.cluster.test_checkpoints import (
     taken_by_a_user,
     undisturbed,
 )
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), *SWEPT]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.sweep]
 Take = Callable[[Trainings, str], None]
 ROWS = [
     *((mode, replica, take) for mode, replica in (("Synchronous", "ps-1"), ("AllReduce", "coordinator-0"))

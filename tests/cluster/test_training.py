@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 import yaml
 
 from tests.cluster.conftest import IMAGE, PACED, SYSTEM, Trainings, container_of, example, kubectl, training, wait_for
@@ -141,7 +142,7 @@ def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
 @pytest.mark.timeout(400 + 3 * STORM_SECONDS)
 def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings) -> None:
     """Of four workers one that trains, as long as two others do: somebody makes steps all the time."""
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"PACELINE_SEED={seed}")
     chance = random.Random(seed)
     manifest = training("storm", ["python", "-c", PACED, "--epochs", "2000"], workers=4, strategy="LocalSteps")

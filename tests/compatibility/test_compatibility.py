@@ -11,7 +11,7 @@ from tests.compatibility.rows import ROWS
 from tests.compatibility.runner import Hosts, Ran, Weights
 from tests.compatibility.table import MODES, Row
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_row]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

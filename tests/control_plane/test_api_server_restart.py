@@ -9,9 +9,8 @@ import pytest
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life
 from tests.control_plane.operated import nodes
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # it measures time
+pytestmark = [pytest.mark.slow, pytest.mark.sweep]  # it measures time
 
 BACK_SECONDS = 10.0  # after the API server
 

@@ -13,7 +13,6 @@ from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life, Outcome, differences
 from tests.control_plane.operated import Nodes, Operated, beside, nodes
 from tests.control_plane.proxy import Call, EventFault, Fault
-from tests.long_forms import SWEPT
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +79,7 @@ def unlike(plane: ControlPlane, folder: Path, disturbed: Mapping[str, Disturb]) 
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("disturbed", [SAMPLE, pytest.param(OTHERS, marks=SWEPT)], ids=["sample", "others"])
+@pytest.mark.parametrize("disturbed", [SAMPLE, pytest.param(OTHERS, marks=pytest.mark.sweep)], ids=["sample", "others"])
 def test_a_training_comes_to_the_same_end(
     plane: ControlPlane, tmp_path: Path, disturbed: Mapping[str, Disturb]
 ) -> None:
@@ -88,7 +87,6 @@ def test_a_training_comes_to_the_same_end(
 
 
 @pytest.mark.sweep
-@pytest.mark.long_form
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("fault", [faults.drop_events, partial(faults.delay_events, seconds=2.0)], ids=["lost", "late"])
 def test_each_event_is_missed_in_turn(

@@ -128,8 +128,7 @@ async def live(it: Operated, name: str) -> float:
     return time.perf_counter() - begun
 
 
-@pytest.mark.sweep
-@pytest.mark.long_form  # it measures time
+@pytest.mark.sweep  # it measures time
 def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
     """The hostile ones take processors and API server too. So it lives beside one whose operator is its own."""
 
@@ -182,8 +181,7 @@ def test_edits_without_end_cost_few_pods(plane: ControlPlane, tmp_path: Path) ->
     asyncio.run(main())
 
 
-@pytest.mark.sweep
-@pytest.mark.long_form  # it takes the API server a minute
+@pytest.mark.sweep  # it takes the API server a minute
 def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlane, tmp_path: Path) -> None:
     """Its pods are 120 MB together, and a new operator lists them."""
 

@@ -64,7 +64,6 @@ def test_killed_after_every_third_write(plane: ControlPlane, tmp_path: Path, mod
 
 
 @pytest.mark.sweep
-@pytest.mark.long_form
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", SAVES)
 def test_killed_after_each_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:

@@ -17,9 +17,8 @@ from tests.control_plane.life import Life, until
 from tests.control_plane.operated import Nodes, Operated, nodes
 from tests.control_plane.operator_process import OperatorProcess
 from tests.control_plane.proxy import Answer, Ask, Call, Proxy
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]  # they measure time
+pytestmark = [pytest.mark.slow, pytest.mark.sweep]  # they measure time
 KILLED_SECONDS, STOPPED_SECONDS = 20.0, 2.0  # until the other has done what was to be done
 
 

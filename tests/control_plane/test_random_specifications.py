@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
@@ -25,9 +26,9 @@ from tests.control_plane.operated import Operated, beside, nodes
 from tests.control_plane.simulated_training import launch
 from tests.operator.builders import a_spec
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.scalable, pytest.mark.timeout(1800)]
 WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "20")), 10  # 200 in `make sweep`
-SEED = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+SEED = chosen_seed()
 INVALID = (
     {"topology": "Star"}, {"workers": {"replicas": -1}}, {"workers": None}, {"runPolicy": {"managedBy": "example.com/x"}},
 )  # fmt: skip

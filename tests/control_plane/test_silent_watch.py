@@ -11,9 +11,8 @@ from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life
 from tests.control_plane.operated import nodes
 from tests.control_plane.proxy import Call
-from tests.long_forms import SWEPT
 
-pytestmark = [pytest.mark.slow, *SWEPT]
+pytestmark = [pytest.mark.slow, pytest.mark.sweep]
 
 NOTICED_SECONDS, AGAIN_SECONDS = 90.0, 10.0
 

@@ -199,6 +199,6 @@ def servers(spec: TrainingSpec) -> list[tuple[Role, int]]:
     return [it for it in pods_of(spec) if it[0] is not Role.WORKER]
 
 
-@pytest.mark.sweep
+@pytest.mark.scalable
 def test_random_histories_end_as_they_are_asked_for() -> None:
     run_state_machine_as_test(History, settings=settings(max_examples=HISTORIES, stateful_step_count=40, deadline=None))  # type: ignore[no-untyped-call]

@@ -65,7 +65,7 @@ def attempts(name: str) -> int:
     return 10_000 if name == "idle connections" else many
 
 
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.parametrize("name", ATTACKS)
 def test_a_server_grows_by_less_than_64_mib(server: tuple[int, Target], name: str) -> None:
     pid, target = server

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 from safetensors.torch import load_file
 
 from paceline import cli
@@ -80,7 +81,7 @@ def to_the_end(where: Path, strategy: str = "Synchronous") -> Outcome:
 
 def stops() -> list[tuple[int, int, bool]]:
     """Step, worker, and whether everything is killed at once."""
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     first = CHECKPOINT["everySteps"] + 2  # the checkpoint of step 4 is awaited
@@ -106,7 +107,7 @@ def killed(tmp_path: Path, step: int, worker: int, cut: bool, strategy: str = "S
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 def test_killed_after_any_step_it_goes_on_bit_for_bit(
     tmp_path: Path, run: Run, undisturbed: Outcome, monkeypatch: pytest.MonkeyPatch

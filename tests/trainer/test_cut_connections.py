@@ -14,6 +14,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
+from tests.support.seeds import chosen_seed
 import torch
 from safetensors.torch import load_file
 
@@ -31,7 +32,7 @@ from paceline_core.strategies import STRATEGIES
 from .inprocess import Cutting, Served, equal, launch
 
 RUNS = int(os.environ.get("PACELINE_CUT_RUNS", "12"))
-SEED = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+SEED = chosen_seed()
 STEPS = 25
 GRACE = 1.0  # every grace of the product, shortened
 LONG_STEP = 1.5 * GRACE
@@ -170,7 +171,7 @@ def a_case(chance: random.Random) -> Case:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.parametrize("number", range(RUNS))
 def test_cut_connections_change_nothing(number: int, tmp_path: Path, folder: Path) -> None:
     seed = SEED + number
@@ -184,7 +185,7 @@ def test_cut_connections_change_nothing(number: int, tmp_path: Path, folder: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 def test_enough_was_cut() -> None:
     if len(MADE) < RUNS:
         pytest.skip("another process of pytest has made some of the runs")

@@ -13,7 +13,6 @@ from safetensors.torch import load_file
 
 from paceline_core.modes import MODES
 from paceline_core.validation import training
-from tests.long_forms import SWEPT
 
 from .conftest import command, environment, manifest, write
 
@@ -69,7 +68,7 @@ def pretrained() -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "strategy", ["Synchronous", *(pytest.param(name, marks=SWEPT) for name in ("AllReduce", "LocalSteps"))]
+    "strategy", ["Synchronous", *(pytest.param(name, marks=pytest.mark.sweep) for name in ("AllReduce", "LocalSteps"))]
 )
 def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, strategy: str) -> None:
     example = yaml.safe_load((EXAMPLES / "fine-tuning.yaml").read_text())

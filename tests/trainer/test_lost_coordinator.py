@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.long_forms import SWEPT
 
 from .conftest import Outcome, manifest
 from .test_restarts import ended, started
@@ -128,7 +127,7 @@ IN_CI = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("moment", [it if it in IN_CI else pytest.param(it, marks=SWEPT) for it in MOMENTS])
+@pytest.mark.parametrize("moment", [it if it in IN_CI else pytest.param(it, marks=pytest.mark.sweep) for it in MOMENTS])
 def test_the_workers_go_on(tmp_path: Path, sha: str, moment: str) -> None:
     late = {"LATE": str(tmp_path / "late")} if moment == "one has joined" else {}
     outcome = run(tmp_path / "run", KILLS=MOMENTS[moment], **late)

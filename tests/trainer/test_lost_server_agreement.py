@@ -4,6 +4,7 @@ import os
 import random
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from paceline.server.replication.agreement import Reached, agreed, demand_whole_rounds, from_wire, newest, to_wire
 from paceline_core.errors import PeerLost
@@ -44,7 +45,7 @@ def step(shards: list[Shard], ordered: list[int], known: list[int], chance: rand
 
 
 def test_whenever_a_server_is_lost_the_others_agree_on_the_newest_version_or_the_one_under_way() -> None:
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     for _ in range(SWEEP):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
 from paceline.server.gradients.sequencer import read_arrivals
@@ -58,11 +59,11 @@ def demand_each_once(folder: Path, lost: int, seen: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * KILLS)
 @pytest.mark.parametrize("lost", range(SERVERS))
 def test_whichever_server_is_killed_no_update_is_lost(tmp_path: Path, undisturbed: Outcome, lost: int) -> None:
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     for step in chance.sample(range(2, STEPS - 3), KILLS):
@@ -106,7 +107,7 @@ only_swept = pytest.mark.skipif("PACELINE_KILL_STEPS" not in os.environ, reason=
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 def test_two_servers_that_are_lost_at_once_cost_what_the_newest_checkpoint_does_not_have(
     tmp_path: Path, undisturbed: Outcome
@@ -124,7 +125,7 @@ def test_two_servers_that_are_lost_at_once_cost_what_the_newest_checkpoint_does_
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 def test_servers_that_are_lost_one_after_another(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, asked(), SLOW)
@@ -143,7 +144,7 @@ def test_servers_that_are_lost_one_after_another(tmp_path: Path, undisturbed: Ou
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 def test_a_worker_that_was_replaced_and_then_a_server(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, asked(), SLOW.replace("0.02", "0.1"))
@@ -159,7 +160,7 @@ def test_a_worker_that_was_replaced_and_then_a_server(tmp_path: Path, undisturbe
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 @pytest.mark.parametrize("lost", [0, 2])
 def test_servers_that_nobody_tells_to_end_save_by_themselves(tmp_path: Path, undisturbed: Outcome, lost: int) -> None:
@@ -185,7 +186,7 @@ MEANS = SLOW.replace("        step += 1\n", "        step += 1\n        paceline
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 def test_where_steps_cannot_be_repeated_all_go_on_from_the_newest_checkpoint_and_are_told_why(
     tmp_path: Path, undisturbed: Outcome
@@ -220,11 +221,11 @@ REFUSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @only_swept
 @pytest.mark.parametrize("kind", KINDS)
 def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     chance = random.Random(f"{seed} {kind}")
     lost, number = chance.randrange(SERVERS), chance.randrange(2, 9)
     print(f"seed {seed}: ps-{lost} in update {number}")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from . import test_going_on_without as rounds_go_on
 from . import test_ring_without as ring_goes_on
@@ -92,7 +93,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dic
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 @pytest.mark.parametrize(
     ("mode", "victims"),
@@ -126,7 +127,7 @@ def test_a_training_that_is_killed_again_and_again(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
     """One worker is spared: were all lost at a time, all would begin from the checkpoint."""
@@ -149,7 +150,7 @@ def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
     seed, epochs = drawn_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
@@ -169,7 +170,7 @@ def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_pat
 
 
 def drawn_seed() -> int:
-    return int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    return chosen_seed()
 
 
 def each_gradient_once(outcome: Outcome) -> None:

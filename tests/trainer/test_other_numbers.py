@@ -156,7 +156,7 @@ paceline.state(steps=steps)
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(tmp_path: Path, mode: str) -> None:
     """Two workers, one of which is killed; then three, of which one is killed, and then the server or a second one."""

@@ -13,7 +13,6 @@ import pytest
 from paceline.checkpoints import checkpoint_folder
 from paceline_core import limits
 from paceline_core.modes import names
-from tests.long_forms import SWEPT
 
 from .conftest import Outcome, command, environment, eventually, manifest
 from .test_checkpoints import SCRIPT, STEPS
@@ -80,9 +79,9 @@ def undisturbed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
     "who",
     [
         "worker-0",
-        pytest.param("worker-1", marks=SWEPT),
+        pytest.param("worker-1", marks=pytest.mark.sweep),
         "first server",
-        pytest.param("last server", marks=SWEPT),
+        pytest.param("last server", marks=pytest.mark.sweep),
         "all",
     ],
 )
@@ -138,7 +137,7 @@ def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=SWEPT), "all"])
+@pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=pytest.mark.sweep), "all"])
 @pytest.mark.parametrize("strategy", OTHERS)
 def test_where_workers_do_not_wait_at_most_a_step_of_each_is_lost(tmp_path: Path, strategy: str, who: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), who)

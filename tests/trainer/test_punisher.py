@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
 
@@ -104,14 +105,14 @@ def left_behind(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(120 + 250 * MOMENTS)
 @pytest.mark.parametrize("mode", ROLES)
 def test_two_faults_at_once(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], clock: Path | None, mode: str
 ) -> None:
     expected = undisturbed(mode).result
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     for number in range(seed, seed + MOMENTS):
         folder = tmp_path / str(number)
         folder.mkdir()

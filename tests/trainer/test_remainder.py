@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
@@ -45,7 +46,7 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_sample_is_trained_with_once(kind: str) -> None:
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print("PACELINE_SEED", seed)
     chance, said = random.Random(seed), dict[str, Any]()
     here = {rank: start(Worker(rank, WORKERS, said), kind) for rank in range(WORKERS)}

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, eventually, manifest
 from .test_checkpoints import SCRIPT, seen
@@ -37,14 +38,14 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Out
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 @pytest.mark.parametrize("mode", MODES)
 def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the_same(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
     expected = undisturbed(mode)
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     for number in range(SAMPLE):
@@ -100,7 +101,7 @@ COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer =
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.parametrize(
     ("mode", "told"),
     [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
@@ -313,7 +314,7 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
 def test_scripts_whose_worker_is_killed(tmp_path: Path, mode: str, script: str, place: str) -> None:
     text, alone = SCRIPTS[script]

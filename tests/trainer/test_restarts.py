@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
 from paceline.checkpoints.checkpoint_folder import Folder
@@ -112,12 +113,12 @@ def saving(strategy: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 def test_whatever_is_killed_the_run_goes_on_and_ends_with_the_same_weights(
     tmp_path: Path, undisturbed: Outcome
 ) -> None:
-    seed = int(os.environ.get("PACELINE_SEED", random.randrange(1 << 30)))
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")

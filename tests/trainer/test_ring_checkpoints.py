@@ -87,7 +87,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     }
 
 
-@pytest.mark.sweep
+@pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 def test_killed_after_any_step_it_goes_on_bit_for_bit(
     tmp_path: Path, run: Run, undisturbed: dict[str, Outcome], monkeypatch: pytest.MonkeyPatch

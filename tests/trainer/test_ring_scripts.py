@@ -11,7 +11,7 @@ import pytest
 from .conftest import Outcome, manifest
 from .test_restarts import KEPT, ended, started
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+pytestmark = [pytest.mark.slow, pytest.mark.scalable]
 BASE = (
     KEPT
     + """

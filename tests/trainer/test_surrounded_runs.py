@@ -172,7 +172,7 @@ def test_without_a_home_and_under_nohup_when_the_terminal_goes(folder: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.sweep
+@pytest.mark.scalable
 def test_runs_that_are_started_at_once_all_end_well(folder: Path) -> None:
     asked = manifest(["python", "train.py"], "AllReduce", workers=1, runPolicy={"startTimeoutSeconds": 500})
     (folder / "training.yaml").write_text(yaml.safe_dump(asked))

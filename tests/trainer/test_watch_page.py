@@ -24,7 +24,6 @@ from paceline.server.observability.watch_page import WatchPage
 from paceline_core.attribution import Tally
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import DistributedTraining, Level
-from tests.long_forms import SWEPT
 from tests.observability import browser
 
 from .conftest import command, environment, manifest, write
@@ -227,7 +226,7 @@ def _said(file: Path, pattern: str) -> str:
 @browser.NEEDED
 @pytest.mark.skipif(importlib.util.find_spec("playwright") is None, reason="needs playwright: pip install '.[dev]'")
 @pytest.mark.parametrize(
-    "mode", ["Synchronous", pytest.param("Asynchronous", marks=SWEPT), pytest.param("AllReduce", marks=SWEPT)]
+    "mode", ["Synchronous", pytest.param("Asynchronous", marks=pytest.mark.sweep), pytest.param("AllReduce", marks=pytest.mark.sweep)]
 )  # fmt: skip
 def test_a_browser_shows_who_is_slow_and_who_is_gone(tmp_path: Path, mode: str) -> None:
     from playwright.sync_api import expect, sync_playwright

@@ -266,7 +266,7 @@ def attack(attacker: Attacker, seeds: list[Sequence_], worker: int, count: int, 
 
 
 def long_and_short(test: Any) -> Any:
-    sweep = pytest.param(SWEEP, marks=[pytest.mark.sweep, pytest.mark.slow], id="sweep")
+    sweep = pytest.param(SWEEP, marks=[pytest.mark.scalable, pytest.mark.slow], id="sweep")
     return pytest.mark.parametrize("count", [pytest.param(SAMPLE, id="sample"), sweep])(test)
 
 

@@ -1,0 +1,40 @@
+"""A pytest plugin that assigns tests to the `make` commands by fixed marks, and refuses unexplained skips in CI."""
+
+import os
+from collections.abc import Generator
+
+import pytest
+
+CLUSTER_FOLDERS = {"cluster", "control_plane", "observability", "rules"}
+MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
+
+
+@pytest.hookimpl(tryfirst=True)  # The marks must be there before `-m` selects.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark the cluster folders, and leave out the sweep unless the user selects by mark or names a test."""
+    for item in items:
+        if item.path.parent.name in CLUSTER_FOLDERS:
+            item.add_marker("cluster")
+    if config.option.markexpr or any("::" in argument for argument in config.args):
+        return
+    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("sweep")])
+    items[:] = [item for item in items if not item.get_closest_marker("sweep")]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _fail_unexplained_skip((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return _fail_unexplained_skip((yield))
+
+
+def _fail_unexplained_skip(report):
+    if os.environ.get("CI") and report.skipped and isinstance(report.longrepr, tuple):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if not reason.startswith(MACHINE):
+            report.outcome = "failed"
+            report.longrepr = f"CI accepts only skips whose reason starts with {MACHINE!r}, not: {reason}"
+    return report
