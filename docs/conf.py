@@ -1,5 +1,6 @@
 """The documentation as a site: `make site`."""
 
+import os
 import re
 
 from sphinx.application import Sphinx
@@ -13,14 +14,16 @@ myst_fence_as_directive = ["mermaid"]
 myst_heading_anchors = 3  # pages link to headings as they do in the repository
 suppress_warnings = ["misc.highlighting_failure"]  # the lexer of PromQL does not know recorded series
 html_theme, html_title = "furo", f"Paceline {version}"
-REPOSITORY = "https://github.com/paceline/paceline/blob/main"
+# Where the repository's files can be browsed, for example https://git.example.com/team/paceline/blob/main.
+REPOSITORY_URL = os.environ.get("PACELINE_REPOSITORY_URL", "").rstrip("/")
 
 
 def setup(app: Sphinx) -> None:
-    """Links to other parts of the repository lead there."""
+    """Point links that leave docs/ at REPOSITORY_URL, or show their paths if it is not set."""
+    replacement = rf"[\1]({REPOSITORY_URL}/\2)" if REPOSITORY_URL else r"\1 (`\2`)"
 
-    def read(_: Sphinx, name: str, text: list[str]) -> None:
-        up = "../" * (name.count("/") + 1)
-        text[0] = re.sub(rf"\]\({re.escape(up)}(?!\.)", f"]({REPOSITORY}/", text[0])
+    def rewrite_links(_: Sphinx, name: str, text: list[str]) -> None:
+        up = re.escape("../" * (name.count("/") + 1))
+        text[0] = re.sub(rf"\[([^\]]*)\]\({up}(?!\.)([^)]*)\)", replacement, text[0])
 
-    app.connect("source-read", read)
+    app.connect("source-read", rewrite_links)

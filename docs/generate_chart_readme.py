@@ -9,7 +9,7 @@ import yaml
 
 CHART = Path(__file__).parents[1] / "charts/paceline"
 TARGET = CHART / "README.md"
-DOCS = "https://github.com/paceline/paceline/blob/main/docs"
+DOCS = "../../docs"
 HEAD = f"""# paceline
 
 Installs the operator that runs a `DistributedTraining`: one PyTorch model, trained on many machines from one YAML file.

@@ -1,7 +1,6 @@
 """The package as people get it: its parts are in it, and it works where nothing of this repository is."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -41,7 +40,7 @@ def test_both_distributions_are_in_order(built: Path) -> None:
     with zipfile.ZipFile(files[0]) as wheel:
         (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
         page = wheel.read(metadata).decode()
-    assert re.findall(r"\]\((?!https:)[^)]*", page) == [], "links of the README lead nowhere on a package index"
+    assert page.endswith((ROOT / "README.md").read_text())
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from typing import Any
 from charts.dashboards.queries import Presence, Target
 
 Json = dict[str, Any]
-DOCS = "https://github.com/paceline/paceline/blob/main/docs"
+DOCS = "docs"  # The chart replaces this prefix with monitoring.docsUrl.
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 GREEN, YELLOW, RED = "green", "yellow", "red"
 

@@ -1,16 +1,19 @@
 # Every value of the chart. values.schema.json checks them.
 
 image:
-  # The operator's image. The tag is the chart's appVersion unless it is set.
-  repository: ghcr.io/paceline/operator
+  # Registry and path of both images, for example registry.example.com/team. The default is what `make images` builds.
+  registry: localhost/paceline
+  # The operator's image, without a tag. Default: `image.registry` followed by /operator.
+  repository: ""
+  # The operator's tag. Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 # Of the operator, and of the training that `helm test` runs.
 imagePullSecrets: []
 
 trainer:
-  # Used by `helm test` only: trainings name their own images. Set it too when images have names of your own.
-  image: ghcr.io/paceline/trainer:0.1.0
+  # Used by `helm test` only: trainings name their own images. Default: `image.registry` followed by /trainer:APPVERSION.
+  image: ""
 
 crds:
   # Install the CustomResourceDefinition with the chart, so that upgrades reach it.
@@ -56,6 +59,8 @@ metrics:
   from: []
 
 monitoring: # docs/monitoring.md
+  # URL of your copy of the docs folder, for the links in alerts and dashboards. Empty: they are paths in the repository.
+  docsUrl: ""
   # Objects for the Prometheus Operator, whose CustomResourceDefinitions must be there. Its Prometheus usually takes
   # only objects with a certain label: `release`, with the name of its own release, in kube-prometheus-stack.
   podMonitor:

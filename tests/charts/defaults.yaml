@@ -119,7 +119,7 @@ spec:
           value: '60'
         - name: PACELINE_OPERATOR_METRICS_FROM
           value: '[]'
-        image: ghcr.io/paceline/operator:0.1.0
+        image: localhost/paceline/operator:0.1.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           httpGet:
@@ -397,12 +397,12 @@ spec:
   - args:
     - --namespace=paceline-system
     - --name=paceline-test
-    - --image=ghcr.io/paceline/trainer:0.1.0
+    - --image=localhost/paceline/trainer:0.1.0
     command:
     - python3
     - -m
     - paceline_operator.helm_test
-    image: ghcr.io/paceline/operator:0.1.0
+    image: localhost/paceline/operator:0.1.0
     imagePullPolicy: IfNotPresent
     name: test
     securityContext:

@@ -181,7 +181,8 @@ def test_a_graph_shows_what_is_now_or_the_last_hour(dashboard: Dashboard) -> Non
 @each_dashboard
 def test_links_lead_to_pages_and_dashboards_that_are_there(dashboard: Dashboard) -> None:
     text = json.dumps(dashboard.json())
-    pages = re.findall(r"https://github.com/paceline/paceline/blob/main/([\w/.-]+)", text)
+    pages = re.findall(r'"url": "(docs/[\w/.-]+)', text)
+    assert pages
     assert [page for page in pages if not (ROOT / page).exists()] == []
     runbooks = {m for m in re.findall(r"runbooks/(\w+)\.md", text) if m != "README"}
     assert runbooks - ALERTS == set()

@@ -17,7 +17,7 @@ import yaml
 ROOT = Path(__file__).parents[2]
 SCRIPT = Path(__file__).with_name("cluster")
 HOME = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"))
-IMAGE = "ghcr.io/paceline/trainer:0.1.0"
+IMAGE = "localhost/paceline/trainer:0.1.0"
 SYSTEM = "paceline-system"
 OWN = "KUBECONFIG" not in os.environ
 SETTINGS = {"operator": {"pollSeconds": 1, "forceDeleteSeconds": 3}}

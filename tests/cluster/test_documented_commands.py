@@ -145,7 +145,7 @@ def test_from_images_to_a_finished_training(trainings: Trainings) -> None:
         made = line.replace("make images", "tests/cluster/start images")  # the same, with this machine's base image
         subprocess.run(["bash", "-c", made], cwd=ROOT, check=True, timeout=600)
     for name in ("operator", "trainer"):  # there is no registry to push them to
-        tagged = (f"ghcr.io/paceline/{name}:0.1.0", f"{OTHERS}/{name}:0.1.0")
+        tagged = (f"localhost/paceline/{name}:0.1.0", f"{OTHERS}/{name}:0.1.0")
         subprocess.run(
             inside(
                 "ctr", "-a", str(HOME / "state/containerd.sock"), "-n", "k8s.io", "images", "tag", "--force", *tagged

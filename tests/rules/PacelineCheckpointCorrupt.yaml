@@ -22,7 +22,7 @@ tests:
               description: >-
                 Something else writes to the volume of spec.checkpoint.to, or it loses data. The log of server 0 names
                 the files; other trainings on this volume may be hit too.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineCheckpointCorrupt.md
+              runbook_url: docs/runbooks/PacelineCheckpointCorrupt.md
       - {eval_time: 30m30s, alertname: PacelineCheckpointCorrupt, exp_alerts: []}
 
   - name: the training has finished

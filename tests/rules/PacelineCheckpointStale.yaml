@@ -20,7 +20,7 @@ tests:
               description: &first >-
                 The log of server 0 says why each could not be saved: `kubectl logs a-ps-0 -n ml`. Most often the volume
                 of spec.checkpoint.to is full, or hangs.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineCheckpointStale.md
+              runbook_url: &page docs/runbooks/PacelineCheckpointStale.md
 
   - name: none was ever saved
     interval: 30s

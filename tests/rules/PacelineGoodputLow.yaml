@@ -23,7 +23,7 @@ tests:
               description: >-
                 The panel `Where the time went` of the training's dashboard shows every reason; the runbook says what to
                 do about each.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineGoodputLow.md
+              runbook_url: docs/runbooks/PacelineGoodputLow.md
 
   - name: the first 40 minutes were lost, all others are productive
     interval: 30s

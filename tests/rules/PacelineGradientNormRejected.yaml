@@ -20,7 +20,7 @@ tests:
               description: &first >-
                 Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, look at its
                 data; if all have grown, the training diverges.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineGradientNormRejected.md
+              runbook_url: &page docs/runbooks/PacelineGradientNormRejected.md
       - {eval_time: 35m, alertname: PacelineGradientNormRejected, exp_alerts: []}
 
   - name: a counter that was there before goes on

@@ -22,7 +22,7 @@ tests:
                 On the page Targets of Prometheus look for the pods of this training. If they are missing, the
                 PodMonitor (or the scrape configuration) does not select them; if they are down, a network policy may
                 keep Prometheus out (value `metrics.from` of the chart).
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineMetricsMissing.md
+              runbook_url: &page docs/runbooks/PacelineMetricsMissing.md
 
   - name: of one training only servers are scraped, of another only workers
     interval: 30s

@@ -23,7 +23,7 @@ tests:
               description: &first >-
                 One worker alone: look at its data, then at its device. All workers: the learning rate is too high, or
                 mixed precision overflows.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineNonFiniteGradients.md
+              runbook_url: &page docs/runbooks/PacelineNonFiniteGradients.md
       - eval_time: 25m
         alertname: PacelineNonFiniteGradients
         exp_alerts:

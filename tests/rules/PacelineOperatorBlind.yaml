@@ -21,7 +21,7 @@ tests:
               description: &first >-
                 Trainings go on, but none is begun, mended or ended. `kubectl get pods -n paceline-system` shows
                 whether the operator runs, its log why it hears nothing; deleting its pod is harmless and often enough.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineOperatorBlind.md
+              runbook_url: &page docs/runbooks/PacelineOperatorBlind.md
 
   - name: the operator is gone, and its series with it
     interval: 30s

@@ -23,4 +23,4 @@ tests:
               description: >-
                 The outer momentum amplifies what the workers change alike. If the loss falls slowly or not at all, lower
                 parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineOuterGainHigh.md
+              runbook_url: docs/runbooks/PacelineOuterGainHigh.md

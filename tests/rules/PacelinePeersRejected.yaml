@@ -24,7 +24,7 @@ tests:
               description: &first >-
                 Somebody who is not of this training reaches its servers. Find out who can: the NetworkPolicy of the
                 training, and the pods of its namespace. The training itself is not harmed.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelinePeersRejected.md
+              runbook_url: &page docs/runbooks/PacelinePeersRejected.md
       - {eval_time: 30m30s, alertname: PacelinePeersRejected, exp_alerts: []}
 
   - name: the counter was there before

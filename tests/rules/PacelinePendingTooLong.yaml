@@ -22,7 +22,7 @@ tests:
               summary: "ml/a has been pending for more than 15 minutes: Unschedulable."
               description: &first >-
                 `kubectl describe dt a -n ml` gives the words of the scheduler or of the kubelet, and what to do.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelinePendingTooLong.md
+              runbook_url: &page docs/runbooks/PacelinePendingTooLong.md
       - eval_time: 30m
         alertname: PacelinePendingTooLong
         exp_alerts:

@@ -21,7 +21,7 @@ tests:
               description: >-
                 `kubectl describe dt a -n ml` lists the failures. Without checkpoints every restart of all pods begins
                 at step 0.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineRestartLoop.md
+              runbook_url: docs/runbooks/PacelineRestartLoop.md
       - {eval_time: 1h31m, alertname: PacelineRestartLoop, exp_alerts: []}
 
   - name: four restarts, but within 70 minutes

@@ -21,7 +21,7 @@ tests:
               description: >-
                 Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if one is, look
                 at its node.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineServerSaturated.md
+              runbook_url: docs/runbooks/PacelineServerSaturated.md
 
   - name: the training finishes after 20 minutes, and its pods stay
     interval: 30s

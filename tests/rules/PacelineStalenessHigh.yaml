@@ -25,7 +25,7 @@ tests:
               description: >-
                 `paceline top a -n ml` shows whose gradients are stale. One worker alone is slow; if all are, maxStaleness is
                 too small for so many workers.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineStalenessHigh.md
+              runbook_url: docs/runbooks/PacelineStalenessHigh.md
 
   - name: just below, and in Synchronous, where gradients are rejected for other reasons only
     interval: 30s

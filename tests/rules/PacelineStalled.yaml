@@ -22,7 +22,7 @@ tests:
               description: &first >-
                 `paceline top a -n ml` shows which worker is behind and what it does; `kubectl logs` of that worker and of
                 server 0 say why.
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineStalled.md
+              runbook_url: &page docs/runbooks/PacelineStalled.md
 
   - name: a step takes 120 s, so 20 minutes without one are usual, also long after the last measured step
     interval: 30s

@@ -26,7 +26,7 @@ tests:
             exp_annotations:
               summary: ml/a goes on without 1 of its workers (OutOfMemory).
               description: &first "`kubectl describe dt a -n ml` names the worker and says why it is not back."
-              runbook_url: &page https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerMissing.md
+              runbook_url: &page docs/runbooks/PacelineWorkerMissing.md
 
   - name: one operator takes over from another, and both tell of the training for a while
     interval: 30s

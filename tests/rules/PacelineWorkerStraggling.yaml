@@ -29,7 +29,7 @@ tests:
               description: >-
                 `paceline top a -n ml` says whether its data, its computing or its network is slow. By the workers' own clocks
                 it is: compute. It costs 38% of the throughput. Then look at the node of its pod.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerStraggling.md
+              runbook_url: docs/runbooks/PacelineWorkerStraggling.md
 
   - name: one worker causes all of the waiting, but 19 % of a round is not much
     interval: 30s
@@ -70,7 +70,7 @@ tests:
               description: >-
                 `paceline top a` says whether its data, its computing or its network is slow. Then look at the node of
                 its pod.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerStraggling.md
+              runbook_url: docs/runbooks/PacelineWorkerStraggling.md
       - {eval_time: 20m30s, alertname: PacelineWorkerStraggling, exp_alerts: []}
 
   - name: the training finishes after 20 minutes, and its pods stay
@@ -108,4 +108,4 @@ tests:
               description: >-
                 `paceline top a -n ml` says whether its data, its computing or its network is slow. Then look at the node of
                 its pod.
-              runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerStraggling.md
+              runbook_url: docs/runbooks/PacelineWorkerStraggling.md

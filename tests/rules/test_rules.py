@@ -16,7 +16,7 @@ from paceline_operator.observability import metrics as operator
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "charts/paceline/rules/paceline.yaml"
 RUNBOOKS = ROOT / "docs/runbooks"
-URL = "https://github.com/paceline/paceline/blob/main/docs/runbooks"
+URL = "docs/runbooks"
 FILES = sorted(Path(__file__).parent.glob("*.yaml"))
 GROUPS = yaml.safe_load(RULES.read_text())["groups"]
 ALERTS = {r["alert"]: r for g in GROUPS for r in g["rules"] if "alert" in r}

@@ -194,7 +194,7 @@ groups:
             {{ . | first | value | humanizePercentage }} of the throughput.
             {{- end }}
             Then look at the node of its pod.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerStraggling.md
+          runbook_url: docs/runbooks/PacelineWorkerStraggling.md
 
       - alert: PacelineStalled
         # Both the operator and the workers tell when the last step was: one of them may be out of reach. Fifteen
@@ -228,7 +228,7 @@ groups:
           description: >-
             `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows which worker is
             behind and what it does; `kubectl logs` of that worker and of server 0 say why.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineStalled.md
+          runbook_url: docs/runbooks/PacelineStalled.md
 
       - alert: PacelineMetricsMissing
         # Servers are scraped at every level; for workers that are not, server 0 speaks.
@@ -248,7 +248,7 @@ groups:
             On the page Targets of Prometheus look for the pods of this training. If they are missing, the PodMonitor
             (or the scrape configuration) does not select them; if they are down, a network policy may keep Prometheus
             out (value `metrics.from` of the chart).
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineMetricsMissing.md
+          runbook_url: docs/runbooks/PacelineMetricsMissing.md
 
       - alert: PacelineOperatorBlind
         # The operator lists everything each minute and notices what a watch did not tell. The range keeps the last time
@@ -267,7 +267,7 @@ groups:
             Trainings go on, but none is begun, mended or ended. `kubectl get pods
             {{- with $labels.namespace }} -n {{ . }}{{ end }}` shows whether the operator runs, its log why it hears
             nothing; deleting its pod is harmless and often enough.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineOperatorBlind.md
+          runbook_url: docs/runbooks/PacelineOperatorBlind.md
 
       # In the three rules below a counter appears with the first thing that it counts, which `increase` alone does not
       # see: one that did not exist in the hour before the last 10 minutes counts from 0.
@@ -297,7 +297,7 @@ groups:
           description: >-
             One worker alone: look at its data, then at its device. All workers: the learning rate is too high, or
             mixed precision overflows.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineNonFiniteGradients.md
+          runbook_url: docs/runbooks/PacelineNonFiniteGradients.md
 
       - alert: PacelineGradientNormRejected
         expr: |
@@ -318,7 +318,7 @@ groups:
           description: >-
             Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, look at its data;
             if all have grown, the training diverges.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineGradientNormRejected.md
+          runbook_url: docs/runbooks/PacelineGradientNormRejected.md
 
       - alert: PacelinePeersRejected
         expr: |
@@ -339,7 +339,7 @@ groups:
           description: >-
             Somebody who is not of this training reaches its servers. Find out who can: the NetworkPolicy of the
             training, and the pods of its namespace. The training itself is not harmed.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelinePeersRejected.md
+          runbook_url: docs/runbooks/PacelinePeersRejected.md
 
       - alert: PacelineStalenessHigh
         # A gradient is rejected as stale when its staleness is greater than maxStaleness, so a hundredth rejected is a
@@ -362,7 +362,7 @@ groups:
           description: >-
             `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows whose gradients
             are stale. One worker alone is slow; if all are, maxStaleness is too small for so many workers.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineStalenessHigh.md
+          runbook_url: docs/runbooks/PacelineStalenessHigh.md
 
       - alert: PacelineOuterGainHigh
         # An update that goes twice as far as the workers went overshoots. Each server tells of its part.
@@ -378,7 +378,7 @@ groups:
           description: >-
             The outer momentum amplifies what the workers change alike. If the loss falls slowly or not at all, lower
             parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineOuterGainHigh.md
+          runbook_url: docs/runbooks/PacelineOuterGainHigh.md
 
       - alert: PacelineServerSaturated
         expr: |
@@ -393,7 +393,7 @@ groups:
           description: >-
             Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if one is, look at
             its node.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineServerSaturated.md
+          runbook_url: docs/runbooks/PacelineServerSaturated.md
 
       - alert: PacelineWorkerMissing
         # `max` first: while the operator is replaced, two pods may tell of the same training.
@@ -420,7 +420,7 @@ groups:
           description: >-
             `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` names the
             worker and says why it is not back.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineWorkerMissing.md
+          runbook_url: docs/runbooks/PacelineWorkerMissing.md
 
       - alert: PacelineRestartLoop
         expr: |
@@ -441,7 +441,7 @@ groups:
           description: >-
             `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` lists the
             failures. Without checkpoints every restart of all pods begins at step 0.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineRestartLoop.md
+          runbook_url: docs/runbooks/PacelineRestartLoop.md
 
       - alert: PacelinePendingTooLong
         # Not `for: 15m`, which would begin anew with each new reason.
@@ -458,7 +458,7 @@ groups:
           description: >-
             `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` gives the
             words of the scheduler or of the kubelet, and what to do.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelinePendingTooLong.md
+          runbook_url: docs/runbooks/PacelinePendingTooLong.md
 
       - alert: PacelineCheckpointStale
         # Three that were due and are not there, and five minutes without one: of intervals that are shorter than it
@@ -484,7 +484,7 @@ groups:
             The log of server 0 says why each could not be saved:
             `kubectl logs {{ $labels.training }}-ps-0{{ with $labels.namespace }} -n {{ . }}{{ end }}`. Most often the
             volume of spec.checkpoint.to is full, or hangs.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineCheckpointStale.md
+          runbook_url: docs/runbooks/PacelineCheckpointStale.md
 
       - alert: PacelineCheckpointCorrupt
         # The counter appears with the process that goes on from an older one.
@@ -505,7 +505,7 @@ groups:
           description: >-
             Something else writes to the volume of spec.checkpoint.to, or it loses data. The log of server 0 names the
             files; other trainings on this volume may be hit too.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineCheckpointCorrupt.md
+          runbook_url: docs/runbooks/PacelineCheckpointCorrupt.md
 
       - alert: PacelineGoodputLow
         # The value of an hour ago is there when the training is older than that: a slow start is not worth an alert.
@@ -526,4 +526,4 @@ groups:
           description: >-
             The panel `Where the time went` of the training's dashboard shows every reason; the runbook says what to do
             about each.
-          runbook_url: https://github.com/paceline/paceline/blob/main/docs/runbooks/PacelineGoodputLow.md
+          runbook_url: docs/runbooks/PacelineGoodputLow.md

@@ -10,8 +10,22 @@
 {{ .Values.serviceAccount.name | default (include "paceline.name" .) }}
 {{- end }}
 
+{{- /* `helm upgrade --reuse-values` from a chart without image.registry leaves it unset. */ -}}
+{{- define "paceline.registry" -}}
+{{ .Values.image.registry | default "localhost/paceline" | trimSuffix "/" }}
+{{- end }}
+
 {{- define "paceline.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{ .Values.image.repository | default (printf "%s/operator" (include "paceline.registry" .)) }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{- define "paceline.trainerImage" -}}
+{{ .Values.trainer.image | default (printf "%s/trainer:%s" (include "paceline.registry" .) .Chart.AppVersion) }}
+{{- end }}
+
+{{- /* What replaces "docs" at the start of the links in rules and dashboards. */ -}}
+{{- define "paceline.docs" -}}
+{{ .Values.monitoring.docsUrl | default "docs" | trimSuffix "/" }}
 {{- end }}
 
 {{- define "paceline.selector" -}}

@@ -1,6 +1,7 @@
 {{- with .Values.monitoring.dashboards }}
 {{- if .enabled }}
 {{- $chosen := . }}
+{{- $link := printf `"url": "%s/` (include "paceline.docs" $) }}
 {{- range $path, $_ := $.Files.Glob "dashboards/*.json" }}
 ---
 apiVersion: v1
@@ -16,7 +17,7 @@ metadata:
   {{- with $chosen.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-data: {{- dict (printf "paceline-%s" (base $path)) ($.Files.Get $path) | toYaml | nindent 2 }}
+data: {{- dict (printf "paceline-%s" (base $path)) ($.Files.Get $path | replace `"url": "docs/` $link) | toYaml | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -11,6 +11,7 @@ metadata:
     {{- with .labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-spec: {{- $.Files.Get "rules/paceline.yaml" | fromYaml | toYaml | nindent 2 }}
+{{- $link := printf "runbook_url: %s/" (include "paceline.docs" $) }}
+spec: {{- $.Files.Get "rules/paceline.yaml" | replace "runbook_url: docs/" $link | fromYaml | toYaml | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -61,7 +61,7 @@ spec:
       args:
         - --namespace={{ .Release.Namespace }}
         - --name={{ $name }}
-        - --image={{ .Values.trainer.image }}
+        - --image={{ include "paceline.trainerImage" . }}
         {{- range .Values.imagePullSecrets }}
         - --image-pull-secret={{ .name }}
         {{- end }}

@@ -1,0 +1,81 @@
+"""Default images and links never name an account that the project does not own."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paceline import __version__
+from tests.charts.test_chart import CHART, files, of_kind, render
+
+ROOT = CHART.parents[1]
+FOREIGN_ACCOUNT = r"(ghcr\.io|github\.com|githubusercontent\.com)/paceline"
+# These files keep the released image names working, or explain them.
+MAY_NAME_IT = ("images/build", "docs/kubernetes.md", "CHANGELOG.md", "tests")
+LINKED = {"prometheusRule": {"enabled": True}, "dashboards": {"enabled": True}}
+
+
+def test_no_shipped_file_names_the_foreign_account() -> None:
+    excluded = [f":!{path}" for path in MAY_NAME_IT]
+    command = ["git", "grep", "-lE", FOREIGN_ACCOUNT, "--", ".", *excluded]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (found.stdout, found.stderr) == ("", "")
+
+
+@pytest.mark.parametrize("example", sorted((ROOT / "manifests/examples").glob("*.yaml")), ids=lambda path: path.stem)
+def test_examples_use_the_local_image(example: Path) -> None:
+    assert set(re.findall(r"image: (\S+)", example.read_text())) == {f"localhost/paceline/trainer:{__version__}"}
+
+
+@pytest.mark.parametrize(
+    ("values", "operator", "trainer"),
+    [
+        ({}, "localhost/paceline/operator:{v}", "localhost/paceline/trainer:{v}"),
+        ({"image": {"registry": "r.test:5000/a/"}}, "r.test:5000/a/operator:{v}", "r.test:5000/a/trainer:{v}"),
+        ({"image": {"repository": "r/op", "tag": "7"}, "trainer": {"image": "r/tr:2"}}, "r/op:7", "r/tr:2"),
+        ({"image": {"registry": "r.test", "repository": "r/op"}}, "r/op:{v}", "r.test/trainer:{v}"),
+    ],
+    ids=["default", "registry", "released values", "repository wins"],
+)
+def test_chart_images(values: dict[str, Any], operator: str, trainer: str) -> None:
+    objects = render(values)
+    (deployment,) = of_kind(objects, "Deployment")
+    (test_pod,) = of_kind(objects, "Pod")
+    for pod in (deployment["spec"]["template"], test_pod):
+        assert pod["spec"]["containers"][0]["image"] == operator.format(v=__version__)
+    assert f"--image={trainer.format(v=__version__)}" in test_pod["spec"]["containers"][0]["args"]
+
+
+@pytest.mark.parametrize(
+    ("docs_url", "prefix"),
+    [("", "docs/"), ("https://git.test/docs", "https://git.test/docs/"), ("http://git.test/", "http://git.test/")],
+)
+def test_links_start_with_the_docs_url(docs_url: str, prefix: str) -> None:
+    values = {"monitoring": LINKED | {"docsUrl": docs_url}}
+    objects = render(values)
+    (rules,) = of_kind(objects, "PrometheusRule")
+    alerts = [rule for group in rules["spec"]["groups"] for rule in group["rules"] if "alert" in rule]
+    runbooks = [alert["annotations"]["runbook_url"] for alert in alerts]
+    assert runbooks == [f"{prefix}runbooks/{alert['alert']}.md" for alert in alerts]
+
+    dashboards = "".join(text for config_map in of_kind(objects, "ConfigMap") for text in config_map["data"].values())
+    pages = re.findall(r'"url": "([^"]*\.md)"', dashboards)
+    assert pages
+    assert [page for page in pages if not page.startswith(prefix)] == []
+    assert ("monitoring.docsUrl is empty" in files(values)["paceline/templates/NOTES.txt"]) == (not docs_url)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "tagged"), [("", ["localhost/paceline", "ghcr.io/paceline"]), ("r.test/team", ["r.test/team"])]
+)
+def test_build_keeps_the_released_names_as_local_tags(prefix: str, tagged: list[str], tmp_path: Path) -> None:
+    builder = tmp_path / "builder"
+    builder.write_text('#!/bin/sh\necho "$@"\n')
+    builder.chmod(0o755)
+    environment = {"PATH": os.environ["PATH"], "BUILDER": str(builder), "IMAGE_PREFIX": prefix}
+    built = subprocess.run([ROOT / "images/build"], env=environment, capture_output=True, text=True, check=True)
+    expected = [f"{each}/{name}:{__version__}" for name in ("operator", "trainer") for each in tagged]
+    assert re.findall(r" -t (\S+)", built.stdout) == expected
