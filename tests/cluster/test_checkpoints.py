@@ -302,7 +302,12 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
 
 
 @pytest.mark.parametrize(
-    "mode", ["Synchronous", pytest.param("AllReduce", marks=pytest.mark.sweep), pytest.param("Asynchronous", marks=pytest.mark.sweep)]
+    "mode",
+    [
+        "Synchronous",
+        pytest.param("AllReduce", marks=pytest.mark.sweep),
+        pytest.param("Asynchronous", marks=pytest.mark.sweep),
+    ],
 )
 def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, volume: None, mode: str) -> None:
     manifest = a_training(epochs=15, steps=100_000, resume="Never")

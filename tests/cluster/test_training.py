@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 import yaml
 
 from tests.cluster.conftest import IMAGE, PACED, SYSTEM, Trainings, container_of, example, kubectl, training, wait_for
 from tests.cluster.test_trouble import documented
+from tests.support.seeds import chosen_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 STORM_SECONDS = int(os.environ.get("PACELINE_STORM_SECONDS", "60"))  # `make sweep` has more

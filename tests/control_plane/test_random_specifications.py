@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import random
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
@@ -25,6 +23,7 @@ from tests.control_plane.life import OWNED, SAVED, until
 from tests.control_plane.operated import Operated, beside, nodes
 from tests.control_plane.simulated_training import launch
 from tests.operator.builders import a_spec
+from tests.support.seeds import chosen_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.scalable, pytest.mark.timeout(1800)]
 WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "20")), 10  # 200 in `make sweep`

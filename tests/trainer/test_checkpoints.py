@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 from safetensors.torch import load_file
 
 from paceline import cli
@@ -19,6 +18,7 @@ from paceline.checkpoints import checkpoint_folder
 from paceline.checkpoints.checkpoint_manifest import Manifest
 from paceline.local.preflight import ARRIVALS
 from paceline.server.gradients.sequencer import COLUMNS
+from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, Run, command, environment, eventually, manifest, write
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from tests.support.seeds import chosen_seed
 import torch
 from safetensors.torch import load_file
 
@@ -28,6 +27,7 @@ from paceline.worker.parameter_server.session import Session
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
 from paceline_core.strategies import STRATEGIES
+from tests.support.seeds import chosen_seed
 
 from .inprocess import Cutting, Served, equal, launch
 

@@ -89,7 +89,9 @@ def every_sample_once(folder: Path, counted: list[Entry], epochs: int = EPOCHS) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)])
+@pytest.mark.parametrize(
+    "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
+)
 def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: Path, victims: tuple[int, ...]) -> None:
     epochs = 3 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
     runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-
 from .conftest import Outcome, manifest
 from .test_restarts import ended, started
 

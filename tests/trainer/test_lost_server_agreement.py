@@ -4,10 +4,10 @@ import os
 import random
 
 import pytest
-from tests.support.seeds import chosen_seed
 
 from paceline.server.replication.agreement import Reached, agreed, demand_whole_rounds, from_wire, newest, to_wire
 from paceline_core.errors import PeerLost
+from tests.support.seeds import chosen_seed
 
 SWEEP = int(os.environ.get("PACELINE_SWEEP", "2000"))
 

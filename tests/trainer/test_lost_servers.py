@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
 from paceline.server.gradients.sequencer import read_arrivals
+from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, eventually, manifest
 from .test_checkpoints import SCRIPT, STEPS

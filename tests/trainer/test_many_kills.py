@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from tests.support.seeds import chosen_seed
 
 from . import test_going_on_without as rounds_go_on

@@ -17,9 +17,9 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
+from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, command, environment, eventually, write
 from .faults import Fault, Machine, clock_library, kinds, machine

@@ -1,17 +1,16 @@
 """What is left of an epoch is divided anew: each sample is trained with once, whichever workers come and go."""
 
-import os
 import random
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from paceline.worker.data.remainder import WHOLE, Division
+from tests.support.seeds import chosen_seed
 
 from .test_sampling import Worker, loader, no_counting_for_others, numbers, workers  # noqa: F401  (a fixture)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, eventually, manifest

@@ -13,7 +13,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.support.seeds import chosen_seed
 
 from paceline.checkpoints import checkpoint_folder
 from paceline.checkpoints.checkpoint_folder import Folder
@@ -25,6 +24,7 @@ from paceline.local.restarts import RunHistory
 from paceline_core.errors import BatchNeeded, CheckpointDamaged
 from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec
+from tests.support.seeds import chosen_seed
 
 from .conftest import LONGEST_SECONDS, Outcome, Run, command, environment, eventually, manifest, write
 from .test_checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-
 from .conftest import Outcome, eventually, manifest
 from .test_going_on_without import output
 from .test_restarts import ended, process_of, started
@@ -179,7 +178,9 @@ def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)])
+@pytest.mark.parametrize(
+    "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
+)
 def test_a_ring_goes_on_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
     outcome = run(tmp_path, *victims)
     assert outcome.code == 0, outcome.output
@@ -270,7 +271,12 @@ def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("late", "waits"),
-    [(3, True), pytest.param(3, False, marks=pytest.mark.sweep), pytest.param(1000, True, marks=pytest.mark.sweep), (1000, False)],
+    [
+        (3, True),
+        pytest.param(3, False, marks=pytest.mark.sweep),
+        pytest.param(1000, True, marks=pytest.mark.sweep),
+        (1000, False),
+    ],
 )
 def test_another_coordinator_knows_without_whom_the_ring_is(tmp_path: Path, late: int, waits: bool) -> None:
     """A worker and the coordinator are lost, together or one after the other; another worker comes, or never."""
