@@ -2,6 +2,12 @@
 
 import os
 
+from hypothesis import settings
+
 os.environ["OMP_NUM_THREADS"] = "1"  # Set before torch is imported: more threads change the order of sums.
 
-pytest_plugins = ["pytester", "tests.support.tiers"]
+# The same examples in each run, unless `make sweep` or the user sets a seed.
+settings.register_profile("paceline", settings.get_profile("ci"), derandomize="PACELINE_SEED" not in os.environ)
+settings.load_profile("paceline")
+
+pytest_plugins = ["pytester", "tests.support.tiers", "tests.support.fork_plugin"]

@@ -11,9 +11,9 @@ MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
 
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before `-m` selects.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the cluster folders, and leave out the sweep unless the user selects by mark or names a test."""
+    """Mark tests that need a server, and leave out the sweep unless the user selects by mark or names a test."""
     for item in items:
-        if item.path.parent.name in CLUSTER_FOLDERS:
+        if item.path.parent.name in CLUSTER_FOLDERS or "s3_server" in getattr(item, "fixturenames", ()):
             item.add_marker("cluster")
     if config.option.markexpr or any("::" in argument for argument in config.args):
         return

@@ -1,0 +1,31 @@
+"""A pytest plugin that forks the Python processes of tests, unless they are marked `real_start` or `cluster`."""
+
+import subprocess
+import sys
+from collections.abc import Generator
+
+import pytest
+
+from tests.support.forking import ForkingPopen, SpawnedTemplate
+
+TEMPLATE = pytest.StashKey[SpawnedTemplate]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if sys.platform == "linux":
+        patch = pytest.MonkeyPatch()
+        patch.setattr(subprocess, "Popen", ForkingPopen)
+        config.add_cleanup(patch.undo)
+        config.stash[TEMPLATE] = template = SpawnedTemplate()
+        config.add_cleanup(template.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Choose for the whole test, including the module fixtures that it sets up."""
+    forks = not any(item.get_closest_marker(name) for name in ("real_start", "cluster"))
+    ForkingPopen.template = item.config.stash.get(TEMPLATE, None) if forks else None
+    try:
+        return (yield)
+    finally:
+        ForkingPopen.template = None

@@ -1,0 +1,216 @@
+"""The template process of `forking.py`: import once, then fork a process for each request.
+
+Each forked process returns from `serve`, runs its program at the top level of this file, and exits through the
+interpreter's normal shutdown.
+"""
+
+import ctypes
+import fcntl
+import gc
+import importlib
+import io
+import json
+import os
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import types
+import weakref
+from pathlib import Path
+
+PRELOADED = (
+    "cryptography.x509",
+    "encodings.idna",
+    "numpy.random",
+    "rich.table",
+    "safetensors.torch",
+    "paceline.local.run",
+    "paceline.merged_weights",
+    "paceline.server.coordinator",
+    "paceline.server.service",
+    "paceline.views.checkpoint_command",
+    "paceline.worker.training",
+)
+MAX_DESCRIPTORS = 32
+BASE_PATH = list(sys.path)
+BASE_ENVIRONMENT = dict(os.environ)
+
+gc.disable()
+sys.path[:0] = [str(Path(__file__).parents[2])]
+from tests.support import forking  # noqa: E402
+
+sys.path[0] = forking.STARTUP_FOLDER
+import numpy  # noqa: E402
+import paceline_deferred_compiler  # noqa: E402
+import torch  # noqa: E402
+
+import paceline  # noqa: E402
+
+
+def preload() -> None:
+    """Import what workers, servers and the runner import, with the compiler deferred as they defer it."""
+    paceline_deferred_compiler.defer()
+    report = paceline.report
+    for name in PRELOADED:
+        importlib.import_module(name)
+    paceline.report = report  # Importing the runner replaces this function with the subpackage of the same name.
+    for name in ("tests", "tests.support", "tests.support.forking"):
+        del sys.modules[name]
+    gc.freeze()
+    gc.enable()
+
+
+def skip_torch_teardown() -> None:
+    """Exit without unregistering torch's operators, which costs 0.35 s of CPU. Python still shuts down normally."""
+    for finalizer in weakref.finalize._registry:
+        finalizer.atexit = False
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # glibc runs the last handler first, before the C++ destructors.
+        libc.on_exit(libc._exit, None)
+
+
+def serve(connection: socket.socket) -> forking.ForkRequest:
+    """Fork for each request until the connection closes. Return only in a forked process, once it is set up."""
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(connection, forking.MAX_MESSAGE_BYTES, MAX_DESCRIPTORS)
+        if not message:
+            os._exit(0)
+        request = forking.ForkRequest(**json.loads(message))
+        report_read, report_write = os.pipe()
+        adopted_read, adopted_write = os.pipe()
+        middle = os.fork()
+        if middle == 0:
+            if os.fork():
+                os._exit(0)
+            connection.close()
+            os.close(adopted_write)
+            os.read(adopted_read, 1)  # Wait until the caller is the parent.
+            return become(request, descriptors, report_write)
+        os.waitpid(middle, 0)
+        for descriptor in (*descriptors, report_write, adopted_read, adopted_write):
+            os.close(descriptor)
+        connection.send(os.read(report_read, 32))
+        os.close(report_read)
+
+
+def become(request: forking.ForkRequest, descriptors: list[int], report: int) -> forking.ForkRequest:
+    """Turn this fork into the requested process, and report its pid."""
+    kept = []
+    if "paceline.cli" in request.arguments:  # It starts workers and servers, which must be its own children.
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        if os.fork() == 0:
+            os.setsid()
+            close_all_but([0, 1, 2, theirs.fileno()], ours)
+            return serve(theirs)
+        theirs.close()
+        connection = socket.socket(fileno=move_up(ours.detach()))
+        kept.append(connection.fileno())
+        forking.ForkingPopen.template = forking.Template(connection, BASE_ENVIRONMENT)
+        subprocess.Popen = forking.ForkingPopen
+    if request.new_session:
+        os.setsid()
+    else:
+        os.setpgid(0, request.process_group)
+    for number in request.ignored_signals:
+        signal.signal(number, signal.SIG_IGN)
+    os.umask(request.umask)
+    os.chdir(request.cwd)
+    set_environment(request)
+    os.write(report, str(os.getpid()).encode())
+    for source, target in zip([move_up(each) for each in descriptors], request.descriptors, strict=True):
+        os.dup2(source, target)
+    close_all_but(request.descriptors + kept)
+    reopen_streams()
+    return request
+
+
+def move_up(descriptor: int) -> int:
+    """Return a duplicate with a number that no requested descriptor is likely to have."""
+    return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 900)
+
+
+def close_all_but(kept: list[int], *sockets: socket.socket) -> None:
+    for each in sockets:
+        each.close()
+    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - set(kept):
+        os.closerange(descriptor, descriptor + 1)
+
+
+def set_environment(request: forking.ForkRequest) -> None:
+    """Set the environment, also where /proc shows it: the watchdog finds a run's processes there."""
+    os.environ.clear()
+    ctypes.CDLL(None).clearenv()
+    os.environ.update(request.environment)
+    bounds = [int(field) for field in Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:49]]
+    variables = [f"{name}={value}" for name, value in request.environment.items()]
+    for start, end, words in ((*bounds[:2], request.arguments), (*bounds[2:], variables)):
+        ctypes.memmove(start, b"\0".join(map(os.fsencode, words)).ljust(end - start, b"\0"), end - start)
+    tempfile.tempdir = None
+
+
+def reopen_streams() -> None:
+    unbuffered = bool(os.environ.get("PYTHONUNBUFFERED"))
+    sys.stdin = sys.__stdin__ = open(0, closefd=False)
+    for descriptor, name, errors in ((1, "stdout", "strict"), (2, "stderr", "backslashreplace")):
+        stream = io.TextIOWrapper(
+            open(descriptor, "wb", 0 if unbuffered else -1, closefd=False),
+            encoding=os.environ.get("PYTHONIOENCODING"),
+            errors=errors,
+            line_buffering=not unbuffered and (name == "stderr" or os.isatty(descriptor)),
+            write_through=unbuffered,
+        )
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+
+
+def imitate_imports() -> None:
+    """Do what importing torch and numpy does in a new interpreter with this environment."""
+    torch.default_generator.seed()
+    numpy.random.seed()
+    threads = os.environ.get("OMP_NUM_THREADS", "")
+    if threads != BASE_ENVIRONMENT.get("OMP_NUM_THREADS"):
+        torch.set_num_threads(int(threads) if threads.isdigit() else os.cpu_count())
+    sys.path[:] = BASE_PATH
+    if forking.STARTUP_FOLDER in os.environ.get("PYTHONPATH", ""):
+        sys.path.insert(0, forking.STARTUP_FOLDER)
+        sys.modules.pop("sitecustomize", None)
+        hooks = importlib.import_module("sitecustomize")
+        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, hooks._Finder)]
+        if patch := hooks.ways.get(hooks.DDP):  # The hook waits for an import that has already happened.
+            patch(lambda _: None)(sys.modules[hooks.DDP])
+
+
+def run(arguments: list[str]) -> None:
+    """Run `python [-P] (-m MODULE | -c CODE | SCRIPT) ...` as `__main__`."""
+    safe_path = arguments[1] == "-P"
+    target, *rest = arguments[1 + safe_path :]
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    first_path = {"-m": os.getcwd(), "-c": ""}.get(target, os.path.dirname(os.path.realpath(target)))
+    sys.path[:0] = [] if safe_path else [first_path]
+    sys.argv = [target, *rest[target in ("-m", "-c") :]]
+    sys.orig_argv = arguments
+    if target == "-m":
+        runpy._run_module_as_main(rest[0])
+    elif target == "-c":
+        exec(compile(rest[0], "<string>", "exec"), vars(main))
+    else:
+        main.__file__ = os.path.abspath(target)
+        exec(compile(Path(target).read_bytes(), main.__file__, "exec"), vars(main))
+
+
+if __name__ == "__main__":
+    template = sys.modules["__main__"]  # Keeps these globals alive once the program has its own `__main__`.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    preload()
+    skip_torch_teardown()
+    requested = serve(socket.socket(fileno=int(sys.argv[1])))
+    imitate_imports()
+    try:
+        run(requested.arguments)
+    except BaseException as error:
+        if not isinstance(error, SystemExit):
+            error.__traceback__ = error.__traceback__.tb_next.tb_next  # Hide the two frames of this file.
+        raise
