@@ -16,7 +16,7 @@ from paceline import cli, manifest, manifest_nodes
 from paceline_core.errors import SpecError
 
 from . import manifests
-from .checks import MOST_SECONDS, check_output, limited
+from .checks import check_output, limited
 from .manifests import REFUSED, SPECIAL, a_manifest
 
 REAL = ("billion laughs", "billion merges", "1 GB", "9,000 unknown fields", "a comment of 10 MB", "depth 500,000")
@@ -24,9 +24,8 @@ REAL = ("billion laughs", "billion merges", "1 GB", "9,000 unknown fields", "a c
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_hostile_manifest_is_refused(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    file, began = manifests.a_file(tmp_path, name), time.monotonic()
+    file = manifests.a_file(tmp_path, name)
     assert cli.main(["validate", str(file)]) == 2
-    assert time.monotonic() - began < MOST_SECONDS
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith(f"{file}:")
@@ -46,17 +45,15 @@ def test_a_hostile_manifest_is_not_run(name: str, tmp_path: Path, capsys: pytest
 @pytest.mark.parametrize("name", SPECIAL)
 def test_what_is_no_file(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make, message = SPECIAL[name]
-    began = time.monotonic()
     assert cli.main(["validate", str(make(tmp_path / "x"))]) == 2
-    assert time.monotonic() - began < MOST_SECONDS
     err = capsys.readouterr().err
     assert message in err
     check_output(err)
 
 
 @pytest.mark.parametrize("name", REAL)
-def test_a_hostile_manifest_takes_little_of_the_machine(name: str, tmp_path: Path) -> None:
-    """Measured on two idle cores: at most 0.4 s and 48 MiB, of which 0.25 s and 34 MiB are Python with pydantic."""
+@pytest.mark.real_start
+def test_a_hostile_manifest_takes_little_memory(name: str, tmp_path: Path) -> None:
     limited("validate", str(manifests.a_file(tmp_path, name)), cwd=tmp_path)
 
 

@@ -33,7 +33,7 @@ def test_the_operator_serves_on_ipv4_and_ipv6() -> None:
 
 def test_a_training_is_asked_at_its_address_of_ipv6() -> None:
     if not socket.has_dualstack_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip("machine: no IPv6")
 
     async def test(api: Api, found: client.ApiClient) -> None:
         operator = Operator(found)

@@ -267,6 +267,7 @@ def test_everything_declared_is_exported_as_declared() -> None:
     run(test)
 
 
+@pytest.mark.cluster
 def test_promtool_takes_what_is_served() -> None:
     async def test(api: Api, found: client.ApiClient) -> None:
         operator = Operator(found)

@@ -8,6 +8,7 @@ import pytest
 
 from paceline_operator import workqueue
 from paceline_operator.workqueue import WorkQueue
+from tests.support.seeds import chosen_seed
 
 
 async def work_until_idle(queue: WorkQueue[str], work: Any) -> None:
@@ -19,7 +20,7 @@ async def work_until_idle(queue: WorkQueue[str], work: Any) -> None:
 
 
 def test_a_burst_of_events_is_one_run_and_a_key_is_never_worked_on_twice_at_once() -> None:
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     runs: dict[str, int] = {}

@@ -1,6 +1,5 @@
 """Accelerate, Hugging Face's Trainer and Lightning: as they are in a ring, with two lines of Paceline on parameter servers."""
 
-import importlib.util
 import re
 import shutil
 from pathlib import Path
@@ -20,8 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.parametrize("name", LIBRARIES)
 def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
-    if importlib.util.find_spec(LIBRARIES[name]) is None:
-        pytest.skip(f"{LIBRARIES[name]} is not installed: pip install 'paceline[frameworks]'")
     shutil.copy(HERE / "data.py", tmp_path)
     file = HERE / (f"{name}.py" if strategy == "AllReduce" else f"{name}_servers.py")
     outcome = run(file.read_text(), strategy=strategy)

@@ -80,11 +80,11 @@ class Machine:
 
 
 @contextmanager
-def machine(folder: Path, clock: Path | None) -> Iterator[Machine]:
-    """One that is gone afterwards, with what was on its disk. `clock`: the library that makes clocks wrong."""
+def machine(folder: Path, clock: Path | None, isolated: bool = True) -> Iterator[Machine]:
+    """Yield a machine, with its own network and disk if `isolated`. `clock` is the library that shifts clocks."""
     for name in ("disk", "clocks"):
         (folder / name).mkdir()
-    if "cut" not in kinds():
+    if not isolated or "cut" not in kinds():
         yield Machine(folder, clock, None)
         return
     mounted = f"mount -t tmpfs -o size={DISK} none {shlex.quote(str(folder / 'disk'))}"

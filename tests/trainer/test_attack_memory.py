@@ -24,7 +24,7 @@ from paceline.server.membership import acceptor
 acceptor.FREE_SHORT = 10**9
 runpy.run_module("paceline.server", run_name="__main__")
 """
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="machine: no /proc")]
 
 
 @pytest.fixture(scope="module", params=["plain", "TLS"])

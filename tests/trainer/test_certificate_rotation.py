@@ -19,6 +19,7 @@ from paceline.wire.tls_contexts import ServerContext, client_context
 from paceline_core.errors import ProtocolError, Unreachable
 from paceline_core.spec import DistributedTraining
 from paceline_credentials import AUTHORITY, Authority, files
+from tests.support.seeds import chosen_seed
 
 from .conftest import Run, manifest
 from .inprocess import Cutting, Served, Trainee, equal
@@ -109,7 +110,7 @@ def test_a_training_whose_certificates_are_replaced_while_connections_are_cut_ha
     tmp_path: Path, workers: int
 ) -> None:
     """At every step one of the changes, with cuts between them: new connections are made with what is there then."""
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     plain = Served(workers=workers)
     expected = trained(plain.address, [{"ordinal": i, "workers": workers} for i in range(workers)])

@@ -26,6 +26,7 @@ from paceline.checkpoints.restoring import Restored
 from paceline.files import bounded_reading
 from paceline_core.errors import CheckpointDamaged, SpecError
 from paceline_core.launch import NEWEST, Role
+from tests.support.seeds import chosen_seed
 
 from .conftest import damage
 from .inprocess import launch
@@ -44,7 +45,7 @@ class Kept:
         return self.files / place.absolute.removeprefix("s3://")
 
 
-@pytest.fixture(params=["folder", "s3"])
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.cluster)])
 def kept(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Kept:
     if request.param == "folder":
         return Kept(Folder(tmp_path / "digits"), 1, tmp_path)
@@ -83,7 +84,7 @@ def test_the_newest_is_found_and_what_it_says_comes_back(kept: Kept) -> None:
 
 def test_every_byte_that_is_changed_is_noticed_and_the_one_before_is_taken(kept: Kept) -> None:
     before, last = saved(kept.place, 5), saved(kept.place, 10)
-    chance = random.Random(seed := random.randrange(1 << 30))
+    chance = random.Random(seed := chosen_seed())
     print(f"seed {seed}")
     for file in sorted(kept.on_disk(last).iterdir()):
         content = file.read_bytes()
@@ -338,7 +339,7 @@ def test_what_cannot_be_saved_is_named(value: object, where: str) -> None:
 
 def test_a_saved_state_that_was_changed_is_refused() -> None:
     data = state_values.encode({"a": torch.ones(3)})
-    chance = random.Random(seed := random.randrange(1 << 30))
+    chance = random.Random(seed := chosen_seed())
     print(f"seed {seed}")
     for _ in range(200):
         with pytest.raises(CheckpointDamaged):

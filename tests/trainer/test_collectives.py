@@ -163,9 +163,10 @@ def test_a_worker_that_never_comes_is_named(common: Common) -> None:
 
 
 @pytest.mark.seconds(0.5)
+@pytest.mark.parametrize(
+    "common", [name for name, mode in MODES.items() if not mode.knobs.waits_for_all], indirect=True
+)
 def test_who_is_behind_is_waited_for_as_long_as_it_makes_steps(common: Common) -> None:
-    if MODES[common.kind].knobs.waits_for_all:
-        pytest.skip("nobody can be behind")
     began = time.monotonic()
 
     def makes_steps() -> bool:

@@ -34,7 +34,9 @@ def said(shell: str, script: str, *given: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize(("shell", "script"), [("bash", BASH), ("fish", FISH)], ids=["bash", "fish"])
+@pytest.mark.parametrize(
+    ("shell", "script"), [("bash", BASH), pytest.param("fish", FISH, marks=pytest.mark.cluster)], ids=["bash", "fish"]
+)
 @pytest.mark.parametrize(
     ("line", "found"),
     [("paceline re", {"report"}), ("paceline checkpoint v", {"verify"}), ("paceline top --so", {"--sort"})],
@@ -44,5 +46,6 @@ def test_a_shell_completes_commands_and_options(shell: str, script: str, line: s
     assert {word.split("\t")[0].strip() for word in said(shell, script, line).splitlines()} == found
 
 
+@pytest.mark.cluster
 def test_zsh_takes_the_script() -> None:
     assert said("zsh", ZSH).strip() == "_python_argcomplete"

@@ -14,7 +14,7 @@ from paceline.worker.all_reduce.ring import _demand_reducible
 from paceline.worker.observability.cuda_events import DeviceClock
 from paceline_core.errors import UsageError
 
-needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU: CUDA events time a stream")
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
 
 
 @needs_gpu

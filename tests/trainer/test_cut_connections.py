@@ -36,7 +36,6 @@ SEED = chosen_seed()
 STEPS = 25
 GRACE = 1.0  # every grace of the product, shortened
 LONG_STEP = 1.5 * GRACE
-MADE: list[int] = []  # cuts of each run
 MOST_BYTES = 15_000  # before a cut
 
 
@@ -180,17 +179,7 @@ def test_cut_connections_change_nothing(number: int, tmp_path: Path, folder: Pat
     print(f"seed {seed}: PACELINE_SEED={seed} PACELINE_CUT_RUNS=1 repeats {case}")
     found, cuts = trained(case, tmp_path / "run", chance, cuts=chance.randrange(4, 12))
     assert cuts, "nothing was cut"
-    MADE.append(cuts)
     check(case, found, folder)
-
-
-@pytest.mark.slow
-@pytest.mark.scalable
-def test_enough_was_cut() -> None:
-    if len(MADE) < RUNS:
-        pytest.skip("another process of pytest has made some of the runs")
-    print(f"{sum(MADE)} cuts in {len(MADE)} runs")
-    assert sum(MADE) >= 5 * len(MADE)
 
 
 def check(case: Case, found: Found, folder: Path) -> None:

@@ -32,7 +32,7 @@ def has(host: str) -> bool:
     return True
 
 
-needs_ipv6 = pytest.mark.skipif(not has("::1"), reason="needs IPv6 on the loopback interface")
+needs_ipv6 = pytest.mark.skipif(not has("::1"), reason="machine: no IPv6 on the loopback interface")
 
 
 @pytest.mark.parametrize(
@@ -106,6 +106,7 @@ except PeerLost as error:
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs a network namespace, and so root")
+@pytest.mark.cluster
 def test_an_idle_wait_ends_when_the_other_machine_is_gone() -> None:
     """A connection is made anew when it broke, but not when the peer let it wait for too long."""
     done = subprocess.run(

@@ -1,6 +1,5 @@
 """The examples train to what they promise."""
 
-import importlib.util
 import json
 import re
 import subprocess
@@ -55,14 +54,12 @@ def test_the_language_model_learns_and_goes_on_to_the_same_end(tmp_path: Path) -
 @pytest.fixture(scope="session")
 def pretrained() -> str:
     """The name of a model that is here, or can be had."""
-    if importlib.util.find_spec("transformers") is None:
-        pytest.skip("transformers is not installed: pip install transformers")
     from huggingface_hub import snapshot_download
 
     try:
         snapshot_download(PRETRAINED, allow_patterns=["*.json", "*.safetensors"])
     except OSError as error:
-        pytest.skip(f"{PRETRAINED} cannot be downloaded from huggingface.co: {error}")
+        pytest.skip(f"machine: {PRETRAINED} cannot be downloaded from huggingface.co: {error}")
     return PRETRAINED
 
 
@@ -70,6 +67,7 @@ def pretrained() -> str:
 @pytest.mark.parametrize(
     "strategy", ["Synchronous", *(pytest.param(name, marks=pytest.mark.sweep) for name in ("AllReduce", "LocalSteps"))]
 )
+@pytest.mark.cluster
 def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, strategy: str) -> None:
     example = yaml.safe_load((EXAMPLES / "fine-tuning.yaml").read_text())
     [trainer] = example["spec"]["workers"]["template"]["spec"]["containers"]

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -57,10 +56,10 @@ def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatc
     trainee = Trainee(served.address)
     trainee.steps(range(1))
     hangs = reporter.threading.Event()
-    monkeypatch.setattr(Reporter, "_tell", lambda *_: hangs.wait(30))
-    began = time.monotonic()
+    answered = []
+    monkeypatch.setattr(Reporter, "_tell", lambda *_: answered.append(hangs.wait(30)))
     trainee.session.tell_rest()
-    assert time.monotonic() - began < 5
+    assert answered == [], "it returned while the server was still silent"
     hangs.set()
     served.stop()
 

@@ -256,6 +256,7 @@ def test_a_file_that_is_no_manifest(tmp_path: Path, text: str, message: str) -> 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a mount namespace of its own, and so root")
 @pytest.mark.parametrize(("size", "seconds"), [("4k", 600), ("40k", 3)], ids=["at once", "later"])
+@pytest.mark.cluster
 def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, seconds: int) -> None:
     """After the `seconds` for which room is waited for; without them, where nothing has begun."""
     file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))

@@ -55,6 +55,7 @@ def talking(here: Machine) -> Iterator[tuple[int, Callable[[], list[str]]]]:
         process.communicate()
 
 
+@pytest.mark.cluster
 def test_connections_are_silent_for_a_while_and_then_cut(
     here: Machine, talking: tuple[int, Callable[[], list[str]]]
 ) -> None:
@@ -67,6 +68,7 @@ def test_connections_are_silent_for_a_while_and_then_cut(
     assert ask()[0] in ("ConnectionAbortedError", "ConnectionResetError", "BrokenPipeError")
 
 
+@pytest.mark.cluster
 def test_a_clock_is_wrong_from_then_on(here: Machine, talking: tuple[int, Callable[[], list[str]]]) -> None:
     pid, ask = talking
     assert abs(float(ask()[1]) - time.time()) < 60
@@ -76,6 +78,7 @@ def test_a_clock_is_wrong_from_then_on(here: Machine, talking: tuple[int, Callab
     assert abs(float(ask()[1]) - time.time() - wrong_by) < 60
 
 
+@pytest.mark.cluster
 def test_a_disk_is_full_for_a_while(here: Machine) -> None:
     disk = here.checkpoints.parent
     fill = threading.Thread(target=Fault("fill", "runner", 0, 1).happen, args=(os.getpid(), here))

@@ -112,11 +112,10 @@ def test_a_slow_request_ends(web: Server, monkeypatch: pytest.MonkeyPatch) -> No
     eventually(lambda: refused(web) == {"http_slow": 2})
 
 
-def test_idle_connections_give_way_to_a_request(web: Server) -> None:
+def test_idle_connections_give_way_to_a_request(web: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_pages.PageRequest, "timeout", 3600)  # so that none of them ends by itself
     idle = [socket.create_connection(web.server_address[:2]) for _ in range(2 * http_pages.MOST_REQUESTS)]
-    began = time.monotonic()
     assert ask(web, b"GET /status HTTP/1.1\r\n\r\n") == 200
-    assert time.monotonic() - began < 3 * http_pages.REQUEST_SECONDS
     assert refused(web)["http_crowded"] > http_pages.MOST_REQUESTS
     for each in idle:
         each.close()

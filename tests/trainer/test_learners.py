@@ -32,7 +32,7 @@ def test_learners_make_what_as_many_workers_do(run: Run, replicas: int, steps: i
     assert pushed == {str(2 * it) for it in range(replicas)}
 
 
-@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs: NCCL wants one for each process")
+@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="machine: fewer than two GPUs")
 def test_a_learner_on_gpus_makes_what_as_many_workers_do(run: Run) -> None:
     script = 'import torch\ntorch.set_default_device("cuda")\n' + textwrap.dedent(EXACT)
     learner = run(script, workers=1, processes=2, parameterServer=local(steps=7, outer=PLAIN))

@@ -103,12 +103,8 @@ def test_who_holds_the_only_copy_and_is_told_to_end_before_the_others_stays_unti
     assert f"Everything goes on from the checkpoint of step {saved}" in outcome.output
 
 
-only_swept = pytest.mark.skipif("PACELINE_KILL_STEPS" not in os.environ, reason="`make sweep` has it")
-
-
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 def test_two_servers_that_are_lost_at_once_cost_what_the_newest_checkpoint_does_not_have(
     tmp_path: Path, undisturbed: Outcome
 ) -> None:
@@ -125,8 +121,7 @@ def test_two_servers_that_are_lost_at_once_cost_what_the_newest_checkpoint_does_
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 def test_servers_that_are_lost_one_after_another(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, asked(), SLOW)
     for attempt, name in enumerate(("ps-1", "ps-0", "ps-2"), start=1):
@@ -144,8 +139,7 @@ def test_servers_that_are_lost_one_after_another(tmp_path: Path, undisturbed: Ou
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 def test_a_worker_that_was_replaced_and_then_a_server(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, asked(), SLOW.replace("0.02", "0.1"))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 4)
@@ -160,8 +154,7 @@ def test_a_worker_that_was_replaced_and_then_a_server(tmp_path: Path, undisturbe
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 @pytest.mark.parametrize("lost", [0, 2])
 def test_servers_that_nobody_tells_to_end_save_by_themselves(tmp_path: Path, undisturbed: Outcome, lost: int) -> None:
     runner = started(tmp_path, asked(), SLOW)
@@ -186,8 +179,7 @@ MEANS = SLOW.replace("        step += 1\n", "        step += 1\n        paceline
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 def test_where_steps_cannot_be_repeated_all_go_on_from_the_newest_checkpoint_and_are_told_why(
     tmp_path: Path, undisturbed: Outcome
 ) -> None:
@@ -221,8 +213,7 @@ REFUSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
-@only_swept
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
     seed = chosen_seed()

@@ -25,7 +25,7 @@ def rows(folder: Path, name: str) -> list[dict[str, str]]:
     return [row for row in found if row["name"] == name]
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="machine: no /proc")
 def test_a_process_counts_with_those_that_it_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine_log, "SAMPLE_SECONDS", 0.05)
     log = MachineLog(tmp_path)
@@ -68,7 +68,7 @@ def test_a_gpu_that_does_not_answer_ends_nothing(tmp_path: Path, monkeypatch: py
     assert rows(tmp_path, "gpu-0") == []
 
 
-@pytest.mark.skipif(not machine_log._gpus(), reason="there is no GPU of NVIDIA here")
+@pytest.mark.skipif(not machine_log._gpus(), reason="machine: no GPU")
 def test_gpus_tell_what_they_do(tmp_path: Path) -> None:
     MachineLog(tmp_path).sample({})
     assert int(rows(tmp_path, "gpu-0")[0]["memory"]) > 0

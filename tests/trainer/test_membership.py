@@ -7,7 +7,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -36,10 +35,8 @@ def test_a_wait_ends_when_who_waits_is_gone() -> None:
     assert membership.wait_for(lambda: True, 0, channel)
     assert not membership.wait_for(lambda: False, 0.01, channel)
     peer.close()
-    began = time.monotonic()
     with pytest.raises(PeerLost, match="worker-1 is gone"):
-        membership.wait_for(lambda: False, 30, channel)
-    assert time.monotonic() - began < 10
+        membership.wait_for(lambda: False, 3600, channel)  # longer than the test may run
     channel.close()
 
 

@@ -160,7 +160,7 @@ model = torch.nn.Linear(8, 8)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
 seen = open(f"{os.environ['SEEN']}-{paceline.rank()}", "a")
 for step in range(10):
-    if step == 3 and paceline.rank() == 1: time.sleep(90)
+    if step == 3 and paceline.rank() == 1: time.sleep(3600)
     optimizer.zero_grad()
     loss = model(torch.randn(4, 8)).square().mean()
     if step == 3: print("about to wait", file=seen, flush=True)
@@ -168,6 +168,12 @@ for step in range(10):
     optimizer.step()
     print(step, file=seen, flush=True)
 """
+
+
+def with_endless_grace(asked: dict[str, Any]) -> dict[str, Any]:
+    """Return the manifest with a grace period that outlasts the test, so that waiting for it fails the test."""
+    asked["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 3600
+    return asked
 
 
 def in_the_long_step(tmp_path: Path, asked: dict[str, Any]) -> subprocess.Popen[str]:
@@ -180,15 +186,13 @@ def in_the_long_step(tmp_path: Path, asked: dict[str, Any]) -> subprocess.Popen[
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
 def test_a_second_signal_ends_at_once(tmp_path: Path, strategy: str) -> None:
-    runner = in_the_long_step(tmp_path, saving(strategy))
+    runner = in_the_long_step(tmp_path, with_endless_grace(saving(strategy)))
     tell(runner, "runner")
     eventually(lambda: (tmp_path / "output").read_text().count(TOLD) == 2)
     time.sleep(limits.SAME_ORDER_SECONDS)  # one that comes sooner is taken for the first
-    began = time.monotonic()
     tell(runner, "runner")
     outcome = ended(runner, tmp_path)
     assert outcome.code == 130, outcome.output
-    assert time.monotonic() - began < 10
     assert "no checkpoint was saved" in outcome.output
 
 
@@ -227,7 +231,7 @@ def test_nobody_waits_longer_than_the_time_of_grace(tmp_path: Path, strategy: st
     eventually(
         lambda: all(name not in members(runner) for name in ("worker-0", "worker-1")) or runner.poll() is not None
     )
-    assert 1.6 <= time.monotonic() - began < 15
+    assert time.monotonic() - began >= 1.6, "the workers use their grace period"
     tell(runner, "runner") if runner.poll() is None else None
     outcome = ended(runner, tmp_path)
     assert "ends without a checkpoint: none was whole within 1.6 s" in outcome.output
@@ -236,15 +240,13 @@ def test_nobody_waits_longer_than_the_time_of_grace(tmp_path: Path, strategy: st
 @pytest.mark.slow
 def test_nothing_is_waited_for_when_there_is_nothing_to_save(tmp_path: Path) -> None:
     script = STUCK.replace(
-        "for step in range(10):", "print('here', file=seen, flush=True); time.sleep(90)\nfor step in ():"
+        "for step in range(10):", "print('here', file=seen, flush=True); time.sleep(3600)\nfor step in ():"
     )
-    runner = started(tmp_path, saving("Synchronous"), script)
+    runner = started(tmp_path, with_endless_grace(saving("Synchronous")), script)
     eventually(lambda: steps_of(tmp_path) and steps_of(tmp_path, 1))
-    began = time.monotonic()
     tell(runner, "runner")
     outcome = ended(runner, tmp_path)
     assert outcome.code == 130, outcome.output
-    assert time.monotonic() - began < 12
     assert outcome.output.count("ends: nothing to save") == 2
 
 

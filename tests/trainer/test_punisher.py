@@ -22,7 +22,7 @@ from paceline.checkpoints import checkpoint_folder
 from tests.support.seeds import chosen_seed
 
 from .conftest import Outcome, command, environment, eventually, write
-from .faults import Fault, Machine, clock_library, kinds, machine
+from .faults import FLIP, SIGNALS, Fault, Machine, clock_library, kinds, machine
 from .test_replaced_worker import SLOW, STEPS, asked
 from .test_restarts import ended, started, steps_of
 
@@ -36,11 +36,11 @@ ROLES = {
 EXACT = ("Synchronous", "AllReduce")
 
 
-def drawn(chance: random.Random, mode: str) -> tuple[int, list[Fault]]:
+def drawn(chance: random.Random, mode: str, weights: dict[str, int]) -> tuple[int, list[Fault]]:
     """The step at which two faults begin, and they."""
     faults = []
     for who in chance.sample(ROLES[mode], 2):
-        (what,) = chance.choices(list(kinds()), list(kinds().values()))
+        (what,) = chance.choices(list(weights), list(weights.values()))
         after = chance.choice((0.0, chance.uniform(0, 0.2), chance.uniform(0, 4)))
         faults.append(Fault(what, "runner" if what == "flip" else who, after, chance.uniform(0.1, 3)))
     return chance.randrange(1, STEPS - 3), faults
@@ -54,12 +54,6 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Out
         return ended(started(where, asked(mode, WORKERS, EVERY)), where)
 
     return of_mode
-
-
-@pytest.fixture(scope="module")
-def clock(tmp_path_factory: pytest.TempPathFactory) -> Path | None:
-    """The library that makes clocks wrong."""
-    return clock_library(tmp_path_factory.mktemp("clock"))
 
 
 def begun(here: Machine, name: str, *arguments: str) -> subprocess.Popen[str]:
@@ -108,18 +102,22 @@ def left_behind(folder: Path) -> list[str]:
 @pytest.mark.scalable
 @pytest.mark.timeout(120 + 250 * MOMENTS)
 @pytest.mark.parametrize("mode", ROLES)
-def test_two_faults_at_once(
-    tmp_path: Path, undisturbed: Callable[[str], Outcome], clock: Path | None, mode: str
-) -> None:
+@pytest.mark.parametrize(
+    "as_root",
+    [False, pytest.param(True, marks=[pytest.mark.cluster, pytest.mark.sweep])],
+    ids=["signals", "all faults"],
+)
+def test_two_faults_at_once(tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, as_root: bool) -> None:
+    clock = clock_library(tmp_path) if as_root else None
     expected = undisturbed(mode).result
     seed = chosen_seed()
     for number in range(seed, seed + MOMENTS):
         folder = tmp_path / str(number)
         folder.mkdir()
-        step, faults = drawn(random.Random(number), mode)
+        step, faults = drawn(random.Random(number), mode, kinds() if as_root else SIGNALS | FLIP)
         print(f"PACELINE_SEED={number}: in step {step} {faults}", flush=True)
         began = time.monotonic()
-        with machine(folder, clock) as here:
+        with machine(folder, clock, isolated=as_root) as here:
             outcome = punished(here, mode, step, faults)
             if outcome.code != 0 and any(fault.who == "runner" for fault in faults):
                 eventually(lambda: not left_behind(folder))  # noqa: B023 - of this round

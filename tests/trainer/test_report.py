@@ -199,6 +199,7 @@ def test_the_page_is_written_where_it_is_asked_for(tmp_path: Path, capsys: pytes
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
 @browser.NEEDED
 @pytest.mark.parametrize("make", RUNS, ids=lambda f: f.__name__)
 def test_a_browser_shows_it_without_a_complaint(make: Any, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import FrameKind, Header
 from paceline.wire.resumable_stream import ResumableReceiver, ResumableSender
 from paceline_core.errors import PacelineError, ProtocolError
+from tests.support.seeds import chosen_seed
 
 from .conftest import eventually
 from .inprocess import ID, Cutting, Served, Trainee
@@ -51,7 +52,7 @@ class Heard:
 
 @pytest.mark.parametrize("attempt", range(20))
 def test_each_frame_is_carried_out_once_and_in_order(attempt: int, opened: ExitStack) -> None:
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance, heard, sent = random.Random(seed), Heard(), 0
     sender = ResumableSender(3, lambda: 0)

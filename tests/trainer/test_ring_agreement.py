@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from paceline.worker.all_reduce.recovery.ring_agreement import Agreement, Gift, Position, Redivision, Shares, What
+from tests.support.seeds import chosen_seed
 
 WELL = Position(updates=[4], passes=[4], holds=[True], exchanges=[4], ask_after=9, digests={})
 IN_THE_NEXT = replace(WELL, passes=[5], exchanges=[5], updates=[5])  # one step further
@@ -109,7 +110,7 @@ def test_every_break_leaves_all_at_the_same_place() -> None:
 
     Nobody completes a reduction that some worker has not come to, nor an exchange that worker 0 has not.
     """
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     for _ in range(3000):

@@ -120,7 +120,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.skipif(not tcp_state.KNOWN, reason="only Linux tells")
+@pytest.mark.skipif(not tcp_state.KNOWN, reason="machine: only Linux reports the state of a TCP connection")
 def test_what_a_process_connects_while_a_ring_is_made_is_not_the_ring_s(tmp_path: object) -> None:
     """A scrape of its metrics ends soon, and would end each wait; what a thread of the script opens is its own."""
     assert of_two(CONNECTS, f"{tmp_path}/store") == ["1 set()", "2 set()"]  # gloo's, and that of small sums
@@ -173,7 +173,7 @@ def test_an_operation_that_ends_with_a_slice_of_the_wait_is_no_failure(has_ended
         RingWork(EndsAtTheTimeOut("Connection reset by peer"), None, lambda: has_ended).wait()
 
 
-@pytest.mark.skipif(not tcp_state.KNOWN, reason="only Linux tells")
+@pytest.mark.skipif(not tcp_state.KNOWN, reason="machine: only Linux reports the state of a TCP connection")
 @pytest.mark.parametrize("end", [lambda a, b: a.shutdown(socket.SHUT_RDWR), lambda a, b: b.close()])
 def test_either_end_of_a_connection_may_end_it(end: object) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:

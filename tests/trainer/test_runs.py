@@ -97,13 +97,11 @@ def test_replay_is_bit_for_bit_and_two_free_runs_differ(run: Run) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 def test_a_replay_of_another_script_ends_and_says_where(run: Run, servers: int) -> None:
-    asked = {"workers": 2, "servers": servers, "strategy": "Asynchronous"}
+    asked = {"workers": 2, "servers": servers, "strategy": "Asynchronous", "gradients": {"timeoutSeconds": 3600}}
     first = run(script(20, 0), **asked)
-    began = time.monotonic()
     again = run(script(21, 0), "--replay", str(first.folder), **asked)
     assert again.code == 1
     assert re.search(r"step 21 of worker-\d is not in the recorded run", again.output), again.output
-    assert time.monotonic() - began < 60, "nobody waits for the end of a time-out"
 
 
 @pytest.mark.slow

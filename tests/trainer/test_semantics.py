@@ -139,7 +139,7 @@ def test_sparse_gradients_are_refused() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 def test_a_model_on_a_gpu(run: Run, strategy: str) -> None:
     script = """

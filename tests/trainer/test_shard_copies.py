@@ -1,5 +1,6 @@
 """The copy of each shard that the next server holds: bit for bit the shard, whatever makes its updates."""
 
+import itertools
 import os
 import random
 import socket
@@ -24,6 +25,7 @@ from paceline.worker.own_state import OwnState
 from paceline.worker.parameter_server.session import Session
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Role
+from tests.support.seeds import chosen_seed
 
 from .conftest import eventually
 from .inprocess import ID, Served, launch
@@ -110,13 +112,11 @@ def serving(tmp_path: Path) -> Iterator[Callable[..., Servers]]:
         served.stop()
 
 
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize(
-    "after", [nothing, loads, writes_through_data, replaces_data, empties_a_row, optimizer_goes_back, zeroes_momentum]
-)
+CHANGES = [nothing, loads, writes_through_data, replaces_data, empties_a_row, optimizer_goes_back]
+
+
+@pytest.mark.parametrize(("after", "optimizer"), [*itertools.product(CHANGES, OPTIMIZERS), (zeroes_momentum, "Adam")])
 def test_a_copy_follows_whatever_a_script_changes(serving: Serving, after: Any, optimizer: str) -> None:
-    if after is zeroes_momentum and optimizer != "Adam":
-        pytest.skip("it makes a state of Adam")
     servers = serving(3)
     model = network()
     trained = OPTIMIZERS[optimizer](model)
@@ -173,7 +173,7 @@ def test_a_copy_follows_each_of_two_optimizers(serving: Serving) -> None:
 
 
 def test_connections_between_servers_that_break_cost_nothing(serving: Serving) -> None:
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance, servers = random.Random(seed), serving(3)
     model = network()

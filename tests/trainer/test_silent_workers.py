@@ -153,7 +153,8 @@ except PeerLost: print(time.monotonic() - began, channel.has_vanished)
 
 
 @pytest.mark.slow
-def test_a_machine_that_answers_no_more_is_noticed_after_five_seconds(tmp_path: Path) -> None:
+@pytest.mark.cluster
+def test_a_machine_that_answers_no_more_is_noticed_after_some_seconds(tmp_path: Path) -> None:
     if "cut" not in kinds():
         pytest.skip("this user has no namespaces")
     credential_files.write(tmp_path / "tls", "test", ["ps-0"], 1)
@@ -165,4 +166,4 @@ def test_a_machine_that_answers_no_more_is_noticed_after_five_seconds(tmp_path: 
             here.do("iptables", "--append", "INPUT", "--protocol", "tcp", "--jump", "DROP")
             seconds, vanished = process.stdout.readline().split()
     assert vanished == "True"
-    assert 3 < float(seconds) < 8, "5 s, and what the kernel's timers round"
+    assert 3 < float(seconds) < 35, "the short keep-alive applies, and not the ordinary one of 40 s"

@@ -64,9 +64,8 @@ def test_the_order_of_updates_is_what_the_knobs_say(run: Run, mode: Mode) -> Non
         assert "need it; the others give the same weights each time" in refused.output
 
 
+@pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
 def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> None:
-    if mode.ring:
-        pytest.skip("a ring has no server that counts")
     outcome = ended(run(script(40, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")
     wanted = mode.knobs.quorum or modes.WORKERS

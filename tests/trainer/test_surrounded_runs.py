@@ -59,6 +59,7 @@ def succeeded(run: Path) -> bool:
 READ_ONLY = ("mount --bind . .", "mount -o remount,bind,ro .", 'cd "$PWD"')
 
 
+@pytest.mark.cluster
 def test_in_a_read_only_folder_another_one_is_asked_for(folder: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml")
     said = "runs: cannot be written: Read-only file system; choose another place with --run-dir\n"
@@ -66,6 +67,7 @@ def test_in_a_read_only_folder_another_one_is_asked_for(folder: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
 def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: Path, tmp_path: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml --run-dir {tmp_path}/run")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -86,9 +88,10 @@ def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: P
         (24, 0, 0, "the summary of the training could not be written: [Errno 28] No space left on device"),
     ],
 )
+@pytest.mark.cluster
 def test_a_full_tmp_is_said_or_does_not_matter(folder: Path, kibibytes: int, used: int, code: int, said: str) -> None:
     if Path(sys.executable).is_relative_to("/tmp"):
-        pytest.skip("the environment lies in /tmp, over which this test mounts something else")
+        pytest.skip("machine: the environment is in /tmp, which this test mounts over")
     full = (f"mount -t tmpfs -o size={kibibytes}k tmpfs /tmp", f"head -c {used}k /dev/zero >/tmp/used")
     done = mounted(folder, *full, f"exec {PACELINE} run training.yaml --run-dir run")
     assert done.returncode == code, done.stdout + done.stderr
@@ -113,9 +116,10 @@ for step in range(10):
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
 def test_a_run_that_begins_anew_waits_for_a_full_tmp(folder: Path) -> None:
     if Path(sys.executable).is_relative_to("/tmp"):
-        pytest.skip("the environment lies in /tmp, over which this test mounts something else")
+        pytest.skip("machine: the environment is in /tmp, which this test mounts over")
     write(
         folder, DIES_WITH_A_FULL_TMP,
         manifest(["python", "train.py"], "AllReduce", workers=1, checkpoint={"everySteps": 2}),
@@ -141,6 +145,7 @@ os.system("cat /dev/zero >small/used 2>/dev/null; (sleep 3; rm small/used) >/dev
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.cluster
 def test_a_disk_that_is_full_when_a_training_ends_costs_no_weights(folder: Path, strategy: str) -> None:
     write(folder, FILLS_THE_DISK, manifest(["python", "train.py"], strategy, workers=1))
     done = mounted(

@@ -50,6 +50,7 @@ def a_cluster(pages: Pages, folder: Path, monkeypatch: pytest.MonkeyPatch) -> It
         yield
 
 
+@pytest.mark.cluster
 @needs_kubectl
 @pytest.mark.parametrize("ring", [False, True])
 def test_a_training_in_the_cluster_is_found_by_its_name(
@@ -77,6 +78,7 @@ FORBIDDEN = api_error(403, "Forbidden", 'pods "digits-ps-0:9090" is forbidden: U
 PENDING = a_resource(phase="Pending", message="0 of 5 pods have started", step=None, progress=None, loss=None)
 
 
+@pytest.mark.cluster
 @needs_kubectl
 @pytest.mark.parametrize(
     ("resource", "pod", "code", "message"),
@@ -108,6 +110,7 @@ def test_what_the_cluster_refuses_is_explained(
     assert "Traceback" not in out + err
 
 
+@pytest.mark.cluster
 @needs_kubectl
 def test_a_cluster_that_is_away_is_a_sentence(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     with a_cluster({}, tmp_path, monkeypatch):
@@ -116,6 +119,7 @@ def test_a_cluster_that_is_away_is_a_sentence(tmp_path: Path, monkeypatch: Any, 
     assert capsys.readouterr().err.startswith("team/digits: kubectl: The connection to the server 127.0.0.1:")
 
 
+@pytest.mark.cluster
 @needs_kubectl
 def test_a_trace_of_the_cluster_asks_each_process_of_each_pod(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     workers = manifest(["python", "train.py"], workers=2)["spec"]["workers"] | {"processesPerReplica": 2}
@@ -136,6 +140,7 @@ def test_a_trace_of_the_cluster_asks_each_process_of_each_pod(tmp_path: Path, mo
     assert names == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
+@pytest.mark.cluster
 @needs_kubectl
 def test_a_training_that_has_ended_has_no_trace(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     with a_cluster({RESOURCE: a_resource(phase="Succeeded")}, tmp_path, monkeypatch):

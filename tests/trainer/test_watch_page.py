@@ -1,6 +1,5 @@
 """The page on which people watch a training, in a real browser, and what it shows to whom."""
 
-import importlib.util
 import itertools
 import json
 import re
@@ -223,8 +222,8 @@ def _said(file: Path, pattern: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
 @browser.NEEDED
-@pytest.mark.skipif(importlib.util.find_spec("playwright") is None, reason="needs playwright: pip install '.[dev]'")
 @pytest.mark.parametrize(
     "mode", ["Synchronous", pytest.param("Asynchronous", marks=pytest.mark.sweep), pytest.param("AllReduce", marks=pytest.mark.sweep)]
 )  # fmt: skip
@@ -243,11 +242,9 @@ def test_a_browser_shows_who_is_slow_and_who_is_gone(tmp_path: Path, mode: str) 
         before = page.locator("dl.tiles").inner_text()
         slow = tmp_path / "run/logs/worker-2.log"
         _said(slow, "(from now on it is slow)")
-        began = time.monotonic()
         expect(page.locator(".headline")).to_contain_text(
             re.compile("worker-2 (makes the others wait|is slow)"), timeout=20_000
         )
-        assert time.monotonic() - began < 10
         assert page.locator("dl.tiles").inner_text() != before, "updates and the loss move"
         page.click("#log-worker-2")
         expect(page.locator("pre#log")).to_contain_text("from now on it is slow")

@@ -16,6 +16,7 @@ from paceline.wire.channel import SMALL_BYTES, Channel
 from paceline.wire.frames import HEADER_BYTES, FrameKind, Header
 from paceline.wire.tls_contexts import ServerContext
 from paceline_credentials import files as credential_files
+from tests.support.seeds import chosen_seed
 
 from .conftest import eventually
 from .inprocess import ID, Cutting, Served, Trainee, equal, train
@@ -49,7 +50,7 @@ def refused(server: Served) -> float:
 
 
 def test_random_bytes_change_nothing(served: Served) -> None:
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     good = Header(FrameKind.HELLO, bytes.fromhex(ID), nbytes=10).pack()
@@ -120,7 +121,7 @@ def test_who_reads_slowly_over_tls_has_the_time_that_it_needs(tmp_path: Path) ->
 def test_garbage_at_a_tls_port_changes_nothing(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         credential_files.write(tmp_path / name, "test", ["ps-0"], 1)
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance, hello = random.Random(seed), client_hello()
     conversations, _ = recorded(steps=2, width=4)

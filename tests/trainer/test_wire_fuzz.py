@@ -35,13 +35,14 @@ from paceline.worker.collectives.store_client import StoreClient
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Role
 from paceline_credentials import files as credential_files
+from tests.support.seeds import chosen_seed
 
 from .conftest import eventually
 from .inprocess import Cutting, Served, Trainee, equal, launch, train
 from .mutations import TRAINING, Frame, Mutator, frames
 from .strangers import counted
 
-SAMPLE, SWEEP = 1_000, int(os.environ.get("PACELINE_SWEEP", "0"))  # frames on a kind of connection
+SAMPLE, SWEEP = 1_000, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
 STEPS, WIDTH = 40, 4  # of the honest worker meanwhile; its layer
 MEMORY_BYTES = 64 << 20
 SAID_SECONDS = 5.0
@@ -231,7 +232,7 @@ class Coverage:
 
 
 def attack(attacker: Attacker, seeds: list[Sequence_], worker: int, count: int, step: Any, before: Any) -> None:
-    seed = random.randrange(1 << 30)
+    seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
     mutator, process = Mutator(chance), psutil.Process()
@@ -266,15 +267,13 @@ def attack(attacker: Attacker, seeds: list[Sequence_], worker: int, count: int, 
 
 
 def long_and_short(test: Any) -> Any:
-    sweep = pytest.param(SWEEP, marks=[pytest.mark.scalable, pytest.mark.slow], id="sweep")
+    sweep = pytest.param(SWEEP, marks=[pytest.mark.sweep, pytest.mark.slow], id="sweep")
     return pytest.mark.parametrize("count", [pytest.param(SAMPLE, id="sample"), sweep])(test)
 
 
 @pytest.fixture(autouse=True)
-def quiet(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """No traceback, whatever comes."""
-    if "sweep" in request.node.name and not SWEEP:
-        pytest.skip("long: PACELINE_SWEEP=25000, or `make sweep`")
     yield
     assert [r.getMessage() for r in caplog.records if r.exc_info or r.levelno >= logging.ERROR] == []
 

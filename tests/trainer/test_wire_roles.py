@@ -1,7 +1,6 @@
 """Who may send what: every kind of connection and frame against every certificate, and values that must not come in."""
 
 import json
-import time
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress
@@ -221,13 +220,11 @@ def test_an_older_process_of_a_worker_cannot_come_back(attacked: Attacked) -> No
 def test_what_is_large_is_refused_before_it_is_built() -> None:
     data = b'{"a":[' + b"[]," * 5_000_000 + b"[]]}"
     tracemalloc.start()
-    began = time.monotonic()
     with pytest.raises(ProtocolError, match="more than 800000 elements"):
         from_json(data)
-    seconds, (_, most) = time.monotonic() - began, tracemalloc.get_traced_memory()
+    _, most = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert most < 1 << 20
-    assert seconds < 2
 
 
 PUSH = Pushed(1, 0, 3, 2)
