@@ -2359,7 +2359,8 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: Ready, Progressing, Straggling, Advice, Quarantined, Suspended, Succeeded, Failed or Finished.
+                      description: Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint),
+                        Suspended, Succeeded, Failed or Finished.
                     status:
                       type: string
                       description: True or False.

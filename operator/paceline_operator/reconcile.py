@@ -22,7 +22,7 @@ from paceline_operator.kubernetes_api.api_errors import SERVER_BUSY, Conflict, O
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.kubelet import KubeletWarnings
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
-from paceline_operator.objects import labels, owner_references
+from paceline_operator.objects import labels, owner_references, pod_templates
 from paceline_operator.objects.labels import MANAGER
 from paceline_operator.objects.pods import Subject
 from paceline_operator.observability.metrics import Metrics
@@ -116,7 +116,8 @@ class Reconciler:
         warnings = await self._kubelet_warnings.warnings(key, it.pods, now)
         it = replace(it, state=decision.state)
         before = training.get("status", {})
-        after = await _apart(items, status.status, it, decision, progress, warnings, before, refusal)
+        volume_warning = pod_templates.volume_warning(subject.spec, subject.raw)
+        after = await _apart(items, status.status, it, decision, progress, warnings, before, refusal, volume_warning)
         wait = await self._writer.write(training, after, now)
         return pause or min((t for t in (decision.requeue_after, wait) if t is not None), default=None)
 

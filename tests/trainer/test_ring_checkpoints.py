@@ -293,8 +293,11 @@ def test_a_part_that_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
     assert all(int(path.name[5:]) >= 6 for path in kept), "that of step 6 is written when the seventh begins"
 
 
-def test_a_place_that_cannot_be_written_does_not_end_the_training(run: Run) -> None:
-    occupied = "import os; paceline.rank() or open(os.environ['PACELINE_OUTPUT'] + '/checkpoints', 'w').close()"
+def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(run: Run) -> None:
+    occupied = (
+        "import os; folder = os.environ['PACELINE_OUTPUT'] + '/checkpoints'; paceline.all_gather(0)\n"
+        "if paceline.rank() == 0: os.rename(folder, folder + '-gone'); open(folder, 'w').close()"
+    )
     outcome = run(LIMITED.replace("for step", f"{occupied}\nfor step"), **RING, checkpoint={"everySteps": 3})
     assert outcome.code == 0, outcome.output
     assert "a checkpoint could not be saved, and the training goes on" in outcome.output

@@ -449,11 +449,16 @@ def test_no_memory_for_a_copy_costs_a_checkpoint(
     assert checkpoint_folder.complete(tmp_path / "saving" / "checkpoints") == []
 
 
-def test_a_place_that_cannot_be_written_does_not_end_the_training(
+def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / "file").touch()
-    weights(tmp_path / "saving", train, checkpoint={"everySteps": 2, "to": str(tmp_path / "file")})
+    def breaks_the_folder(worker: Worker) -> None:
+        if worker.rank == 0:
+            (tmp_path / "volume").rename(tmp_path / "gone")
+            (tmp_path / "volume").touch()
+        train(worker)
+
+    weights(tmp_path / "saving", breaks_the_folder, checkpoint={"everySteps": 2, "to": str(tmp_path / "volume")})
     assert "Not a directory" in caplog.text
 
 

@@ -104,7 +104,7 @@ def _save(tensors: Mapping[str, Stored], path: Path) -> None:
     }
     with as_system_errors(path):
         serialize_file(specs, temporary)
-    temporary.chmod(private_writing.FILE)
+    private_writing.set_mode(temporary)
     os.replace(temporary, path)
 
 

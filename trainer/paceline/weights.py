@@ -30,7 +30,7 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
     }
     with as_system_errors(path):
         serialize_file(specs, temporary)
-    temporary.chmod(private_writing.FILE)
+    private_writing.set_mode(temporary)
     os.replace(temporary, path)
 
 

@@ -9,7 +9,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import pod_failures, training_answer
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.persisted_state import text
-from paceline_operator.decisions.training_answer import TrainingProgress
+from paceline_operator.decisions.training_answer import CheckpointTold, TrainingProgress
 
 Object = dict[str, Any]
 ANEW = "Everything begins anew"
@@ -30,11 +30,16 @@ def rehearses(it: Observed) -> bool:
     return pod_failures.kind(pod_failures.BATCH_NEEDED) in it.state.restarts_by_reason.get(Role.WORKER, {})
 
 
+def report(it: Observed, progress: TrainingProgress | None) -> CheckpointTold | None:
+    """Return what the training reports about its checkpoints, or left in its termination message."""
+    return progress.checkpoint if progress else training_answer.checkpoint_at_failure(it.current)
+
+
 def figures(it: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> Object:
     """The part of the status about checkpoints; what is not known now stays as it was, also in a new attempt."""
     if it.spec.checkpoint is None:
         return {}
-    told = progress.checkpoint if progress else training_answer.checkpoint_at_failure(it.current)
+    told = report(it, progress)
     if told is None:
         return {"checkpoint": before["checkpoint"]} if "checkpoint" in before else {}
     found = {

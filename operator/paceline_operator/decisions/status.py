@@ -7,7 +7,7 @@ from typing import Any
 
 from paceline_core import metric_series
 from paceline_core.attribution import Cause
-from paceline_operator.decisions import goodput, pod_failures, resumption
+from paceline_operator.decisions import checkpoint_condition, goodput, pod_failures, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
@@ -18,7 +18,18 @@ from paceline_operator.decisions.training_answer import SlowWorker, Straggler, T
 Object = dict[str, Any]
 Fact = tuple[bool, str, str]  # whether a condition holds, reason, message
 STRAGGLING, ADVICE, QUARANTINED = "Straggling", "Advice", "Quarantined"
-CONDITIONS = ("Ready", "Progressing", STRAGGLING, ADVICE, QUARANTINED, "Suspended", "Succeeded", "Failed", "Finished")
+CONDITIONS = (
+    "Ready",
+    "Progressing",
+    STRAGGLING,
+    ADVICE,
+    QUARANTINED,
+    checkpoint_condition.TYPE,  # Only with spec.checkpoint.
+    "Suspended",
+    "Succeeded",
+    "Failed",
+    "Finished",
+)
 NOBODY_WAITS = (False, "NobodyWaits", "no worker makes the others wait")
 NO_ADVICE = (False, "NothingFaster", "no strategy is known that would be faster")
 NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker was put in quarantine")
@@ -33,6 +44,7 @@ def status(
     warnings: Mapping[str, Trouble],
     before: Object,
     refusal: Trouble | None = None,
+    volume_warning: str | None = None,
 ) -> Object:
     """The whole new status; `refusal`: why a pod that is missing is not made."""
     saved = resumption.figures(it, progress, before)
@@ -46,6 +58,9 @@ def status(
         ADVICE: _advice(decision.state, progress, before),
         QUARANTINED: _quarantined(decision.state),
     }
+    if it.spec.checkpoint is not None:
+        report = resumption.report(it, progress)
+        facts[checkpoint_condition.TYPE] = checkpoint_condition.decide(report, before, volume_warning)
     return {
         "observedGeneration": it.generation,
         "phase": current.phase,
@@ -67,9 +82,11 @@ def refused(
     """The status of a training that cannot be run as it is written; one that has begun stays in its phase."""
     message, ends = "; ".join(problems), phase == "Failed"
     others: dict[str, Fact] = {STRAGGLING: NOBODY_WAITS, ADVICE: NO_ADVICE, QUARANTINED: NOBODY_QUARANTINED}
+    known = {c["type"]: (c["status"] == "True", c["reason"], c["message"]) for c in before.get("conditions", ())}
     if not ends:
-        known = {c["type"]: (c["status"] == "True", c["reason"], c["message"]) for c in before.get("conditions", ())}
         others = {name: known.get(name, fact) for name, fact in others.items()}
+    if checkpoint_condition.TYPE in known:
+        others[checkpoint_condition.TYPE] = known[checkpoint_condition.TYPE]
     facts = _of_phase(CurrentPhase(phase, reason, message)) | others
     ledger = Ledger.from_status(before["goodput"]) if "goodput" in before and ends else None
     return {
@@ -218,7 +235,7 @@ def _conditions(facts: Mapping[str, Fact], before: Sequence[Object], generation:
     """The conditions, with the time at which each last changed its status."""
     old = {c["type"]: c for c in before}
     out = []
-    for name in CONDITIONS:
+    for name in sorted(facts, key=CONDITIONS.index):
         holds, reason, message = facts[name]
         state = "True" if holds else "False"
         same = old.get(name, {}).get("status") == state

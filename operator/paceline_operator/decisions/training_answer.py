@@ -21,6 +21,7 @@ from paceline_operator.decisions.observe import Pod
 LOST_SECONDS = 5.0  # after which a pod that runs is not about to be seen to fail
 WRONG = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED, NAME_LENGTH = 20, 100  # values that the script reported
+ERROR_LENGTH = 600  # characters of why a save failed
 MOST_DONE = 65_536  # workers that last words may name in a few letters, however many the specification claims
 NOT_FINITE = ("nan", "inf", "-inf")  # as texts: JSON has no such numbers
 GREATEST_COUNT = 2**53  # greater whole numbers are not exact in JSON
@@ -58,6 +59,7 @@ class CheckpointTold:
     updates_since: int | None = field(default=None, compare=False)  # change all the time, and alone are no news
     failed: int = 0  # checkpoints that could not be saved, in this attempt
     resumed_from: int | None = None  # step of the checkpoint with which the attempt began
+    error: str | None = None  # why the latest save failed; older trainers do not report it
 
 
 @dataclass(frozen=True)
@@ -234,9 +236,14 @@ def _checkpoint(told: Any) -> CheckpointTold | None:
             updates_since=_count_or_none(told.get("updates_since")),
             failed=_count(told.get("failed", 0)),
             resumed_from=_count_or_none(told.get("resumed_from")),
+            error=_error(told.get("error")),
         )
     except WRONG:
         return None
+
+
+def _error(value: Any) -> str | None:
+    return "".join(c for c in value[:ERROR_LENGTH] if c.isprintable()) if isinstance(value, str) else None
 
 
 def _count_or_none(value: Any) -> int | None:

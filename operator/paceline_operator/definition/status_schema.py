@@ -26,7 +26,9 @@ def _state() -> dict[str, Schema]:
     condition = _whole(
         "One condition.",
         type=_of(
-            "string", "Ready, Progressing, Straggling, Advice, Quarantined, Suspended, Succeeded, Failed or Finished."
+            "string",
+            "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
+            "Suspended, Succeeded, Failed or Finished.",
         ),
         status=_of("string", "True or False."),
         observedGeneration=_of("integer", "The generation that it speaks of."),

@@ -19,6 +19,12 @@ INHERITED_ALWAYS = ("imagePullSecrets", "terminationGracePeriodSeconds")  # all 
 INHERITED = (*INHERITED_ALWAYS, "securityContext", "serviceAccountName", "priorityClassName", "tolerations")
 INHERITED_SECURITY = ("runAsUser", "runAsGroup", "runAsNonRoot")  # of the container
 INHERITED_NODES = ("kubernetes.io/arch", "kubernetes.io/os")  # of the node selector: where the image runs at all
+# Volumes that are accepted for checkpoints with a warning: a hostPath, for one, works on a cluster of one node.
+UNSAFE_VOLUMES = {
+    "hostPath": "is local to its node, so checkpoints work only while all writers run and restart on the same node",
+    "ephemeral": "belongs to one pod and is deleted with it, so no restart can resume from its checkpoints",
+    **dict.fromkeys(("configMap", "secret", "downwardAPI", "projected"), "is read-only, so nothing can be saved"),
+}
 
 
 def without_nulls(value: Any) -> Any:
@@ -63,9 +69,7 @@ def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     if spec.checkpoint is None:
         return None
     field, to = "spec.checkpoint.to", spec.checkpoint.to
-    writers = [(Role.SERVER, "the servers")]
-    if spec.ring:
-        writers = [(Role.COORDINATOR, "the coordinator"), (Role.WORKER, "the workers")]
+    writers = _writers(spec)
     if to is None:
         who = " and ".join(f"{name} ({_place(spec, role)})" for role, name in writers)
         return (
@@ -80,6 +84,30 @@ def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
         if problem is not None:
             return f"{field}: {to} is on {problem}"
     return None
+
+
+def volume_warning(spec: TrainingSpec, raw: Raw) -> str | None:
+    """Return a warning if the checkpoint folder is on a kind of volume that may lose checkpoints."""
+    to = spec.checkpoint.to if spec.checkpoint else None
+    if to is None or is_in_object_store(to):
+        return None
+    for role, _ in _writers(spec):
+        pod = of_role(spec, raw, role)["spec"]
+        mount = _mount_around(named(pod, _container(role)), to) or {}
+        volume: Raw = next((v for v in pod.get("volumes", ()) if v["name"] == mount.get("name")), {})
+        if kind := next((kind for kind in UNSAFE_VOLUMES if kind in volume), None):
+            return (
+                f"spec.checkpoint.to: {to} is on the {kind} volume {volume['name']}, which {UNSAFE_VOLUMES[kind]}. "
+                "Use a ReadWriteMany persistentVolumeClaim or an object store."
+            )
+    return None
+
+
+def _writers(spec: TrainingSpec) -> list[tuple[Role, str]]:
+    """Return the roles that write checkpoints, each with its name for messages."""
+    if spec.ring:
+        return [(Role.COORDINATOR, "the coordinator"), (Role.WORKER, "the workers")]
+    return [(Role.SERVER, "the servers")]
 
 
 def _place(spec: TrainingSpec, role: Role) -> str:

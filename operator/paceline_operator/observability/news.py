@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paceline_operator.decisions import status
+from paceline_operator.decisions import checkpoint_condition, status
 
 Object = Mapping[str, Any]
 GOOD = ("PodsStarting", "WorkersJoining", "Training", "ServersEnding", "Suspended", "Scaling", "TrainingSucceeded")
@@ -17,6 +17,8 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
     told = after["phase"] == "Running" and after["reason"] == quarantine["reason"]
     if (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"]) and not told:
         yield "Normal" if after["reason"] in GOOD else "Warning", after["reason"], after["message"]
+    for reason, message in checkpoint_condition.warnings(before, after):
+        yield "Warning", reason, message
     was, is_now = _straggler(before), _straggler(after)
     condition = _condition(after, status.STRAGGLING)
     if is_now is not None and is_now != was:

@@ -1,9 +1,10 @@
 """A folder of checkpoints: files are written beside their places, made durable, and renamed; the manifest comes last.
 
 A crash at any moment leaves every complete checkpoint as it was, and perhaps a folder without a manifest, which is
-none. Every process of a training sees the same folder.
+none. Every writer must see the same folder: the manifest is written only when all the files that it names are visible.
 """
 
+import errno
 import math
 import os
 import re
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.checkpoints import checkpoint_manifest as manifest
+from paceline.checkpoints import visibility
 from paceline.checkpoints.checkpoint_manifest import Manifest, StoredFile
 from paceline.files import private_writing
 
@@ -49,7 +51,7 @@ class Folder:
         return self
 
     def demand_usable(self) -> None:
-        """A save says by itself what cannot be written."""
+        """Do nothing: the writers check a folder together, in paceline/checkpoints/folder_probe.py."""
 
     def complete(self) -> Sequence["Folder"]:
         """The checkpoints in it, the newest first; not verified."""
@@ -72,7 +74,7 @@ class Folder:
         return write(self.path, name, fill)
 
     def commit(self, made: Manifest) -> None:
-        """Complete a checkpoint whose other files are there."""
+        """Write the manifest, once all the files that it names are visible."""
         commit(self.path, made)
 
     def discard(self) -> None:
@@ -111,7 +113,7 @@ def write(folder: Path, name: str, fill: Callable[[Path], object]) -> StoredFile
     beside = folder / f".{name}.tmp"
     try:
         fill(beside)
-        beside.chmod(private_writing.FILE)
+        private_writing.set_mode(beside)
         _make_durable(beside)
         stored = StoredFile(name, beside.stat().st_size, manifest.sha256(beside))
         os.replace(beside, folder / name)
@@ -122,7 +124,11 @@ def write(folder: Path, name: str, fill: Callable[[Path], object]) -> StoredFile
 
 
 def commit(folder: Path, made: Manifest) -> None:
-    """Complete a checkpoint whose other files are there. Raises OSError."""
+    """Write the manifest, once every file that it names is visible here with the right size. Raises OSError."""
+    problems = visibility.wait_until_visible(folder, lambda: manifest.problems(folder, made, reads=False))
+    if problems:
+        others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
+        raise OSError(f"{problems[0]}{others} after {visibility.TIMEOUT_SECONDS:g} s. {visibility.SHARE_THE_FOLDER}")
     _make_durable(folder)  # the names of its files
     write(folder, manifest.FILE, lambda path: path.write_text(made.to_text()))
     _make_durable(folder)
@@ -186,5 +192,9 @@ def _make_durable(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        # Some network file systems cannot sync a folder; their server makes a rename durable.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP) or not path.is_dir():
+            raise
     finally:
         os.close(descriptor)

@@ -51,7 +51,7 @@ class CheckpointPlace(Protocol):
         """Write one file, which `fill` makes at the path that it is given, and make it durable."""
 
     def commit(self, made: Manifest) -> None:
-        """Complete a checkpoint whose other files are there."""
+        """Write the manifest, after checking that every file that it names is there with the right size."""
 
     def discard(self) -> None:
         """Remove what is unfinished, as far as it can be."""

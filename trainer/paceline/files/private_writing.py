@@ -1,5 +1,6 @@
 """Writes files of a run for its owner alone, and never through a link that somebody left in its place."""
 
+import errno
 import os
 import secrets
 from collections.abc import Iterator
@@ -7,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 FOLDER, FILE, USUAL = 0o700, 0o600, 0o666  # modes; the last one less the user's umask
+CHMOD_REFUSED = (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 @contextmanager
@@ -30,6 +32,15 @@ def replace(path: Path, data: bytes, mode: int = FILE) -> None:
     except BaseException:
         beside.unlink(missing_ok=True)
         raise
+
+
+def set_mode(path: Path, mode: int = FILE) -> None:
+    """Set a file's mode if the file system allows it; on SMB and many FUSE mounts the mount options decide it."""
+    try:
+        path.chmod(mode)
+    except OSError as error:
+        if error.errno not in CHMOD_REFUSED:
+            raise
 
 
 def is_plain_file(path: Path) -> bool:

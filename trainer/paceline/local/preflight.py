@@ -9,7 +9,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from paceline import manifest
-from paceline.checkpoints import finding
+from paceline.checkpoints import finding, folder_probe
 from paceline.checkpoints.checkpoint_folder import Folder, step_of
 from paceline.checkpoints.checkpoint_place import CheckpointPlace
 from paceline.files import bounded_reading
@@ -19,7 +19,7 @@ from paceline.server.gradients.sequencer import read_arrivals
 from paceline.views.sources.run_folders import MANIFEST, Run
 from paceline_core import modes
 from paceline_core.checkpoint_policy import Resume
-from paceline_core.errors import PacelineError, ReplayError, SpecError
+from paceline_core.errors import PacelineError, ReplayError, SpecError, UsageError
 from paceline_core.launch import Role, Slowdown, replicas
 from paceline_core.pod_template import TRAINER_CONTAINER, Container, expanded
 from paceline_core.spec import DistributedTraining, TrainingSpec
@@ -271,12 +271,17 @@ def _place_problems(place: CheckpointPlace, own: bool) -> list[str]:
         return [f"spec.checkpoint.to: {place} cannot be read: {error.strerror}"]
     except PacelineError as error:
         return [f"spec.checkpoint.to: {error}"]
-    if not found:
-        return []
-    return [
-        f"spec.checkpoint.to: {place} has checkpoints of another run: go on from them (--resume {place}, or "
-        "spec.checkpoint.resume: Auto), or choose another folder"
-    ]
+    if found:
+        return [
+            f"spec.checkpoint.to: {place} has checkpoints of another run: go on from them (--resume {place}, or "
+            "spec.checkpoint.resume: Auto), or choose another folder"
+        ]
+    try:
+        if not own:
+            folder_probe.check_writable(place, "paceline")
+    except UsageError as error:
+        return [str(error)]
+    return []
 
 
 def _replay_problems(request: Request, run: Path) -> list[str]:

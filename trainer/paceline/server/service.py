@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline import json_text, metrics
-from paceline.checkpoints import worker_states
+from paceline.checkpoints import folder_probe, worker_states
 from paceline.files.patient_log import patiently
 from paceline.http_pages import Page, serve
 from paceline.process_trace import ProcessTrace, Update
@@ -40,7 +40,7 @@ from paceline.server.round_calls import RoundCalls
 from paceline.server.told_to_end import ToldToEnd
 from paceline.server.worker_lines import WorkerLines
 from paceline_core import limits, metric_series
-from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken
+from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken, UsageError
 from paceline_core.events import (
     SILENT,
     Action,
@@ -96,7 +96,7 @@ class ParameterService:
         self.norms = Norms(spec.server.replicas, launch.step_limit)
         self.followers = FollowerConnections(
             spec.server.replicas, self._sequence, self.fail, self.norms, self.checkpointing.hear_shard,
-            self.checkpointing.begins_at,
+            self.checkpointing.begins_at, beginning.probe,
         )  # fmt: skip
         self.norms.give = self.followers.give_norm
         local, self.lines = self.knobs.local, WorkerLines()
@@ -131,6 +131,7 @@ class ParameterService:
         if not self.first:
             self.leader = LeaderConnection(self.launch, self._carry_out, self.norms, self.checkpointing.begins_with)
             threading.Thread(target=self._listen, name="orders", daemon=True).start()
+            self._check_shared_folder(self.leader.probe)
         self.acceptor.open()
         try:
             self._wait()
@@ -147,6 +148,14 @@ class ParameterService:
             self.membership.fail(error)
             for executor in list(self.connections.executors.values()):
                 executor.fail(error)
+
+    def _check_shared_folder(self, probe: str | None) -> None:
+        """Fail the training if this shard cannot use shard 0's checkpoint folder."""
+        try:
+            if probe is not None:
+                folder_probe.check_shared(self.launch, probe)
+        except UsageError as error:
+            self.fail(error)
 
     def _handlers(self) -> dict[str, Handler]:
         """Who serves which kind of connection."""

@@ -114,7 +114,7 @@ def export(given: CheckpointPlace, to: Path) -> int:
         raise SpecError([str(error)]) from None
     try:
         weights.save(tensors, to)
-        to.chmod(private_writing.USUAL & ~_umask())
+        private_writing.set_mode(to, private_writing.USUAL & ~_umask())
     except OSError as error:
         raise SpecError([f"{to}: cannot be written: {error.strerror}"]) from None
     print(f"{to}: {len(tensors)} tensors of step {found.step}")

@@ -4,7 +4,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from paceline.checkpoints import finding
+from paceline.checkpoints import finding, folder_probe
 from paceline.checkpoints.checkpoint_manifest import Manifest
 from paceline.checkpoints.checkpoint_place import CheckpointPlace
 from paceline.checkpoints.restoring import Restored
@@ -21,12 +21,13 @@ class Beginning:
     restored: Restored | None
     seconds: float
     newest: Manifest | None = None  # of a coordinator in a lost one's place, what is saved since
+    probe: str | None = None  # What the other writers must see in the checkpoint folder.
 
     @classmethod
     def of(cls, launch: Launch) -> "Beginning":
         """Look before anything else is begun.
 
-        Raises CheckpointDamaged, StoreUnreachable, and UsageError for what does not fit.
+        Raises CheckpointDamaged, StoreUnreachable, and UsageError for what does not fit or an unusable folder.
         """
         if launch.in_place:
             return _in_place(launch)
@@ -40,7 +41,9 @@ class Beginning:
         restored = Restored.of(launch)
         if restored is not None and launch.ordinal == 0 and _are_others(restored, launch):
             _give_to_others(restored, launch)
-        return cls(restored, time.monotonic() - began)
+        seconds = time.monotonic() - began
+        probe = folder_probe.publish(launch, resumes=restored is not None) if launch.ordinal == 0 else None
+        return cls(restored, seconds, probe=probe)
 
     def tell(self, record: CheckpointRecord, store: KeyValueStore) -> None:
         """Tell of the checkpoint, and what worker 0 had said first in the run that saved it."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from paceline.checkpoints import finding
+from paceline.checkpoints import finding, folder_probe
 from paceline.checkpoints.checkpoint_folder import reason
 from paceline.checkpoints.checkpoint_manifest import Manifest, StoredFile
 from paceline.checkpoints.checkpoint_place import CheckpointPlace
@@ -147,6 +147,7 @@ class Completion:
         """Write what is on its way, and end."""
         self._jobs.put(None)
         self._thread.join()
+        folder_probe.remove_probes(self._root)
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
@@ -156,6 +157,7 @@ class Completion:
                 self._give_up(None, reason(error))
 
     def _make_room(self, step: int) -> None:
+        folder_probe.remove_probes(self._root)  # Every writer checked the folder before the first update.
         finding.discard_unfinished(self._root, step)
         finding.of_step(self._root, step).begin()
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from paceline.checkpoints import finding
+from paceline.checkpoints import finding, folder_probe
 from paceline.server.checkpoints.beginning import Beginning
 from paceline.server.checkpoints.completing import Completing
 from paceline.server.checkpoints.completion import Completion
@@ -32,6 +32,8 @@ class RingCheckpoints(Completing):
     ) -> None:  # fmt: skip
         beginning = Beginning.of(launch)
         self._restored, self._membership, self._another_has_come = beginning.restored, membership, another_has_come
+        if beginning.probe is not None:
+            store.keys.set(folder_probe.KEY, beginning.probe.encode())
         self._lock = threading.Lock()
         step = self._restored.manifest.step if self._restored else 0
         self._begins_at = step

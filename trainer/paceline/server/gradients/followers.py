@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from paceline.checkpoints import folder_probe
 from paceline.server.gradients.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.server.gradients.sequencer import event_from_wire, to_wire
 from paceline.wire import retries
@@ -68,7 +69,9 @@ class FollowerConnections:
         norms: Norms,
         saved: Callable[[int, dict[str, Any]], None] = lambda *_: None,
         begins_at: int = 0,
+        probe: str | None = None,
     ) -> None:
+        self._probe = probe  # What followers must see in the checkpoint folder.
         self._begins_at = begins_at  # the step of the checkpoint that the training goes on from
         self._arrived, self._fail, self._norms, self._saved = arrived, fail, norms, saved
         self._followers = {ordinal: Follower() for ordinal in range(1, shards)}
@@ -132,7 +135,8 @@ class FollowerConnections:
     def serve_orders(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
         """Keep the connection on which the follower hears; it sends nothing."""
         follower = self._followers[hello.worker]
-        channel.send_json(Header(FrameKind.READY, channel.training), {BEGINS_AT: self._begins_at})
+        ready = {BEGINS_AT: self._begins_at, folder_probe.KEY: self._probe}
+        channel.send_json(Header(FrameKind.READY, channel.training), ready)
         with follower.connected("orders"):
             follower.orders.resume(channel, asked.get(RECEIVED))
             wait_for_bytes(channel)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline.checkpoints import folder_probe
 from paceline.server.gradients.followers import BEGINS_AT
 from paceline.server.gradients.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.server.gradients.sequencer import event_to_wire, from_wire
@@ -60,6 +61,7 @@ class LeaderConnection:
         self.ends = self._asked_to_end = False  # whether it may end, when it is told to
         self.lost: int | None = None  # a server that shard 0 takes for lost
         self._seen = time.monotonic()  # when a connection to shard 0 was last seen unbroken
+        self.probe: str | None = None  # What this shard must see in the checkpoint folder.
         self._received = ResumableReceiver()
         self._sent = ResumableSender(launch.ordinal, lambda: self._received.received)
         patience = launch.start_limit
@@ -154,6 +156,7 @@ class LeaderConnection:
 
     def _open_orders(self, patience: float | None = None) -> Channel:
         channel, ready = self._connect("orders", {RECEIVED: self._received.received}, patience)
+        self.probe = ready.get(folder_probe.KEY)
         step = int(ready.get(BEGINS_AT, 0))
         if (here := self._begins_with(step)) != step:
             channel.close()

@@ -8,8 +8,10 @@ from typing import Any
 from paceline import metrics
 from paceline.checkpoints.checkpoint_manifest import Manifest
 from paceline.metrics import Instruments
+from paceline.terminal import printable
 
 SAVE, RESTORE = "save", "restore"  # the label `op`
+ERROR_LENGTH = 600  # Characters. The error is part of the termination message, which holds 4096 bytes.
 NO_ROOM = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 
 
@@ -21,6 +23,7 @@ class CheckpointRecord:
         self._newest: Manifest | None = None
         self._resumed: int | None = None
         self._failed = self._missed = 0
+        self._error: str | None = None  # Why the latest save failed; None if it succeeded.
         self._lock = threading.Lock()
 
     @property
@@ -53,6 +56,7 @@ class CheckpointRecord:
         """One is whole, so many seconds after it was ordered."""
         with self._lock:
             self._missed = 0
+            self._error = None
             self._metrics.set(metrics.CHECKPOINT_MISSED, 0)
             self._metrics.observe(metrics.CHECKPOINT_SECONDS, seconds, SAVE)
             self._keep(made)
@@ -61,6 +65,7 @@ class CheckpointRecord:
         """One could not be saved."""
         with self._lock:
             self._failed += 1
+            self._error = printable(why, ERROR_LENGTH).encode("ascii", "replace").decode()
             reason = "space" if any(text in why for text in NO_ROOM) else "store" if "://" in why else "io"
             self._metrics.add(metrics.CHECKPOINT_FAILURES, 1, SAVE, reason)
 
@@ -74,6 +79,7 @@ class CheckpointRecord:
                 "updates_since": max(0, version - newest.step) if newest else None,
                 "failed": self._failed,
                 "resumed_from": self._resumed,
+                **({} if self._error is None else {"error": self._error}),
             }
 
     def _keep(self, newest: Manifest) -> None:

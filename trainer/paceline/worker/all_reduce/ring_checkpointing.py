@@ -10,7 +10,7 @@ from functools import partial
 
 import torch
 
-from paceline.checkpoints import finding, part_writer, state_values
+from paceline.checkpoints import finding, folder_probe, part_writer, state_values
 from paceline.checkpoints.part_writer import Part, PartWriter
 from paceline.checkpoints.restoring import Restored
 from paceline.model_signature import Signature
@@ -50,6 +50,8 @@ class RingCheckpointing:
         self._others: list[Collection[torch.Tensor]] = []  # of each pair, what those before it train
         self._filled: dict[int, Filled] = {}  # each pair that went on from the checkpoint, by its number
         root = finding.root(launch)
+        if root is not None and not joins and store.check([folder_probe.KEY]):
+            folder_probe.check_shared(launch, store.get(folder_probe.KEY).decode())
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
         self._restored = None if joins else self._verified()
         state = reporter.fetch_state()[0] if self._restored or joins else b""

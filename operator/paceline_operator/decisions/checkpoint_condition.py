@@ -1,0 +1,60 @@
+"""Decides the condition CheckpointFailing and the events about it. Pure."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from paceline_operator.decisions.training_answer import CheckpointTold
+
+Status = Mapping[str, Any]
+TYPE = "CheckpointFailing"
+FAILED = "CheckpointFailed"
+VOLUME_UNSAFE = "CheckpointVolumeUnsafe"
+SEE_LOG = "the log of server 0 or the coordinator has the cause"
+
+
+def decide(report: CheckpointTold | None, before: Status, volume_warning: str | None) -> tuple[bool, str, str]:
+    """Return whether the latest save failed, with a reason and a message.
+
+    `report` is None while the training does not answer; a failure then stays as it was.
+    """
+    previous = _condition(before)
+    was_failing = previous.get("status") == "True"
+    if report is None and was_failing:
+        return True, FAILED, previous["message"]
+    if report is not None and _latest_save_failed(report, before.get("checkpoint", {}), was_failing):
+        newest = "There is no checkpoint yet" if report.step is None else f"The newest is of step {report.step}"
+        return True, FAILED, f"A checkpoint could not be saved: {(report.error or SEE_LOG).rstrip('.')}. {newest}."
+    if volume_warning is not None:
+        return False, VOLUME_UNSAFE, volume_warning
+    return False, "NoFailureReported", "the training reports no failure of its latest save"
+
+
+def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
+    """Yield the reason and message of each Warning event: one for a series of failed saves, one for the volume."""
+    old, new = _condition(before), _condition(after)
+    if old.get("status") == "True":
+        return
+    failed = _failed_saves(after)
+    if new.get("status") == "True":
+        yield FAILED, new["message"]
+    elif failed and failed != _failed_saves(before):
+        yield FAILED, f"A checkpoint could not be saved ({failed} in this attempt): {SEE_LOG}."
+    if new.get("reason") == VOLUME_UNSAFE and old.get("reason") != VOLUME_UNSAFE and "completionTime" not in after:
+        yield VOLUME_UNSAFE, new["message"]
+
+
+def _latest_save_failed(report: CheckpointTold, known: Status, was_failing: bool) -> bool:
+    if report.error is not None:
+        return True
+    # An older trainer reports only a count: its saves are failing from when that rises until the step changes.
+    if not report.failed or report.step not in (None, known.get("step")):
+        return False
+    return was_failing or report.failed != known.get("failedSaves")
+
+
+def _failed_saves(status: Status) -> int:
+    return int(status.get("checkpoint", {}).get("failedSaves", 0))
+
+
+def _condition(status: Status) -> Status:
+    return next((condition for condition in status.get("conditions", ()) if condition["type"] == TYPE), {})
