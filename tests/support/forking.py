@@ -25,7 +25,7 @@ from paceline import startup
 PR_SET_CHILD_SUBREAPER = 36
 MAX_MESSAGE_BYTES = 100_000
 STARTUP_FOLDER = str(Path(startup.__file__).parent)
-READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH", "MKL_", "MALLOC_", "TZ", "COVERAGE_")
+READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH_", "MKL_", "MALLOC_", "TZ", "COVERAGE_")
 IMITATED = {("PYTHONUNBUFFERED", "1"), ("PYTHONIOENCODING", "utf-8")}
 PLAIN_OPTIONS = {
     "args", "env", "cwd", "stdin", "stdout", "stderr", "pass_fds", "umask", "start_new_session", "process_group",
