@@ -16,6 +16,7 @@ from benchmarks import (
     local_faults,
     local_steps,
     memory,
+    operator_recovery,
     operator_repair,
     operator_speed,
     recovery,
@@ -48,6 +49,7 @@ PARTS = {
     "recovery": recovery,
     "operator": operator_speed,
     "operator repair": operator_repair,
+    "operator recovery": operator_recovery,
 }
 
 

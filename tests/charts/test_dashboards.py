@@ -226,6 +226,7 @@ def test_variables_are_of_the_dashboard_or_of_grafana(query: Query) -> None:
     assert 'namespace=~"ml"' in filled(query.expr, namespace="ml") or "$namespace" not in query.expr
 
 
+@pytest.mark.cluster
 def test_promtool_reads_every_query(tmp_path: Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("promtool is not here: apt-get install prometheus")
@@ -242,6 +243,7 @@ def test_what_is_optional_says_why() -> None:
     assert not any(q.optional for q in found if q.panel in ("Gradient latency", "Rounds", "Staleness by worker"))
 
 
+@pytest.mark.cluster
 def test_a_dead_watch_is_told_though_others_live(tmp_path: Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("promtool is not here: apt-get install prometheus")

@@ -100,6 +100,7 @@ def scraped(job: dict[str, Any], pods: list[Object], folder: Path) -> list[dict[
     return sorted(shown, key=lambda t: (t["pod"], t["instance"]))
 
 
+@pytest.mark.cluster
 @needs_promtool
 def test_every_process_of_a_running_training_is_scraped_once(tmp_path: Path) -> None:
     training, _ = snippet("scrape-config", "cluster")["scrape_configs"]
@@ -111,6 +112,7 @@ def test_every_process_of_a_running_training_is_scraped_once(tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.cluster
 @needs_promtool
 def test_workers_of_an_aggregated_training_are_not_scraped(tmp_path: Path) -> None:
     training, _ = snippet("scrape-config", "cluster")["scrape_configs"]
@@ -118,6 +120,7 @@ def test_workers_of_an_aggregated_training_are_not_scraped(tmp_path: Path) -> No
     assert [t["pod"] for t in scraped(training, pods, tmp_path)] == ["digits-ps-0"]
 
 
+@pytest.mark.cluster
 @needs_promtool
 def test_the_operator_is_scraped_once(tmp_path: Path) -> None:
     _, operator = snippet("scrape-config", "cluster")["scrape_configs"]
@@ -126,6 +129,7 @@ def test_the_operator_is_scraped_once(tmp_path: Path) -> None:
     assert scraped(operator, pods, tmp_path) == [about | {"instance": "10.0.0.1:8080"}]
 
 
+@pytest.mark.cluster
 @needs_promtool
 def test_prometheus_takes_the_configuration_for_a_local_run(tmp_path: Path) -> None:
     config = snippet("scrape-config", "local")

@@ -16,7 +16,8 @@ def asked(account: str, objects: list[Object]) -> tuple[set[Right], list[str]]:
     """What an operator with this account asked for, and what was forbidden while these objects gave it its rights."""
     used: set[Right] = set()
     forbidden = []
-    events = [json.loads(line) for line in Path(HOME / "state/log/audit.log").read_text().splitlines()]
+    *lines, _unfinished = Path(HOME / "state/log/audit.log").read_text().split("\n")
+    events = [json.loads(line) for line in lines]
     without = times_without_rights(events, objects)
     for event in events:
         reference = event.get("objectRef")

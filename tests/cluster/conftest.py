@@ -1,8 +1,17 @@
-"""A real cluster: the one of KUBECONFIG, or the project's own, which `make cluster` builds once."""
+"""A real cluster: the one in KUBECONFIG, or the project's own, which `make cluster` starts.
 
+Tests run in parallel, each in its own namespace. One that disturbs the whole cluster needs the `exclusive` mark.
+"""
+
+import fcntl
+import hashlib
+import http.client
 import json
 import os
 import re
+import secrets
+import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -16,11 +25,19 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = Path(__file__).with_name("cluster")
+IMAGES_SCRIPT = Path(__file__).with_name("images")
+CHART = ROOT / "charts/paceline"
 HOME = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"))
 IMAGE = "localhost/paceline/trainer:0.1.0"
 SYSTEM = "paceline-system"
 OWN = "KUBECONFIG" not in os.environ
 SETTINGS = {"operator": {"pollSeconds": 1, "forceDeleteSeconds": 3}}
+WAIT_SECONDS = 300  # A guard against hangs, not an expectation of speed.
+OWN_ONLY = pytest.mark.skipif(not OWN, reason="machine: needs access to the node, and KUBECONFIG names another cluster")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "exclusive: disturbs the whole cluster, so no other test may use it meanwhile")
 
 
 def inside(*command: str) -> list[str]:
@@ -28,7 +45,7 @@ def inside(*command: str) -> list[str]:
     return [str(SCRIPT), "run", *command] if OWN else list(command)
 
 
-def kubectl(*arguments: str, check: bool = True, text: str | None = None, limit: float = 120) -> str:
+def kubectl(*arguments: str, check: bool = True, text: str | None = None, limit: float = WAIT_SECONDS) -> str:
     """What kubectl prints; both streams."""
     done = subprocess.run(inside("kubectl", *arguments), input=text, capture_output=True, text=True, timeout=limit)
     if check and done.returncode:
@@ -44,13 +61,36 @@ def helm(*command: str, namespace: str = SYSTEM) -> str:
     return done.stdout
 
 
-def install(values: dict[str, Any], namespace: str = SYSTEM) -> None:
-    """Install the chart, or upgrade it, with these values, and wait until the operator is there."""
-    given = ("--create-namespace", "--reset-values", "--wait", "--timeout=3m", "--set-json", json.dumps(values))
-    helm("upgrade", "--install", "paceline", str(ROOT / "charts/paceline"), *given, namespace=namespace)
+def install(values: dict[str, Any], namespace: str = SYSTEM, chart: Path = CHART) -> None:
+    """Install or upgrade the chart with these values, and wait until only the new operator is left."""
+    options = ("--create-namespace", "--reset-values", f"--timeout={WAIT_SECONDS}s", "--set-json", json.dumps(values))
+    helm("upgrade", "--install", "paceline", str(chart), *options, namespace=namespace)
+    kubectl("rollout", "status", "-n", namespace, "deploy/paceline")
+    wait_for(lambda: len(operator_pods(namespace)) == 1, "the previous operator to exit")
 
 
-def wait_for(found: Callable[[], Any], what: str, limit: float = 90) -> Any:
+def operator_pods(namespace: str = SYSTEM) -> list[dict[str, Any]]:
+    pods = API.get(f"/api/v1/namespaces/{namespace}/pods?labelSelector=app.kubernetes.io/name=paceline-operator")
+    return [pod for pod in pods["items"] if pod["metadata"].get("ownerReferences")]  # Not the pod of `helm test`.
+
+
+def images(*arguments: str | Path) -> None:
+    """Run the script that builds and loads images."""
+    subprocess.run([IMAGES_SCRIPT, *arguments], check=True, timeout=1800)
+
+
+def once(tmp_path: Path, key: str, compute: Callable[[], str | None]) -> str:
+    """Call `compute` once per key and test run, across all xdist workers, and return its result."""
+    shared = tmp_path.parents[1] if "PYTEST_XDIST_WORKER" in os.environ else tmp_path.parent
+    result = shared / f"once-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
+    with result.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not result.exists():
+            result.write_text(compute() or "")
+        return result.read_text()
+
+
+def wait_for(found: Callable[[], Any], what: str, limit: float = WAIT_SECONDS) -> Any:
     """Ask until the answer is true, and give it."""
     until = time.monotonic() + limit
     while not (answer := found()):
@@ -59,18 +99,79 @@ def wait_for(found: Callable[[], Any], what: str, limit: float = 90) -> Any:
     return answer
 
 
+class UnixConnection(http.client.HTTPConnection):
+    """HTTP over a Unix socket, which reaches into the cluster's network namespace from outside."""
+
+    def __init__(self, file: Path) -> None:
+        super().__init__("localhost", timeout=WAIT_SECONDS)
+        self._file = file
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(self.timeout)
+        self.sock.connect(str(self._file))
+
+
+class ApiProxy:
+    """One `kubectl proxy`. Polling through it costs almost no CPU, where each new kubectl costs a tenth of a second."""
+
+    _socket: Path
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        with tempfile.TemporaryDirectory(prefix="paceline-") as folder:  # A socket's path has at most 107 characters.
+            self._socket = Path(folder, "proxy")
+            command = inside("kubectl", "proxy", f"--unix-socket={self._socket}")
+            with subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL) as process:
+                try:
+                    wait_for(self._socket.is_socket, "kubectl proxy")
+                    yield
+                finally:
+                    os.killpg(process.pid, signal.SIGTERM)  # kubectl is a grandchild.
+
+    def connect(self) -> http.client.HTTPConnection:
+        return UnixConnection(self._socket)
+
+    def get(self, path: str) -> dict[str, Any]:
+        connection = self.connect()
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            body = response.read()
+        finally:
+            connection.close()
+        assert response.status == http.HTTPStatus.OK, f"GET {path}: {response.status} {body.decode()}"
+        return json.loads(body)
+
+
+API = ApiProxy()
+
+
 def _up() -> bool:
     file = HOME / "state/init.pid"
     return file.is_file() and Path(f"/proc/{file.read_text().strip()}").is_dir()
 
 
 @pytest.fixture(scope="session")
-def cluster() -> None:
-    """The cluster with the chart installed, which looks often so that the tests need not wait."""
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """The cluster with the chart installed. Its operator polls often, so that tests wait less."""
     if OWN and not _up():
-        assert "CI" not in os.environ, "the cluster is not up: .ci/run starts it before the tests"
-        pytest.skip("no cluster here: set KUBECONFIG, or run `make cluster` as root")
-    install(SETTINGS)
+        pytest.skip("no cluster is running: use `make test-cluster` or `make cluster` as root, or set KUBECONFIG")
+    with API.running():
+        once(tmp_path_factory.mktemp("cluster"), "chart", lambda: install(SETTINGS))
+        yield
+
+
+@contextmanager
+def temporary_namespace(name: str) -> Iterator["Trainings"]:
+    """Create a namespace with a unique name. Delete it afterwards, without waiting for that."""
+    prefix = re.sub("[^a-z0-9]+", "-", name.lower())[:40].strip("-")
+    trainings = Trainings(f"{prefix}-{secrets.token_hex(3)}")
+    try:
+        yield trainings
+    finally:
+        trainings.kubectl("delete", "dt,pods", "--all", "--wait=false", "--grace-period=1", check=False)
+        kubectl("delete", "namespace", trainings.namespace, "--wait=false")
 
 
 class Trainings:
@@ -78,8 +179,9 @@ class Trainings:
 
     def __init__(self, namespace: str) -> None:
         self.namespace = namespace
-        kubectl("create", "namespace", namespace)
-        kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce=restricted")
+        metadata = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        kubectl("create", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))
+        wait_for(lambda: API.get(f"/api/v1/namespaces/{namespace}/serviceaccounts")["items"], "its service account")
 
     def kubectl(self, *arguments: str, **options: Any) -> str:
         return kubectl("-n", self.namespace, *arguments, **options)
@@ -89,14 +191,14 @@ class Trainings:
         return self.kubectl("apply", "-f", "-", text=text, **options)
 
     def get(self, name: str) -> dict[str, Any]:
-        return json.loads(self.kubectl("get", "dt", name, "-o", "json"))
+        return API.get(f"/apis/paceline.dev/v1alpha1/namespaces/{self.namespace}/distributedtrainings/{name}")
 
     def status(self, name: str) -> dict[str, Any]:
         return self.get(name).get("status", {})
 
     def pods(self, name: str, what: str = "") -> list[dict[str, Any]]:
         selector = f"paceline.dev/training={name}" + (f",paceline.dev/role={what}" if what else "")
-        return json.loads(self.kubectl("get", "pods", "-l", selector, "-o", "json"))["items"]
+        return API.get(f"/api/v1/namespaces/{self.namespace}/pods?labelSelector={selector}")["items"]
 
     def told(self, pod: str) -> dict[str, Any]:
         """What /status answers in this pod of server 0 or the coordinator."""
@@ -107,7 +209,7 @@ class Trainings:
         """As this pod of server 0 or the coordinator tells it."""
         return int(self.told(pod)["version"])
 
-    def wait(self, name: str, limit: int = 240) -> dict[str, Any]:
+    def wait(self, name: str, limit: int = 2 * WAIT_SECONDS) -> dict[str, Any]:
         """Until it has finished, as a user waits."""
         try:
             self.kubectl("wait", "--for=condition=Finished", f"dt/{name}", f"--timeout={limit}s", limit=limit + 30)
@@ -115,7 +217,7 @@ class Trainings:
             raise AssertionError(f"{error}\n{self.kubectl('describe', 'dt', name)}") from None
         return self.status(name)
 
-    def until(self, name: str, limit: float = 60, **wanted: Any) -> dict[str, Any]:
+    def until(self, name: str, limit: float = WAIT_SECONDS, **wanted: Any) -> dict[str, Any]:
         """Until the status says this."""
 
         def there() -> Any:
@@ -141,9 +243,7 @@ def checkpoint_volume(trainings: Trainings) -> Iterator[None]:
         yield
     finally:
         if OWN:
-            trainings.kubectl("delete", "dt", "--all", "--cascade=foreground", "--timeout=60s")
-            trainings.kubectl("delete", "pvc", "--all", "--timeout=60s")
-            kubectl("delete", "pv", trainings.namespace, "--timeout=60s")
+            kubectl("delete", "pv", trainings.namespace, "--wait=false")  # It goes when its claim has gone.
 
 
 def _volume(name: str, folder: str) -> dict[str, Any]:
@@ -159,17 +259,16 @@ def _volume(name: str, folder: str) -> dict[str, Any]:
 
 @pytest.fixture
 def trainings(cluster: None, request: pytest.FixtureRequest) -> Iterator[Trainings]:
-    name = re.sub("[^a-z0-9]+", "-", request.node.name.lower())[:50].strip("-")
-    out = Trainings(name)
-    yield out
-    kubectl("delete", "namespace", name, "--wait=true", "--timeout=100s", limit=130)
+    with temporary_namespace(request.node.name.removeprefix("test_")) as created:
+        yield created
 
 
-# The digits example, slowed down so that something can happen to it meanwhile.
-PACED = """
+def paced(seconds: float = 0.03) -> str:
+    """Return a script that runs the digits example with a pause in each step, so that a test can interfere."""
+    return f"""
 import runpy, sys, time
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-register_optimizer_step_pre_hook(lambda *_: time.sleep(0.03))
+register_optimizer_step_pre_hook(lambda *_: time.sleep({seconds}))
 sys.argv[0] = "digits"
 runpy.run_module("paceline.examples.digits", run_name="__main__", alter_sys=True)
 """

@@ -1,10 +1,6 @@
 """Prometheus in the cluster: its image, its pod with no more rights than the page names, and its HTTP API."""
 
-import http.client
-import os
-import signal
-import socket
-import subprocess
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +10,7 @@ from typing import Any
 import yaml
 
 from tests.charts.test_monitoring import snippet
-from tests.cluster.conftest import HOME, SCRIPT, inside, kubectl, wait_for
+from tests.cluster.conftest import API, HOME, WAIT_SECONDS, images, kubectl
 from tests.observability.prometheus import Api, hurried
 
 NAMESPACE, NAME, IMAGE = "monitoring", "prometheus", "localhost/prometheus:1"
@@ -23,15 +19,11 @@ PROXY = f"/api/v1/namespaces/{NAMESPACE}/pods/{NAME}:9090/proxy"
 
 
 def load_image() -> None:
-    """Into the tests' own cluster."""
-    command = ["buildah", "build", "-q", "--isolation", "chroot", "-f", str(DOCKERFILE), "-t", IMAGE, str(HOME / "bin")]
-    subprocess.run(command, check=True, capture_output=True, timeout=120)
-    archive = HOME / "prometheus.tar"
-    try:
-        subprocess.run(["buildah", "push", "-q", IMAGE, f"docker-archive:{archive}:{IMAGE}"], check=True)
-        subprocess.run([SCRIPT, "load", archive], check=True, capture_output=True, timeout=120)
-    finally:
-        archive.unlink(missing_ok=True)
+    """Build it, and load it into the tests' own cluster."""
+    with tempfile.TemporaryDirectory() as folder:
+        shutil.copy2(DOCKERFILE, folder)
+        shutil.copy2(HOME / "bin/prometheus", folder)
+        images("add", folder, IMAGE)
 
 
 def configuration() -> dict[str, str]:
@@ -101,36 +93,8 @@ def prometheus() -> Iterator[Api]:
     try:
         kubectl("label", "namespace", NAMESPACE, "pod-security.kubernetes.io/enforce=restricted")
         kubectl("apply", "-f", "-", text=yaml.safe_dump_all(objects()))
-        kubectl("wait", "-n", NAMESPACE, "--for=condition=Ready", f"pod/{NAME}", "--timeout=60s")
-        with _proxy() as socket_file:
-            yield Api(lambda: OverSocket(socket_file), PROXY)
+        kubectl("wait", "-n", NAMESPACE, "--for=condition=Ready", f"pod/{NAME}", f"--timeout={WAIT_SECONDS}s")
+        yield Api(API.connect, PROXY)
     finally:
         kubectl("delete", "clusterrole,clusterrolebinding", NAME, "--ignore-not-found")
-        kubectl("delete", "namespace", NAMESPACE, "--wait=true", "--timeout=100s", limit=130)
-
-
-class OverSocket(http.client.HTTPConnection):
-    """HTTP over a Unix socket, which reaches into the cluster's network namespace from outside."""
-
-    def __init__(self, file: Path) -> None:
-        super().__init__("localhost", timeout=30)
-        self._file = file
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._file))
-
-
-@contextmanager
-def _proxy() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:  # the name of a socket has at most 107 characters
-        file = Path(folder, "proxy")
-        command = inside("kubectl", "proxy", f"--unix-socket={file}")
-        process = subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL)
-        try:
-            wait_for(file.is_socket, "kubectl proxy", 30)
-            yield file
-        finally:
-            os.killpg(process.pid, signal.SIGTERM)  # kubectl is a grandchild
-            process.wait()
+        kubectl("delete", "namespace", NAMESPACE, "--wait=false")

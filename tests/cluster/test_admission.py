@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.conftest import ROOT, Trainings, kubectl, training, wait_for
+from tests.cluster.conftest import ROOT, Trainings, temporary_namespace, training, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("admission")]
 SLEEP = ["sleep", "300"]
 
 
@@ -85,9 +85,11 @@ WRONG = [
 
 @pytest.fixture(scope="module")
 def namespace(cluster: None) -> Iterator[Trainings]:
-    out = Trainings("test-admission")
-    yield out
-    kubectl("delete", "namespace", "test-admission", "--wait=true", "--timeout=100s", limit=130)
+    """A namespace whose pods request more memory than any node has: they are created, but cost no CPU."""
+    limits = {"limits": [{"type": "Container", "defaultRequest": {"memory": "100Ti"}}]}
+    with temporary_namespace("admission") as created:
+        created.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "unschedulable"}, "spec": limits})
+        yield created
 
 
 @pytest.mark.parametrize(("path", "value", "said"), WRONG, ids=[f"{p}={v}"[:60] for p, v, _ in WRONG])
@@ -140,9 +142,9 @@ def begins(namespace: Trainings, manifest: dict[str, Any]) -> None:
     name = manifest["metadata"]["name"]
     assert "created" in namespace.apply(manifest)
     try:
-        wait_for(lambda: namespace.pods(name, "worker"), "the workers' pods", 60)
+        wait_for(lambda: namespace.pods(name, "worker"), "the workers' pods")
     finally:
-        namespace.kubectl("delete", "dt", name, "--cascade=foreground", "--timeout=60s")
+        namespace.kubectl("delete", "dt", name, "--cascade=foreground")
 
 
 def test_fields_are_explained(namespace: Trainings) -> None:

@@ -13,7 +13,7 @@ from paceline_operator.objects import credentials, labels, owned
 from paceline_operator.objects.pods import Subject
 from tests.cluster.conftest import Trainings, container_of, kubectl, training, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SECONDS, OLD = 1800.0, 1790.0 * 2 / 3  # of life; how old the first are: the operator begins to renew them at once
 FILE = "/var/run/paceline/tls/cert.pem"
 SCRIPT = f"""
@@ -53,7 +53,7 @@ def test_new_certificates_reach_pods_that_train(trainings: Trainings) -> None:
     made = old_secret(trainings.get("lasting"))
     kubectl("create", "-f", "-", text=json.dumps(made))
     trainings.kubectl("patch", "dt", "lasting", "--type=merge", "-p", '{"spec":{"runPolicy":{"suspend":false}}}')
-    wait_for(lambda: "renewed" in trainings.kubectl("logs", "lasting-worker-0", check=False), "new files in a pod", 400)
+    wait_for(lambda: "renewed" in trainings.kubectl("logs", "lasting-worker-0", check=False), "new files in a pod")
     status = trainings.wait("lasting")
     assert (status["phase"], status["restarts"]) == ("Succeeded", 0)
     name = labels.secret_name("lasting", trainings.get("lasting")["metadata"]["uid"])

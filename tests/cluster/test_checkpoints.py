@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import (
-    OWN,
-    PACED,
+    OWN_ONLY,
     ROOT,
     Trainings,
     checkpoint_volume,
@@ -20,6 +19,8 @@ from tests.cluster.conftest import (
     example,
     inside,
     kubectl,
+    once,
+    paced,
     wait_for,
 )
 from tests.cluster.test_training import evict, local_sha
@@ -27,8 +28,7 @@ from tests.cluster.test_trouble import explained, suspend
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NAME = "digits-checkpoint"
-OWN_ONLY = pytest.mark.skipif(not OWN, reason="it takes away a pod's network on the node, which it has to reach")
-_UNDISTURBED: dict[str, str] = {}
+EPOCHS = 6  # Tests share it, so that each undisturbed reference runs once.
 
 
 @pytest.fixture
@@ -37,12 +37,13 @@ def volume(trainings: Trainings) -> Iterator[None]:
         yield
 
 
-def a_training(epochs: int, steps: int, **checkpoint: Any) -> dict[str, Any]:
-    """The example with two workers, and its weights' SHA-256 in the log; 1.5 s an epoch, also on a busy machine."""
+def a_training(epochs: int, steps: int, servers: int = 1, **checkpoint: Any) -> dict[str, Any]:
+    """Return the example with two workers. An epoch takes at least 3 s, and worker 0 logs the weights' SHA-256."""
     manifest = example(NAME)
     manifest["spec"]["workers"]["replicas"] = 2
+    manifest["spec"]["parameterServer"]["replicas"] = servers
     container = container_of(manifest)
-    container["command"] = ["python", "-c", PACED, "--epochs", str(epochs), "--save", "weights.safetensors"]
+    container["command"] = ["python", "-c", paced(0.07), "--epochs", str(epochs), "--save", "weights.safetensors"]
     manifest["spec"]["checkpoint"] |= {"everySteps": steps} | checkpoint
     return manifest
 
@@ -62,10 +63,9 @@ def undisturbed(manifest: dict[str, Any], folder: Path) -> str:
     plain = deepcopy(manifest | {"spec": {k: v for k, v in manifest["spec"].items() if k != "checkpoint"}})
     command = container_of(plain)["command"]
     container_of(plain)["command"] = ["python", "-m", "paceline.examples.digits", *command[command.index("--epochs") :]]
-    key = json.dumps(plain, sort_keys=True)
-    if key not in _UNDISTURBED:
-        _UNDISTURBED[key] = local_sha(plain, folder)
-    return _UNDISTURBED[key]
+    spec = plain["spec"]
+    key = [spec.get("parameterServer", {}).get("strategy"), spec["workers"]["replicas"], container_of(plain)["command"]]
+    return once(folder, json.dumps(key), lambda: local_sha(plain, folder))
 
 
 def sha(trainings: Trainings) -> str:
@@ -90,12 +90,12 @@ def test_a_server_that_is_taken_in_the_middle_goes_on_to_the_same_weights(
     trainings: Trainings, volume: None, tmp_path: Path
 ) -> None:
     pod = "ps-0"
-    manifest = a_training(epochs=12, steps=40, resume="Never")
+    manifest = a_training(epochs=EPOCHS, steps=40, servers=2, resume="Never")
     trainings.apply(manifest)
-    before = wait_for(lambda: saved(trainings), "a checkpoint", 180)
+    before = wait_for(lambda: saved(trainings), "a checkpoint")
     trainings.kubectl("delete", "pod", f"{NAME}-{pod}", "--wait=false")
     trainings.until(NAME, attempt=1)
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (1, 0)
     went_on = status["checkpoint"]["resumedFrom"]
@@ -109,28 +109,29 @@ def test_a_server_that_is_taken_in_the_middle_goes_on_to_the_same_weights(
 
 
 KILL_SERVER = """
-import os, pathlib, signal
+import os, pathlib, signal, sys
 wanted = {b"PACELINE_ROLE=ps", b"PACELINE_ORDINAL=1"}
 for process in pathlib.Path("/proc").glob("[0-9]*"):
     try:
-        if wanted <= set((process / "environ").read_bytes().split(b"\\0")):
+        environment = (process / "environ").read_bytes()
+        if wanted <= set(environment.split(b"\\0")) and f".{sys.argv[1]}.svc".encode() in environment:
             os.kill(int(process.name), signal.SIGKILL)
     except OSError:
         pass  # it has ended
 """
 
 
-@pytest.mark.skipif(not OWN, reason="it kills the first process of a container, which only its node can")
+@OWN_ONLY
 def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
     trainings: Trainings, volume: None, tmp_path: Path
 ) -> None:
-    plain = a_training(epochs=12, steps=100_000, resume="Never")
+    plain = a_training(epochs=EPOCHS, steps=100_000, servers=2, resume="Never")
     manifest = deepcopy(plain)
     manifest["spec"]["parameterServer"]["replication"] = 1
     trainings.apply(manifest)
-    before = wait_for(lambda: max(0, trainings.status(NAME).get("step", 0) - 3), "the first steps", 180)
-    subprocess.run(inside(str(ROOT / ".venv/bin/python"), "-c", KILL_SERVER), check=True)
-    status = trainings.wait(NAME, 500)
+    before = wait_for(lambda: max(0, trainings.status(NAME).get("step", 0) - 3), "the first steps")
+    subprocess.run(inside(str(ROOT / ".venv/bin/python"), "-c", KILL_SERVER, trainings.namespace), check=True)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (1, 1)
     assert before <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
@@ -182,7 +183,7 @@ def unplugged(trainings: Trainings) -> None:
     [
         pytest.param(unplugged, 0, False, marks=[OWN_ONLY, pytest.mark.sweep]),
         pytest.param(unplugged, 0, True, marks=OWN_ONLY),
-        (taken_by_a_user, 0, False),
+        pytest.param(taken_by_a_user, 0, False, marks=pytest.mark.sweep),
         pytest.param(killed, 1, False, marks=pytest.mark.sweep),
         pytest.param(stopped, 1, False, marks=pytest.mark.sweep),
         (out_of_memory, 1, False),
@@ -194,16 +195,16 @@ def unplugged(trainings: Trainings) -> None:
 def test_a_worker_that_is_taken_goes_on_where_it_was(
     trainings: Trainings, volume: None, tmp_path: Path, take: Callable[[Trainings], None], counted: int, ring: bool
 ) -> None:
-    manifest = a_training(epochs=15, steps=100_000, resume="Never")
+    manifest = a_training(epochs=EPOCHS, steps=100_000, resume="Never")
     if ring:
         manifest = as_ring(manifest)
     if take is out_of_memory:
         container_of(manifest)["resources"] = {"limits": {"memory": "1Gi"}}
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps", 180)
+    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps")
     before = {p["metadata"]["name"]: p["metadata"]["uid"] for p in trainings.pods(NAME)}
     take(trainings)
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (0, counted), trainings.kubectl("get", "events")
     assert status["step"] == status["totalSteps"]
@@ -218,9 +219,9 @@ def test_a_worker_that_is_taken_goes_on_where_it_was(
 def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
     trainings: Trainings, volume: None, tmp_path: Path, deleted: bool
 ) -> None:
-    manifest, coordinator = as_ring(a_training(epochs=30, steps=100_000, resume="Never")), f"{NAME}-coordinator-0"
+    manifest, coordinator = as_ring(a_training(epochs=EPOCHS, steps=100_000, resume="Never")), f"{NAME}-coordinator-0"
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps", 180)
+    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps")
     before = {p["metadata"]["name"]: p["metadata"]["uid"] for p in trainings.pods(NAME)}
     if deleted:
         trainings.kubectl("delete", "pod", coordinator, "--wait=false")
@@ -228,10 +229,10 @@ def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
         killed(trainings, "coordinator-0")
     another = wait_for(
         lambda: {p["metadata"]["uid"] for p in trainings.pods(NAME, "coordinator")} - set(before.values()),
-        "another coordinator", 120,
+        "another coordinator",
     )  # fmt: skip
     assert len(another) == 1
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (0, 0 if deleted else 1)
     assert status["step"] == status["totalSteps"]
@@ -256,12 +257,12 @@ def test_a_worker_that_is_taken_after_its_end_has_lost_nothing(
 ) -> None:
     manifest = a_training(epochs=2, steps=100_000, resume="Never")
     container = container_of(manifest)
-    container["command"][2] = LINGERS + PACED
+    container["command"][2] = LINGERS + paced(0)
     trainings.apply(manifest)
-    wait_for(lambda: phases(trainings, "ps") == {"Succeeded"}, "the servers to end", 180)
+    wait_for(lambda: phases(trainings, "ps") == {"Succeeded"}, "the servers to end")
     assert trainings.status(NAME)["phase"] == "Running"
     take(trainings)
-    status = trainings.wait(NAME, 60)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (0, 0)
 
@@ -273,12 +274,12 @@ def drained(trainings: Trainings) -> None:
 
 
 def test_what_is_told_to_end_saves_first(trainings: Trainings, volume: None, tmp_path: Path) -> None:
-    manifest = a_training(epochs=20, steps=100_000, resume="Never")  # none but because of the signal
+    manifest = a_training(epochs=EPOCHS, steps=100_000, resume="Never")  # none but because of the signal
     trainings.apply(manifest)
-    before = wait_for(lambda: trainings.status(NAME).get("step", 0), "a step", 180)
+    before = wait_for(lambda: trainings.status(NAME).get("step", 0), "a step")
     drained(trainings)
     trainings.until(NAME, attempt=1)
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (1, 0)
     assert before <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
@@ -286,16 +287,16 @@ def test_what_is_told_to_end_saves_first(trainings: Trainings, volume: None, tmp
 
 
 def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, volume: None, tmp_path: Path) -> None:
-    manifest = a_training(epochs=12, steps=40, resume="Never")
+    manifest = a_training(epochs=EPOCHS, steps=40, resume="Never")
     trainings.apply(manifest)
-    before = wait_for(lambda: saved(trainings), "a checkpoint", 180)
+    before = wait_for(lambda: saved(trainings), "a checkpoint")
     suspend(trainings, NAME, True)
     status = trainings.until(NAME, phase="Suspended")
     assert f"which goes on from the checkpoint of step {status['checkpoint']['step']}" in status["message"]
     explained(status)
-    wait_for(lambda: not trainings.pods(NAME), "the pods to go", 60)
+    wait_for(lambda: not trainings.pods(NAME), "the pods to go")
     suspend(trainings, NAME, False)
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert status["checkpoint"]["resumedFrom"] >= before
     assert sha(trainings) == undisturbed(manifest, tmp_path)
@@ -310,13 +311,13 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
     ],
 )
 def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, volume: None, mode: str) -> None:
-    manifest = a_training(epochs=15, steps=100_000, resume="Never")
+    manifest = a_training(epochs=8, steps=100_000, resume="Never")
     if mode == "AllReduce":
         manifest = as_ring(manifest)
     else:
         manifest["spec"]["parameterServer"]["strategy"] = mode
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps", 180)
+    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps")
     for attempt, workers in enumerate((3, 1), start=1):
         before = trainings.status(NAME)["step"]
         trainings.kubectl("scale", "dt", NAME, f"--replicas={workers}")
@@ -324,37 +325,39 @@ def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, 
         explained({**status, "message": status["message"].replace("1 worker", "3 workers")})
         assert f"the training saves, ends, and goes on with {workers} worker" in status["message"]
         trainings.until(NAME, attempt=attempt)
-        status = wait_for(lambda: trains(trainings, attempt), "the workers to train", 180)  # noqa: B023 - of this round
+        status = wait_for(lambda: trains(trainings, attempt), "the workers to train")  # noqa: B023 - of this round
         assert len(trainings.pods(NAME, "worker")) == status["workers"]["desired"] == workers
         assert status["checkpoint"]["resumedFrom"] >= before, "it was saved first"
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"], status["scalings"]) == (2, 0, 2)
     assert status["step"] == status["totalSteps"] or mode == "Asynchronous"
     sha(trainings)
 
 
+@OWN_ONLY
+@pytest.mark.exclusive
 @pytest.mark.parametrize("ring", [pytest.param(False, marks=pytest.mark.sweep), True], ids=["servers", "ring"])
 def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     trainings: Trainings, volume: None, ring: bool
 ) -> None:
-    manifest = a_training(epochs=30, steps=100_000, resume="Never")
+    manifest = a_training(epochs=12, steps=100_000, resume="Never")
     manifest = as_ring(manifest) if ring else manifest
     first = f"{NAME}-coordinator-0" if ring else f"{NAME}-ps-0"
     manifest["spec"]["workers"] |= {"replicas": 3, "minReplicas": 2, "onLoss": "Continue"}
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps", 180)
+    wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps")
     kubectl("cordon", "node0")
     try:
         trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--grace-period=1", "--wait=false")
         said = "the others go on without it, until another is in its place"
-        wait_for(lambda: said in trainings.kubectl("logs", first), "the others to go on", 60)
-        before = wait_for(lambda: trainings.updates(first), "an answer", 30)
-        wait_for(lambda: trainings.updates(first) > before + 20, "updates without it", 60)
-        wait_for(lambda: trainings.status(NAME)["reason"] == "Unschedulable", "the reason", 60)
+        wait_for(lambda: said in trainings.kubectl("logs", first), "the others to go on")
+        before = wait_for(lambda: trainings.updates(first), "an answer")
+        wait_for(lambda: trainings.updates(first) > before + 20, "updates without it")
+        wait_for(lambda: trainings.status(NAME)["reason"] == "Unschedulable", "the reason")
     finally:
         kubectl("uncordon", "node0")
-    status = trainings.wait(NAME, 500)
+    status = trainings.wait(NAME)
     assert (status["phase"], status["attempt"], status["restarts"]) == ("Succeeded", 0, 0), status
     log = trainings.kubectl("logs", f"{NAME}-worker-1")
     assert "worker-1 goes on where it was lost" in log
@@ -369,31 +372,31 @@ def trains(trainings: Trainings, attempt: int) -> dict[str, Any] | None:
 def test_a_new_training_of_the_name_goes_on_if_it_is_asked_to_and_else_keeps_its_hands_off(
     trainings: Trainings, volume: None, tmp_path: Path
 ) -> None:
-    manifest = a_training(epochs=8, steps=50)
+    manifest = a_training(epochs=3, steps=50)
     trainings.apply(manifest)
-    first = trainings.wait(NAME, 400)
+    first = trainings.wait(NAME)
     assert first["phase"] == "Succeeded", first
     assert "resumedFrom" not in first["checkpoint"], "there was nothing to go on from"
     wanted = undisturbed(manifest, tmp_path)
     assert sha(trainings) == wanted
-    again(trainings, a_training(epochs=8, steps=50, resume="Never"))
-    refused = trainings.wait(NAME, 400)
+    again(trainings, a_training(epochs=3, steps=50, resume="Never"))
+    refused = trainings.wait(NAME)
     assert (refused["phase"], refused["reason"]) == ("Failed", "ScriptFailed")
     assert f"/checkpoints/{NAME} has checkpoints of another run" in refused["message"]
     explained(refused)
     again(trainings, manifest)
-    status = trainings.wait(NAME, 400)
+    status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert status["checkpoint"]["resumedFrom"] == first["checkpoint"]["step"] > 0
     assert sha(trainings) == wanted
-    again(trainings, a_training(epochs=12, steps=50))
-    longer = trainings.wait(NAME, 400)
+    again(trainings, a_training(epochs=4, steps=50))
+    longer = trainings.wait(NAME)
     assert longer["phase"] == "Succeeded", longer
     assert longer["step"] == longer["totalSteps"] > status["step"]
 
 
 def again(trainings: Trainings, manifest: dict[str, Any]) -> None:
-    trainings.kubectl("delete", "dt", NAME, "--cascade=foreground", "--timeout=60s")
+    trainings.kubectl("delete", "dt", NAME, "--cascade=foreground")
     trainings.apply(manifest)
 
 
@@ -401,6 +404,6 @@ def test_a_folder_that_is_on_no_volume_is_refused_in_words(trainings: Trainings)
     manifest = example(NAME)
     del manifest["spec"]["parameterServer"]["template"]
     trainings.apply(manifest)
-    status = trainings.wait(NAME, 30)
+    status = trainings.wait(NAME)
     assert (status["phase"], status["reason"]) == ("Failed", "InvalidSpec")
     explained(status)

@@ -11,8 +11,7 @@ import yaml
 from tests.charts.test_monitoring import snippet
 from tests.cluster.conftest import (
     HOME,
-    OWN,
-    PACED,
+    OWN_ONLY,
     ROOT,
     SETTINGS,
     SYSTEM,
@@ -23,10 +22,12 @@ from tests.cluster.conftest import (
     inside,
     install,
     kubectl,
+    paced,
+    temporary_namespace,
     wait_for,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("documented-commands"), OWN_ONLY]
 RUNBOOKS = sorted((ROOT / "docs/runbooks").glob("Paceline*.md"))
 NAME = "digits-checkpoint"
 OTHERS = "registry.example.com/team"
@@ -76,9 +77,8 @@ def run(typed: list[str], namespace: str, folder: Path = ROOT) -> str:
 @pytest.fixture(scope="module")
 def prometheus_operator(cluster: None) -> Iterator[None]:
     """Its definitions, and a Prometheus as kube-prometheus-stack has it."""
-    if not OWN:
-        pytest.skip("brings definitions into the tests' own cluster")
-    definitions = ("-f", str(HOME / "definitions"))
+    kinds = ("podmonitors", "servicemonitors", "prometheusrules", "prometheuses")
+    definitions = [f"--filename={HOME}/definitions/monitoring.coreos.com_{kind}.yaml" for kind in kinds]
     kubectl("apply", "--server-side", *definitions)
     kubectl("wait", "--for=condition=Established", *definitions)
     try:
@@ -91,16 +91,13 @@ def prometheus_operator(cluster: None) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def running(prometheus_operator: None) -> Iterator[str]:
     """The namespace of a training that takes minutes, and has a checkpoint."""
-    trainings, manifest = Trainings("test-runbooks"), example(NAME)
-    container_of(manifest)["command"] = ["python", "-c", PACED.replace("0.03", "2")]
+    manifest = example(NAME)
+    container_of(manifest)["command"] = ["python", "-c", paced(2)]
     manifest["spec"]["checkpoint"]["everySteps"] = 2
-    try:
-        with checkpoint_volume(trainings):
-            trainings.apply(manifest)
-            wait_for(lambda: trainings.status(NAME).get("checkpoint", {}).get("step"), "a checkpoint", 180)
-            yield trainings.namespace
-    finally:
-        kubectl("delete", "namespace", trainings.namespace, "--wait=true", "--timeout=100s", limit=130)
+    with temporary_namespace("runbooks") as trainings, checkpoint_volume(trainings):
+        trainings.apply(manifest)
+        wait_for(lambda: trainings.status(NAME).get("checkpoint", {}).get("step"), "a checkpoint")
+        yield trainings.namespace
 
 
 @pytest.mark.parametrize("page", [page for page in RUNBOOKS if lines(page)], ids=lambda p: p.stem)
@@ -123,6 +120,7 @@ def test_how_to_take_a_training_away(running: str) -> None:
     assert f"{NAME} condition met" in said, said
 
 
+@pytest.mark.exclusive
 def test_monitoring_with_the_prometheus_operator(prometheus_operator: None, tmp_path: Path) -> None:
     (tmp_path / "charts").symlink_to(ROOT / "charts")
     (tmp_path / "values.yaml").write_text(yaml.safe_dump(snippet("values", "prometheus-operator")))
@@ -136,13 +134,14 @@ def test_monitoring_with_the_prometheus_operator(prometheus_operator: None, tmp_
         install(SETTINGS)
 
 
+@pytest.mark.exclusive
+@pytest.mark.scalable  # The sweep runs it with the full trainer image.
+@pytest.mark.timeout(1800)
 def test_from_images_to_a_finished_training(trainings: Trainings) -> None:
     """With the images of this project's names, and with the same under others."""
-    if not OWN:
-        pytest.skip("builds images, and installs the chart anew")
     typed = lines(ROOT / "docs/kubernetes.md")
     for line in (line for line in typed if "make images" in line):
-        made = line.replace("make images", "tests/cluster/start images")  # the same, with this machine's base image
+        made = line.replace("make images", "tests/cluster/images build")  # the same, with this machine's base image
         subprocess.run(["bash", "-c", made], cwd=ROOT, check=True, timeout=600)
     for name in ("operator", "trainer"):  # there is no registry to push them to
         tagged = (f"localhost/paceline/{name}:0.1.0", f"{OTHERS}/{name}:0.1.0")

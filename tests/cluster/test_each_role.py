@@ -32,7 +32,7 @@ ROWS = [
 
 def within_a_gibibyte(mode: str) -> dict[str, Any]:
     """A training of which each pod can run out of memory."""
-    manifest = a_training(epochs=15, steps=40, resume="Never")
+    manifest = a_training(epochs=15, steps=40, servers=2, resume="Never")
     servers = manifest["spec"]["parameterServer"]
     for container in (container_of(manifest), *servers["template"]["spec"]["containers"]):
         container["resources"] = {"limits": {"memory": "1Gi"}}
@@ -49,9 +49,9 @@ def test_the_training_ends_right(trainings: Trainings, tmp_path: Path, mode: str
     manifest, all_begin_anew = within_a_gibibyte(mode), replica.startswith("ps")
     with checkpoint_volume(trainings):
         trainings.apply(manifest)
-        before = wait_for(lambda: saved(trainings), "a checkpoint", 180)
+        before = wait_for(lambda: saved(trainings), "a checkpoint")
         take(trainings, replica)
-        status = trainings.wait(NAME, 500)
+        status = trainings.wait(NAME)
         assert status["phase"] == "Succeeded", status
         assert [it["replica"] for it in status["failures"]] == [replica], status
         assert (status["attempt"], status["restarts"]) == (all_begin_anew, take is not taken_by_a_user), status

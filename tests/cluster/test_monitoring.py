@@ -19,7 +19,7 @@ from tests.charts.test_chart import CHART
 from tests.charts.test_monitoring import snippet
 from tests.cluster import monitoring
 from tests.cluster.conftest import (
-    OWN,
+    OWN_ONLY,
     ROOT,
     SETTINGS,
     SYSTEM,
@@ -27,6 +27,8 @@ from tests.cluster.conftest import (
     inside,
     install,
     kubectl,
+    operator_pods,
+    temporary_namespace,
     training,
     wait_for,
 )
@@ -35,7 +37,7 @@ from tests.observability.drawing import PICTURES, Page
 from tests.observability.prometheus import Api
 from tests.observability.runs import SLOW, SLOW_BY_ITSELF, WORKERS, script
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.exclusive, OWN_ONLY]
 MODES = {"waits": "Synchronous", "goes-on": "Asynchronous", "ring": "AllReduce"}
 ROUNDS = ("waits", "ring")
 PLACE = ("namespace", "pod", "node")
@@ -65,19 +67,18 @@ class Watched:
 @pytest.fixture(scope="module")
 def watched(cluster: None) -> Iterator[Watched]:
     """A training in each mode with a slow worker, and the monitoring of the page."""
-    if not OWN:
-        pytest.skip("loads an image into the tests' own cluster")
     monitoring.load_image()
-    install(SETTINGS | snippet("values", "metrics.from"))
-    trainings, since = Trainings("test-monitoring"), time.time()
+    since = time.time()
     try:
-        for name, mode in MODES.items():
-            trainings.apply(training(name, ["python", "-c", script(late=SLOW_BY_ITSELF)], WORKERS, strategy=mode))
-        with monitoring.prometheus() as api:
+        with temporary_namespace("monitoring") as trainings:
+            for name, mode in MODES.items():
+                trainings.apply(training(name, ["python", "-c", script(late=SLOW_BY_ITSELF)], WORKERS, strategy=mode))
+            wait_for(lambda: all(trainings.pods(name) for name in MODES), "pods")
+            install(SETTINGS | snippet("values", "metrics.from"))
             wait_for(lambda: all(_steps(trainings, name) > 20 for name in MODES), "all trainings to make steps", 600)
-            yield Watched(api, trainings, since)
+            with monitoring.prometheus() as api:
+                yield Watched(api, trainings, since)
     finally:
-        kubectl("delete", "namespace", trainings.namespace, "--wait=true", "--timeout=100s", limit=130)
         install(SETTINGS)
 
 
@@ -89,6 +90,19 @@ def labels_of(pod: dict[str, Any]) -> tuple[str, ...]:
     return pod["metadata"]["namespace"], pod["metadata"]["name"], pod["spec"]["nodeName"]
 
 
+def test_a_running_training_lets_in_whom_the_upgraded_chart_names(watched: Watched) -> None:
+    peers = ("get", "networkpolicy", "waits", "-o", "jsonpath={.spec.ingress[1].from}")
+    wait_for(lambda: "prometheus" in watched.trainings.kubectl(*peers), "the new peer")
+
+
+def test_promtool_accepts_what_the_operator_exports(watched: Watched) -> None:
+    (pod,) = operator_pods()
+    page = kubectl("get", "--raw", f"/api/v1/namespaces/{SYSTEM}/pods/{pod['metadata']['name']}:8080/proxy/metrics")
+    assert 'training="waits"' in page
+    done = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
 def test_every_process_is_found_with_namespace_pod_and_node(watched: Watched) -> None:
     wanted = {labels_of(pod) for name in MODES for pod in watched.trainings.pods(name)}
     assert len(wanted) == len(MODES) * (WORKERS + 1)
@@ -98,20 +112,22 @@ def test_every_process_is_found_with_namespace_pod_and_node(watched: Watched) ->
         assert all(set(labels) == {"__name__", "instance", "job", *PLACE} for labels, _ in up)
         return {tuple(labels[name] for name in PLACE) for labels, _ in up}
 
-    wait_for(lambda: seen() == wanted, "every process to be scraped", 30)
+    wait_for(lambda: seen() == wanted, "every process to be scraped")
 
 
 def test_the_operator_is_found(watched: Watched) -> None:
-    ((labels, up),) = wait_for(lambda: watched.api.ask('up{job="paceline-operator"} == 1'), "the operator", 30)
+    ((labels, up),) = wait_for(lambda: watched.api.ask('up{job="paceline-operator"} == 1'), "the operator")
     assert up == 1
     assert labels["namespace"] == SYSTEM
     assert labels["pod"].startswith("paceline-")
 
 
 def test_what_the_operator_says_of_a_training_carries_the_trainings_namespace(watched: Watched) -> None:
-    said = watched.api.ask('paceline_training_phase{job="paceline-operator",phase="Running"} == 1')
-    ours = {labels["training"] for labels, _ in said if labels["namespace"] == watched.trainings.namespace}
-    assert ours == set(MODES)
+    def running() -> set[str]:
+        said = watched.api.ask('paceline_training_phase{job="paceline-operator",phase="Running"} == 1')
+        return {labels["training"] for labels, _ in said if labels["namespace"] == watched.trainings.namespace}
+
+    wait_for(lambda: running() == set(MODES), "the operator's series of every training")
     assert watched.api.ask('{exported_namespace!=""}') == []
 
 
@@ -120,7 +136,7 @@ def test_every_query_about_a_training_has_an_answer(watched: Watched, name: str)
     def wanted(presence: Presence) -> bool:
         return MODES[name] in presence.modes or (presence is Presence.STRAGGLER and name in ROUNDS)
 
-    grafana.until_answered(lambda: watched.training(name).unanswered(wanted), 90)
+    grafana.until_answered(lambda: watched.training(name).unanswered(wanted))
 
 
 @pytest.mark.parametrize("name", ["fleet", "operator"])

@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.conftest import Trainings, training
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SCRIPT = """
 import os, time, torch, paceline
 torch.manual_seed(0)
@@ -25,8 +25,8 @@ for step in range(1, 600):
 def test_another_pod_takes_its_place(trainings: Trainings) -> None:
     """The first pod, made within 20 s of the beginning, computes nonsense 25 s after its own; a later one is well."""
     trainings.apply(training("odd", ["python", "-c", SCRIPT], workers=2, strategy="Asynchronous"))
-    trainings.until("odd", reason="Training", limit=120)
-    status = trainings.wait("odd", 280)
+    trainings.until("odd", reason="Training")
+    status = trainings.wait("odd")
     assert (status["phase"], status["attempt"]) == ("Succeeded", 0)
     assert status["restartsByReason"] == {"worker": {"quarantine": 1}}
     (told,) = (c for c in status["conditions"] if c["type"] == "Quarantined")

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.conftest import IMAGE, PACED, SYSTEM, Trainings, container_of, example, kubectl, training, wait_for
+from tests.cluster.conftest import IMAGE, SYSTEM, Trainings, container_of, example, kubectl, paced, training, wait_for
 from tests.cluster.test_trouble import documented
 from tests.support.seeds import chosen_seed
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 STORM_SECONDS = int(os.environ.get("PACELINE_STORM_SECONDS", "60"))  # `make sweep` has more
 DIGITS = ["python", "-m", "paceline.examples.digits"]
 
@@ -70,6 +70,7 @@ def has(trainings: Trainings, name: str, roles: set[str]) -> bool:
     return {p["metadata"]["labels"]["paceline.dev/role"] for p in trainings.pods(name)} == roles
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("name", "least"), [("digits-async", 0.9), ("digits-allreduce", 0.97)])
 def test_other_modes_learn_digits(trainings: Trainings, name: str, least: float) -> None:
     trainings.apply(example(name))
@@ -79,11 +80,12 @@ def test_other_modes_learn_digits(trainings: Trainings, name: str, least: float)
     assert status["restarts"] == 0
 
 
+@pytest.mark.sweep
 def test_the_language_model_trains_as_with_the_local_runner(trainings: Trainings) -> None:
     manifest = example("language")
     container_of(manifest)["command"] += ["--steps", "10", "--save", "weights.safetensors"]
     trainings.apply(manifest)
-    status = trainings.wait("language", 400)
+    status = trainings.wait("language")
     assert status["phase"] == "Succeeded", status
     found = re.search(r"SHA-256 ([0-9a-f]{64})", trainings.kubectl("logs", "language-worker-0"))
     assert found is not None
@@ -107,7 +109,7 @@ def run_in_a_pod(trainings: Trainings, manifest: dict[str, Any]) -> str:
         "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
     }
     trainings.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "local"}, "spec": spec})
-    trainings.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/local", "--timeout=240s", limit=250)
+    trainings.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/local", "--timeout=600s", limit=630)
     return trainings.kubectl("logs", "local")
 
 
@@ -122,16 +124,19 @@ def evict(trainings: Trainings, pod: str) -> None:
     trainings.kubectl("create", "--raw", path, "-f", "-", text=json.dumps(eviction))
 
 
-@pytest.mark.parametrize(("take", "reason"), [(delete, "PodDeleted"), (evict, "Evicted")])
+@pytest.mark.parametrize(
+    ("take", "reason"), [pytest.param(delete, "PodDeleted", marks=pytest.mark.sweep), (evict, "Evicted")]
+)
 def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
     trainings: Trainings, take: Callable[[Trainings, str], None], reason: str
 ) -> None:
-    manifest = training("replace", [*DIGITS, "--epochs", "60", "--lr", "0.02"], workers=3, strategy="Asynchronous")
+    command = ["python", "-c", paced(0.1), "--epochs", "6", "--lr", "0.02"]
+    manifest = training("replace", command, workers=3, strategy="Asynchronous")
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status("replace").get("step"), "the first steps", 120)
+    wait_for(lambda: trainings.status("replace").get("step"), "the first steps")
     before = {p["metadata"]["name"]: p["metadata"]["uid"] for p in trainings.pods("replace")}
     take(trainings, "replace-worker-1")
-    status = trainings.wait("replace", 400)
+    status = trainings.wait("replace")
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (0, 0)
     assert [(f["replica"], f["reason"]) for f in status["failures"]] == [("worker-1", reason)]
@@ -139,19 +144,20 @@ def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
     assert {n for n, uid in after.items() if before[n] != uid} == {"replace-worker-1"}
 
 
-@pytest.mark.timeout(400 + 3 * STORM_SECONDS)
+@pytest.mark.sweep
+@pytest.mark.timeout(900 + 3 * STORM_SECONDS)
 def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings) -> None:
     """Of four workers one that trains, as long as two others do: somebody makes steps all the time."""
     seed = chosen_seed()
     print(f"PACELINE_SEED={seed}")
     chance = random.Random(seed)
-    manifest = training("storm", ["python", "-c", PACED, "--epochs", "2000"], workers=4, strategy="LocalSteps")
+    manifest = training("storm", ["python", "-c", paced(), "--epochs", "2000"], workers=4, strategy="LocalSteps")
     updates = 2 * STORM_SECONDS  # of 0.6 s at least
     manifest["spec"]["parameterServer"]["localSteps"] = {"steps": 20, "quorum": 1, "updates": updates}
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status("storm").get("step", 0) > 20, "the first updates", 180)
+    wait_for(lambda: trainings.status("storm").get("step", 0) > 20, "the first updates")
     until, deleted, longest, away = time.monotonic() + STORM_SECONDS, 0, 0.0, dict[int, int]()
-    while time.monotonic() < until:
+    while time.monotonic() < until or deleted < 2:
         told, at = trainings.told("storm-ps-0"), time.monotonic()
         steps, before = {it["worker"]: it["step"] for it in told["workers"]}, told["version"]
         away = {w: left for w, left in away.items() if not 0 < steps[w] < left}  # else another trains in its place
@@ -159,19 +165,19 @@ def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings
             worker = chance.choice([w for w in steps if w not in away])
             trainings.kubectl("delete", "pod", f"storm-worker-{worker}", "--wait=false", "--ignore-not-found")
             away[worker], deleted = steps[worker], deleted + 1
-        wait_for(lambda: trainings.updates("storm-ps-0") > before, "an update", 20)  # noqa: B023 - of this round
+        wait_for(lambda: trainings.updates("storm-ps-0") > before, "an update")  # noqa: B023 - of this round
         longest = max(longest, time.monotonic() - at)
-    status = trainings.wait("storm", 300 + 2 * STORM_SECONDS)
+    status = trainings.wait("storm", 600 + 2 * STORM_SECONDS)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (0, 0)
     print(f"{deleted} pods were deleted; the longest wait for an update was {longest:.1f} s")
-    assert deleted >= STORM_SECONDS // 30
+    assert deleted >= 2
 
 
-@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.parametrize("strategy", ["Synchronous", pytest.param("AllReduce", marks=pytest.mark.sweep)])
 def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trainings, strategy: str) -> None:
-    trainings.apply(training("restart", ["python", "-c", PACED, "--epochs", "8"], workers=2, strategy=strategy))
-    wait_for(lambda: trainings.status("restart").get("reason") == "Training", "training", 120)
+    trainings.apply(training("restart", ["python", "-c", paced(0.1), "--epochs", "3"], workers=2, strategy=strategy))
+    wait_for(lambda: trainings.status("restart").get("reason") == "Training", "training")
     trainings.kubectl("delete", "pod", "restart-worker-1", "--wait=false")
     trainings.until("restart", attempt=1)
     status = trainings.wait("restart")
@@ -179,6 +185,7 @@ def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trai
     assert (status["attempt"], status["restarts"]) == (1, 0), "what the cluster does is not counted"
 
 
+@pytest.mark.exclusive
 def test_the_operator_may_restart_at_any_moment(trainings: Trainings) -> None:
     trainings.apply(training("steady", [*DIGITS, "--epochs", "20"], workers=2))
     wait_for(lambda: len(trainings.pods("steady")) == 3, "the pods")

@@ -5,26 +5,26 @@ Each message is in docs/troubleshooting.md, word for word but for names and numb
 
 import json
 import re
+import subprocess
 from typing import Any
 
 import pytest
 
 from tests.cluster.conftest import (
     IMAGE,
+    OWN_ONLY,
     ROOT,
-    SETTINGS,
     Trainings,
     container_of,
     inside,
-    install,
     kubectl,
     training,
     wait_for,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 DIGITS = ["python", "-m", "paceline.examples.digits"]
-SLEEP = ["sleep", "300"]
+SLEEP = ["sleep", "3600"]
 
 
 def documented(trainings: Trainings, name: str) -> None:
@@ -33,10 +33,10 @@ def documented(trainings: Trainings, name: str) -> None:
     explained(status)
     page = {shown(each) for each in (ROOT / "docs/troubleshooting.md").read_text().splitlines()}
     line = lambda: shown(trainings.kubectl("get", "dt", name, "--no-headers"))  # noqa: E731
-    wait_for(lambda: line() in page, "a line of docs/troubleshooting.md when every pod has ended", 10)
+    wait_for(lambda: line() in page, "a line of docs/troubleshooting.md when every pod has ended")
     describe = lambda: " ".join(trainings.kubectl("describe", "dt", name).split())  # noqa: E731
     assert " ".join(status["message"].split()) in describe()
-    wait_for(lambda: re.search(rf"Events: .*(Normal|Warning) {status['reason']} ", describe()), "the event", 10)
+    wait_for(lambda: re.search(rf"Events: .*(Normal|Warning) {status['reason']} ", describe()), "the event")
 
 
 def explained(status: dict[str, Any]) -> None:
@@ -91,7 +91,7 @@ def test_a_script_that_fails_twice_and_then_works(trainings: Trainings) -> None:
     pod = manifest["spec"]["workers"]["template"]["spec"]
     pod |= {"containers": [*pod["containers"], holds], "terminationGracePeriodSeconds": 300}
     trainings.apply(manifest)
-    trainings.until("third", 60, phase="Restarting")
+    trainings.until("third", phase="Restarting")
     documented(trainings, "third")
     trainings.kubectl("delete", "pod", "third-worker-0", "--grace-period=1", "--wait=false")
     status = trainings.wait("third")
@@ -104,7 +104,7 @@ def test_an_image_that_does_not_exist(trainings: Trainings) -> None:
     container_of(manifest)["image"] = "127.0.0.1:1/team/missing:1"  # refused at once, in the same words everywhere
     trainings.apply(manifest)
     both = "ps-0, worker-0: Back-off pulling image"  # between two tries, which is most of the time
-    wait_for(lambda: trainings.status("image").get("message", "").startswith(both), "the reason", 180)
+    wait_for(lambda: trainings.status("image").get("message", "").startswith(both), "the reason")
     documented(trainings, "image")
 
 
@@ -112,7 +112,7 @@ def test_a_pod_that_cannot_be_scheduled(trainings: Trainings) -> None:
     manifest = training("large", DIGITS, workers=2)
     container_of(manifest)["resources"] = {"requests": {"cpu": "500"}}
     trainings.apply(manifest)
-    status = trainings.until("large", 30, reason="Unschedulable")
+    status = trainings.until("large", reason="Unschedulable")
     assert "Insufficient cpu" in status["message"]
     documented(trainings, "large")
 
@@ -122,7 +122,7 @@ def test_a_volume_that_is_not_there(trainings: Trainings) -> None:
     container_of(manifest)["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     manifest["spec"]["workers"]["template"]["spec"]["volumes"] = [{"name": "data", "configMap": {"name": "missing"}}]
     trainings.apply(manifest)
-    status = trainings.until("volume", 30, reason="FailedMount")
+    status = trainings.until("volume", reason="FailedMount")
     assert 'configmap "missing" not found' in status["message"]
     documented(trainings, "volume")
 
@@ -144,14 +144,14 @@ def test_a_sidecar_that_runs_on(trainings: Trainings) -> None:
     pod["terminationGracePeriodSeconds"] = 1
     trainings.apply(manifest)
     assert trainings.wait("sidecar")["phase"] == "Succeeded"
-    wait_for(lambda: not trainings.pods("sidecar"), "the pods, which still run, to be removed", 60)
+    wait_for(lambda: not trainings.pods("sidecar"), "the pods, which still run, to be removed")
     assert trainings.status("sidecar")["workers"]["summary"] == "2/2"
 
 
 def test_a_name_that_is_taken(trainings: Trainings) -> None:
     trainings.kubectl("create", "service", "clusterip", "taken", "--tcp=80")
     trainings.apply(training("taken", SLEEP))
-    trainings.until("taken", 30, reason="NameTaken")
+    trainings.until("taken", reason="NameTaken")
     documented(trainings, "taken")
     header, row = trainings.kubectl("get", "dt", "taken").splitlines()
     page = (ROOT / "docs/kubernetes.md").read_text()
@@ -161,19 +161,7 @@ def test_a_name_that_is_taken(trainings: Trainings) -> None:
     service = json.loads(trainings.kubectl("get", "service", "taken", "-o", "json"))
     assert "ownerReferences" not in service["metadata"]
     trainings.kubectl("delete", "service", "taken")
-    wait_for(lambda: trainings.pods("taken"), "the pods", 60)
-
-
-def test_who_reaches_the_metrics_of_a_running_training_follows_the_chart(trainings: Trainings) -> None:
-    trainings.apply(training("watched", SLEEP))
-    wait_for(lambda: trainings.pods("watched"), "pods")
-    peers = "jsonpath={.spec.ingress[1].from}"
-    try:
-        install(SETTINGS | {"metrics": {"from": [{"podSelector": {"matchLabels": {"app": "prometheus"}}}]}})
-        there = lambda: "prometheus" in trainings.kubectl("get", "networkpolicy", "watched", "-o", peers)  # noqa: E731
-        wait_for(there, "the new peer", 60)
-    finally:
-        install(SETTINGS)
+    wait_for(lambda: trainings.pods("taken"), "the pods")
 
 
 def test_a_worker_that_runs_out_of_memory(trainings: Trainings) -> None:
@@ -203,10 +191,10 @@ def test_a_script_that_never_joins(trainings: Trainings) -> None:
 
 def test_a_deadline_that_passes(trainings: Trainings) -> None:
     trainings.apply(training("late", SLEEP, activeDeadlineSeconds=5))
-    status = trainings.wait("late", 60)
+    status = trainings.wait("late")
     assert (status["phase"], status["reason"]) == ("Failed", "DeadlineExceeded")
-    wait_for(lambda: not trainings.pods("late"), "the running pods to be removed", 60)
-    wait_for(lambda: trainings.status("late")["workers"]["summary"] == "0/1", "the worker not to be counted", 15)
+    wait_for(lambda: not trainings.pods("late"), "the running pods to be removed")
+    wait_for(lambda: trainings.status("late")["workers"]["summary"] == "0/1", "the worker not to be counted")
     documented(trainings, "late")
 
 
@@ -218,7 +206,7 @@ def test_a_training_that_is_suspended_and_resumed(trainings: Trainings) -> None:
     suspend(trainings, "pause", False)
     wait_for(lambda: trainings.pods("pause"), "pods")
     suspend(trainings, "pause", True)
-    wait_for(lambda: not trainings.pods("pause"), "the pods to go", 60)
+    wait_for(lambda: not trainings.pods("pause"), "the pods to go")
     suspend(trainings, "pause", False)
     assert trainings.wait("pause")["phase"] == "Succeeded"
 
@@ -229,18 +217,20 @@ def suspend(trainings: Trainings, name: str, value: bool) -> None:
 
 
 def test_a_finished_training_is_deleted_after_its_time(trainings: Trainings) -> None:
-    trainings.apply(training("short", [*DIGITS, "--epochs", "1"], ttlSecondsAfterFinished=10))
+    trainings.apply(training("short", [*DIGITS, "--epochs", "1"], ttlSecondsAfterFinished=3600))
     trainings.wait("short")
     documented(trainings, "short")
-    wait_for(lambda: "not found" in trainings.kubectl("get", "dt", "short", check=False), "its deletion", 30)
-    wait_for(lambda: not trainings.pods("short"), "its pods to go", 60)
+    patch = json.dumps({"spec": {"runPolicy": {"ttlSecondsAfterFinished": 10}}})
+    trainings.kubectl("patch", "dt", "short", "--type=merge", "-p", patch)
+    wait_for(lambda: "not found" in trainings.kubectl("get", "dt", "short", check=False), "its deletion")
+    wait_for(lambda: not trainings.pods("short"), "its pods to go")
 
 
 def test_a_running_training_takes_a_new_deadline(trainings: Trainings) -> None:
     trainings.apply(training("soon", SLEEP))
     wait_for(lambda: trainings.pods("soon"), "pods")
     trainings.kubectl("patch", "dt", "soon", "--type=merge", "-p", '{"spec":{"runPolicy":{"activeDeadlineSeconds":1}}}')
-    assert trainings.wait("soon", 60)["reason"] == "DeadlineExceeded"
+    assert trainings.wait("soon")["reason"] == "DeadlineExceeded"
 
 
 def test_a_training_that_another_controller_manages_is_left_alone(trainings: Trainings) -> None:
@@ -255,13 +245,13 @@ def test_what_only_the_operator_can_find_wrong_is_told_and_can_be_seen(trainings
     manifest = training("reserved", SLEEP)
     container_of(manifest)["env"] = [{"name": "PACELINE_ROLE", "value": "boss"}]
     trainings.apply(manifest)
-    status = trainings.wait("reserved", 30)
+    status = trainings.wait("reserved")
     assert status["reason"] == "InvalidSpec"
     documented(trainings, "reserved")
     manifest = training("bad-pod", SLEEP)
     manifest["spec"]["workers"]["template"]["spec"]["priorityClassName"] = "no-such-class"
     trainings.apply(manifest)
-    wait_for(lambda: trainings.status("bad-pod").get("reason") in ("PodRefused", "InvalidSpec"), "a condition", 30)
+    wait_for(lambda: trainings.status("bad-pod").get("reason") in ("PodRefused", "InvalidSpec"), "a condition")
     assert "no-such-class" in trainings.status("bad-pod")["message"]
     documented(trainings, "bad-pod")
     manifest = training("newer", SLEEP)
@@ -269,8 +259,8 @@ def test_what_only_the_operator_can_find_wrong_is_told_and_can_be_seen(trainings
         {"name": "example.com/it", "priority": 1}
     ]  # 1.37
     trainings.apply(manifest)
-    assert 'unknown field "spec.evictionResponders"' in trainings.wait("newer", 30)["message"]
-    wait_for(lambda: not trainings.pods("newer"), "the pods that could be made to be removed", 60)
+    assert 'unknown field "spec.evictionResponders"' in trainings.wait("newer")["message"]
+    wait_for(lambda: not trainings.pods("newer"), "the pods that could be made to be removed")
 
 
 def test_what_people_take_away_or_change_is_made_again(trainings: Trainings) -> None:
@@ -287,8 +277,8 @@ def test_what_people_take_away_or_change_is_made_again(trainings: Trainings) -> 
     for name in names:
         selector = f'{{"paceline.dev/training":"{name}"}}'
         service = lambda: trainings.kubectl("get", "service", name, "-o", own, check=False)  # noqa: B023, E731
-        wait_for(lambda: service() == selector, "its Service", 100)  # noqa: B023
-        wait_for(lambda: trainings.kubectl(*policy, name, check=False) == before[name][0], "its policy", 10)  # noqa: B023
+        wait_for(lambda: service() == selector, "its Service")  # noqa: B023
+        wait_for(lambda: trainings.kubectl(*policy, name, check=False) == before[name][0], "its policy")  # noqa: B023
         assert [pod["metadata"]["uid"] for pod in trainings.pods(name)] == before[name][1]
 
 
@@ -298,21 +288,21 @@ def test_gpus_are_passed_on_counted_and_waited_for(trainings: Trainings) -> None
     kubectl("patch", node, "--subresource=status", "--type=json", "-p", patch)
     try:
         free = "jsonpath={.status.allocatable.nvidia\\.com/gpu}"  # the kubelet works it out from the capacity
-        wait_for(lambda: kubectl("get", node, "-o", free).strip() == "8", "GPUs that can be had", 60)
+        wait_for(lambda: kubectl("get", node, "-o", free).strip() == "8", "GPUs that can be had")
         manifest = training("gpus", SLEEP, workers=9)
         container_of(manifest)["resources"] = {"limits": {"nvidia.com/gpu": 1}}
         trainings.apply(manifest)
         only_one = re.compile(r"^worker-\d: .*Insufficient nvidia.com/gpu")
         told = lambda: only_one.search(trainings.status("gpus").get("message", ""))  # noqa: E731
-        wait_for(told, "the ninth alone to wait", 60)
-        wait_for(lambda: trainings.status("gpus")["workers"]["summary"] == "8/9", "the others to run", 60)
+        wait_for(told, "the ninth alone to wait")
+        wait_for(lambda: trainings.status("gpus")["workers"]["summary"] == "8/9", "the others to run")
         documented(trainings, "gpus")
-        trainings.kubectl("delete", "dt", "gpus", "--cascade=foreground", "--timeout=60s")
+        trainings.kubectl("delete", "dt", "gpus", "--cascade=foreground")
         check = 'echo "ranks $PACELINE_ORDINAL $LOCAL_RANK $CUDA_VISIBLE_DEVICES"'
         manifest = training("pairs", ["sh", "-c", check], workers=2)
         container_of(manifest)["resources"] = {"limits": {"nvidia.com/gpu": 2}}
         trainings.apply(manifest)
-        trainings.wait("pairs", 150)
+        trainings.wait("pairs")
         lines = trainings.kubectl("logs", "pairs-worker-1").splitlines()
         assert sorted(line for line in lines if "ranks" in line) == ["ranks 2 0 0", "ranks 3 1 1"]
     finally:
@@ -320,19 +310,18 @@ def test_gpus_are_passed_on_counted_and_waited_for(trainings: Trainings) -> None
         kubectl("patch", node, "--subresource=status", "--type=json", "-p", patch)
 
 
+@OWN_ONLY
+@pytest.mark.exclusive
 def test_a_pod_that_hangs_on_a_lost_node_is_deleted_by_force(trainings: Trainings) -> None:
-    import subprocess
-
-    from tests.cluster.conftest import OWN
-
-    if not OWN:
-        pytest.skip("stops the kubelet, which is done only to the tests' own cluster")
     trainings.apply(training("hang", SLEEP, strategy="Asynchronous"))
     wait_for(lambda: any(p["status"]["phase"] == "Running" for p in trainings.pods("hang", "worker")), "a worker")
     old = trainings.pods("hang", "worker")[0]["metadata"]["uid"]
-    subprocess.run(inside("pkill", "-STOP", "-x", "kubelet"), check=True)
+    kubelet = subprocess.check_output(
+        inside("pgrep", "-x", "kubelet"), text=True
+    ).strip()  # In the cluster's PID namespace.
+    subprocess.run(inside("kill", "-STOP", kubelet), check=True)
     try:
         trainings.kubectl("delete", "pod", "hang-worker-0", "--wait=false", "--grace-period=1")
         wait_for(lambda: all(p["metadata"]["uid"] != old for p in trainings.pods("hang", "worker")), "its end", 60)
     finally:
-        subprocess.run(inside("pkill", "-CONT", "-x", "kubelet"), check=True)
+        subprocess.run(inside("kill", "-CONT", kubelet), check=True)

@@ -6,15 +6,13 @@ import pytest
 
 from tests.charts.test_chart import render
 from tests.cluster import audit
-from tests.cluster.conftest import OWN
+from tests.cluster.conftest import OWN_ONLY
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.exclusive, OWN_ONLY]
 ACCOUNT = "system:serviceaccount:paceline-system:paceline"
 
 
 def test_no_right_is_missing_and_none_is_unused(cluster: None) -> None:
-    if not OWN:
-        pytest.skip("reads the audit log of the tests' own cluster")
     used, forbidden = audit.asked(ACCOUNT, render())
     meant = ("PriorityClass with name", "because it is being terminated")  # refused whatever the rights are
     missing = [m for m in forbidden if not any(words in m for words in meant)]

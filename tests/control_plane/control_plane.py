@@ -4,7 +4,7 @@
         async with plane.admin() as admin:
             await admin.create("/api/v1/namespaces", {"metadata": {"name": "team"}})
 
-The programs are those that tests/cluster/cluster compiles, and Debian's etcd.
+The programs are those that `tests/cluster/cluster build` installs, and Debian's etcd.
 """
 
 import json
@@ -41,7 +41,7 @@ def missing() -> str | None:
     if shutil.which("etcd") is None:
         return "etcd is not there: `tests/cluster/cluster install` brings it"
     names = [name for name in ("kube-apiserver", "kube-controller-manager") if not (PROGRAMS / name).is_file()]
-    return f"{', '.join(names)} not there: `tests/cluster/cluster build` compiles them" if names else None
+    return f"{', '.join(names)} not there: `tests/cluster/cluster build` installs them" if names else None
 
 
 def free_ports(count: int) -> list[int]:

@@ -17,7 +17,7 @@ from tests.control_plane.operated import Operated
 from tests.control_plane.simulated_training import launch
 from tests.operator.builders import a_spec
 
-LIMIT_SECONDS, LOOK_SECONDS = 120.0, 0.1
+LIMIT_SECONDS, LOOK_SECONDS = 240.0, 0.1
 SAVED = {"everySteps": 10, "to": "s3://bucket/digits"}
 SERVICES, SECRETS, EVENTS = (f"/api/v1/namespaces/{{}}/{plural}" for plural in ("services", "secrets", "events"))
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/{}/networkpolicies"

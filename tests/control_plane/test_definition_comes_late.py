@@ -1,7 +1,6 @@
 """The operator is there before the CustomResourceDefinition, as where both are applied at once: it waits, and then works."""
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -14,12 +13,12 @@ from tests.control_plane.life import until
 from tests.control_plane.operator_process import OperatorProcess
 
 NAME = "distributedtrainings.paceline.dev"
-SOON, RESYNC_SECONDS = 10.0, 600.0  # so that only a watch can have told of it
+RESYNC_SECONDS = 600.0  # Longer than the test waits, so that only a watch can report the training.
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(control_plane.missing() is not None, reason="no control plane can be started here")
-def test_a_training_is_seen_at_once_where_the_definition_came_after_the_operator(tmp_path: Path) -> None:
+def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the_operator(tmp_path: Path) -> None:
     async def main(plane: ControlPlane) -> None:
         async with plane.admin() as admin:
             definition = await admin.call("GET", f"{DEFINITIONS}/{NAME}")
@@ -44,14 +43,12 @@ def test_a_training_is_seen_at_once_where_the_definition_came_after_the_operator
                 await until(served, "trainings to be served")
                 spec = {"topology": "AllReduce", "workers": {"replicas": 1, "template": template()}}
                 training = {"apiVersion": "paceline.dev/v1alpha1", "kind": "DistributedTraining", "spec": spec}
-                begun = time.monotonic()
                 await admin.create(TRAININGS.format("default"), training | {"metadata": {"name": "late"}})
 
                 async def there() -> bool:
                     return await admin.get("/api/v1/namespaces/default/pods/late-worker-0") is not None
 
-                await until(there, "its pods", SOON)
-                print(f"{time.monotonic() - begun:.2f} s")
+                await until(there, "its pods")
             finally:
                 operator.end()
 

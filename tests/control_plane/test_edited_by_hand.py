@@ -131,7 +131,9 @@ def test_a_service_and_a_policy_are_put_back_without_a_resync(plane: ControlPlan
             before = await training.objects()
             for name in ("service-deleted", "service-changed", "policy-deleted", "policy-changed"):
                 await EDITS[name](training)
-                await until(partial(training.is_whole, before), f"{name} to be as it was", 30)
+                await until(
+                    partial(training.is_whole, before), f"{name} to be as it was", 50
+                )  # Before a watch is renewed.
             await training.delete()
 
     asyncio.run(main())

@@ -1,13 +1,12 @@
-"""Twenty trainings that do their worst, in one cluster with one that is honest: which is served as if it were alone."""
+"""Twenty trainings that do their worst, in one cluster with one that is honest, which is still served."""
 
 import asyncio
 import math
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import pytest
@@ -24,8 +23,7 @@ from tests.operator.builders import a_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("deep_recursion")]
 EACH = 4  # trainings of each kind
-HONEST_SECONDS = 10.0  # for the longest of its lives; the median is compared with that of another, below
-TURNS, AS_IF_ALONE = 7, 1.5  # times the life of one that has an operator for itself
+TURNS = 3  # honest trainings, one after another
 DEPTH, LARGE_BYTES, EVENTS, EDITS = 1000, 32 << 20, 2000, 6
 HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
 EVENT_SECONDS = 0.02  # between two events of one
@@ -128,36 +126,29 @@ async def live(it: Operated, name: str) -> float:
     return time.perf_counter() - begun
 
 
-@pytest.mark.sweep  # it measures time
+@asynccontextmanager
+async def hostile_trainings(operated: Operated) -> AsyncIterator[None]:
+    """Run EACH trainings of every hostile kind until the end of the block."""
+    longest = "x" * 40  # 48 are allowed
+    names = {f"{name}-{n}-{longest}"[:48]: what for name, what in KINDS.items() for n in range(EACH)}
+    hostile = {Hostile(operated, "Asynchronous", name=name): what for name, what in names.items()}
+    tasks = [asyncio.create_task(what(training)) for training, what in hostile.items()]
+    try:
+        await asyncio.sleep(2)  # until they are at their worst
+        yield
+    finally:
+        for training in hostile:
+            training.over = True
+        await asyncio.gather(*tasks)
+
+
 def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
-    """The hostile ones take processors and API server too. So it lives beside one whose operator is its own."""
+    """benchmarks/operator_recovery.py measures how much they slow it down."""
 
     async def main() -> None:
-        async with (
-            nodes(plane, tmp_path) as all_nodes,
-            all_nodes.operated("hostile") as it,
-            all_nodes.operated("apart") as apart,
-        ):
-            alone = median([await live(it, f"alone-{turn}") for turn in range(3)])
-            longest = "x" * 40  # 48 are allowed
-            names = {f"{name}-{n}-{longest}"[:48]: what for name, what in KINDS.items() for n in range(EACH)}
-            hostile = {Hostile(it, "Asynchronous", name=name): what for name, what in names.items()}
-            tasks = [asyncio.create_task(what(training)) for training, what in hostile.items()]
-            try:
-                await asyncio.sleep(2)  # until they are at their worst
-                lives = [
-                    await asyncio.gather(live(it, f"honest-{n}"), live(apart, f"honest-{n}")) for n in range(TURNS)
-                ]
-            finally:
-                for training in hostile:
-                    training.over = True
-                await asyncio.gather(*tasks)
-            among, beside = map(median, zip(*lives, strict=True))
-            print(
-                f"alone {alone:.2f} s; among {len(hostile)} hostile ones {among:.2f} s, apart {beside:.2f} s: {lives}"
-            )
-            assert max(seconds for seconds, _ in lives) < HONEST_SECONDS
-            assert among < AS_IF_ALONE * beside
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("hostile") as it, hostile_trainings(it):
+            for turn in range(TURNS):
+                await live(it, f"honest-{turn}")
 
     asyncio.run(main())
 

@@ -1,7 +1,8 @@
-"""Two operators beside each other: one works, the other soon takes its place, and never do both write."""
+"""Two operators beside each other: one works, the other takes its place, and never do both write."""
 
 import asyncio
 import itertools
+import json
 import os
 import signal
 import time
@@ -11,15 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from paceline_operator.kubernetes_api import leader_election
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life, until
 from tests.control_plane.operated import Nodes, Operated, nodes
 from tests.control_plane.operator_process import OperatorProcess
 from tests.control_plane.proxy import Answer, Ask, Call, Proxy
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]  # they measure time
-KILLED_SECONDS, STOPPED_SECONDS = 20.0, 2.0  # until the other has done what was to be done
+pytestmark = pytest.mark.slow
 
 
 class Recorder:
@@ -64,25 +63,30 @@ async def _asks(proxy: Proxy) -> bool:
     return any("leases" in about for about in proxy.asked)
 
 
-@pytest.mark.parametrize(
-    ("how", "limit"), [(signal.SIGKILL, KILLED_SECONDS), (signal.SIGTERM, STOPPED_SECONDS)], ids=["killed", "stopped"]
-)
-def test_another_takes_the_place_of_a_leader(
-    plane: ControlPlane, tmp_path: Path, how: signal.Signals, limit: float
-) -> None:
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
+def test_another_takes_the_place_of_a_leader(plane: ControlPlane, tmp_path: Path, how: signal.Signals) -> None:
+    """A leader that is stopped releases its lease, so that the standby need not wait for it to expire."""
+    holders = []
+
+    async def record_holder(call: Call, ask: Ask) -> Answer:
+        answer = await ask()
+        if call.is_write and answer.ok and "/leases" in call.path:
+            holders.append(json.loads(answer.body)["spec"].get("holderIdentity"))
+        return answer
+
     async def main() -> None:
         async with nodes(plane, tmp_path) as it, two(plane, it, tmp_path) as (first, _, recorder):
+            first.proxy.faults.append(record_holder)
             training = Life(first, "Asynchronous")
             lost = training.pod("worker-1")
-            begun = time.monotonic()
             os.kill(first.operator.pid, how)
+            await until(lambda: _ended(first.operator), "the leader to exit")
             await first.kubelet.end(lost, code=1)
             await training.until(lambda status: status["restarts"] == 1, "the failure to be counted")
-            taken = time.monotonic() - begun
-            print(f"{how.name}: {taken:.2f} s")
-            assert "first" not in itertools.dropwhile("first".__eq__, [name for name, *_ in recorder.writes])
+            writers = [name for name, *_ in recorder.writes]
+            assert set(itertools.dropwhile("first".__eq__, writers)) == {"second"}
+            assert (None in holders) == (how is signal.SIGTERM)
             first.operator.start()
-            assert taken < limit
 
     asyncio.run(main())
 
@@ -102,7 +106,7 @@ def test_a_standby_knows_the_trainings_and_finds_out_what_it_missed(
             await training.lose_all()
             pods = {pod["metadata"]["uid"] for pod in training.pods()}
             assert "second" not in {name for name, *_ in recorder.writes}
-            first.operator.end(signal.SIGTERM)
+            await asyncio.to_thread(first.operator.end, signal.SIGTERM)  # Its proxy runs in this event loop.
             second.event_faults.clear()
             await training.lose_a_worker()
             assert (await training.status())["attempt"] == 1
@@ -125,13 +129,10 @@ def test_a_leader_that_stood_still_writes_nothing_when_it_goes_on(plane: Control
             stopped = time.monotonic()
             await first.kubelet.end(training.pod("worker-1"), code=1)
             await training.until(lambda status: status["restarts"] == 1, "the failure to be counted")
-            assert time.monotonic() - stopped < KILLED_SECONDS
             os.kill(first.operator.pid, signal.SIGCONT)
             await first.kubelet.end(training.pod("worker-0"), code=1)
             await training.until(lambda status: status["restarts"] == 2, "the failure to be counted")
-            await until(
-                lambda: _ended(first.operator), "the one that stood still to end", leader_election.LEASE_SECONDS
-            )
+            await until(lambda: _ended(first.operator), "the one that stood still to end")
             assert {name for name, at, _ in recorder.writes if at > stopped} == {"second"}
             first.operator.start()
 

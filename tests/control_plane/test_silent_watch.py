@@ -1,7 +1,6 @@
 """Watches stay open and tell nothing any more, as when a firewall has forgotten the connection."""
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -12,9 +11,7 @@ from tests.control_plane.life import Life
 from tests.control_plane.operated import nodes
 from tests.control_plane.proxy import Call
 
-pytestmark = [pytest.mark.slow, pytest.mark.sweep]
-
-NOTICED_SECONDS, AGAIN_SECONDS = 90.0, 10.0
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 class Silence:
@@ -22,11 +19,14 @@ class Silence:
 
     def __init__(self) -> None:
         self._open, self.begins = list[Call](), False
+        self.delivered: list[Object] = []  # By watches that were opened later.
 
     async def __call__(self, call: Call, event: Object) -> Object | None:
         is_open = any(call is other for other in self._open)
         if not is_open and not self.begins:
             self._open.append(call)
+        elif not is_open:
+            self.delivered.append(event)
         return None if self.begins and is_open else event
 
 
@@ -36,15 +36,12 @@ def test_a_silent_watch_is_noticed_and_begins_anew(plane: ControlPlane, tmp_path
             training, silence = Life(operated, "Asynchronous"), Silence()
             operated.proxy.event_faults.append(silence)
             await training.start()
-            silence.begins, begun = True, time.monotonic()
+            silence.begins = True
             await training.lose_a_worker()
-            noticed = time.monotonic() - begun
             made = len(it.kubelet.begun)
             await it.kubelet.evict(training.pod("worker-1"))
             await training.until(lambda _: len(it.kubelet.begun) > made, "another")
-            again = time.monotonic() - begun - noticed
-            print(f"replaced after {noticed:.0f} s, and the next after {again:.1f} s")
-            assert noticed < NOTICED_SECONDS
-            assert again < AGAIN_SECONDS
+            reasons = [event["object"].get("status", {}).get("reason") for event in silence.delivered]
+            assert "Evicted" in reasons, "a new watch reported the eviction"
 
     asyncio.run(main())

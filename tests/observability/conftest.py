@@ -9,14 +9,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster.conftest import cluster, trainings, wait_for
+from tests.cluster.conftest import wait_for
 from tests.observability import grafana
 from tests.observability.grafana import Viewer
 from tests.observability.prometheus import Api, configured, prometheus
 from tests.observability.runs import Asked, Training, end
 from tests.trainer.conftest import run
 
-__all__ = ["cluster", "run", "trainings"]
+__all__ = ["run"]
 RUNS = (
     Asked("waits", "Synchronous", "compute", servers=2),
     Asked(
@@ -28,7 +28,6 @@ RUNS = (
     Asked("ring", "AllReduce", "data"),
     Asked("clean", "Synchronous", more={"checkpoint": {"everySteps": 20}}),
 )
-START_SECONDS = 120.0
 FEWEST_STEPS = 50
 
 
@@ -60,12 +59,12 @@ def watched(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         running: list[Training] = []
         stack.callback(end, running)
         running.extend(Training(folder / asked.name, asked) for asked in RUNS)
-        wait_for(lambda: all(each.ready for each in running), "all workers to be ready", START_SECONDS)
+        wait_for(lambda: all(each.ready for each in running), "all workers to be ready")
         addresses = [urlsplit(url).netloc for each in running for url in each.metrics.values()]
         api = stack.enter_context(prometheus(folder, configured(folder, addresses)))
         for each in running:
             each.go()
         begun = time.time()
-        wait_for(lambda: api.all_up(len(addresses)), "all targets to be up", 30)
+        wait_for(lambda: api.all_up(len(addresses)), "all targets to be up")
         wait_for(lambda: api.ask(f"min(paceline_worker_step) > {FEWEST_STEPS}"), "the first steps of all")
         yield Watched({each.asked.name: each for each in running}, api, begun)

@@ -60,7 +60,7 @@ def _labels(api: Api, expr: str, label: str) -> Iterator[str]:
     return (labels[label] for labels, _ in api.ask(expr) if label in labels)
 
 
-def until_answered(unanswered: Callable[[], list[str]], limit: float = 60) -> None:
+def until_answered(unanswered: Callable[[], list[str]], limit: float = 180) -> None:
     """Ask again until everything has an answer; fails with what has none."""
     until = time.monotonic() + limit
     while (left := unanswered()) and time.monotonic() < until:

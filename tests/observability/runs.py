@@ -60,7 +60,7 @@ class Training:
 
     def __init__(self, folder: Path, asked: Asked, text: str = "", *options: str) -> None:
         self.asked, self._folder = asked, folder
-        policy = {"startTimeoutSeconds": 120}
+        policy = {"startTimeoutSeconds": 300}
         whole = manifest(["python", "train.py"], asked.mode, WORKERS, asked.servers, runPolicy=policy, **asked.more)
         whole["metadata"]["name"] = asked.name
         folder.mkdir()

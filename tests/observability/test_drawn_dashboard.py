@@ -16,7 +16,7 @@ from tests.observability.drawing import PICTURES, Page
 from tests.observability.prometheus import configured, prometheus
 from tests.observability.runs import Asked, Training, end
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SLOW_FROM, SLOW_UNTIL, STALLED_FROM, STALLED_UNTIL, NOT_FINITE, KILLED, ENDS = 20, 80, 95, 110, 120, 130, 148  # s
 SOON = 15.0  # until something is seen, and until it is not any more
 LATE = """(
@@ -46,12 +46,12 @@ def page(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pa
     with ExitStack() as stack:
         training = Training(folder / "run", asked, script, "--kill", f"worker-2@{KILLED}s")
         stack.callback(end, [training])
-        wait_for(lambda: training.ready, "all workers to be ready", 120)
+        wait_for(lambda: training.ready, "all workers to be ready")
         addresses = [urlsplit(url).netloc for url in training.metrics.values()]
         api = stack.enter_context(prometheus(folder, configured(folder, addresses)))
         training.go()
         begun = time.time()
-        wait_for(lambda: time.time() > begun + ENDS, "everything to happen", ENDS + 10)
+        wait_for(lambda: time.time() > begun + ENDS, "everything to happen")
         viewer = grafana.opened(api, "training", begun, namespace=".*", training=asked.name)
         yield Page(viewer, time.time())
 

@@ -13,7 +13,7 @@ from tests.observability import grafana
 from tests.observability.conftest import RUNS, Watched
 from tests.observability.runs import LATE, PAUSE, SLOW, WORKERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 MODES = {asked.name: asked.mode for asked in RUNS}
 each_training = pytest.mark.parametrize("name", MODES)
 GROUPS = yaml.safe_load((CHART / "rules/paceline.yaml").read_text())["groups"]
@@ -75,7 +75,7 @@ def test_every_rule_is_healthy(watched: Watched) -> None:
 def test_a_recording_rule_tells_of_every_training_that_it_is_for(watched: Watched, record: str) -> None:
     wanted = {name for name, mode in MODES.items() if mode in RECORDED_IN.get(record, EVERY)}
     about = lambda expr: {labels["training"] for labels, _ in watched.prometheus.ask(expr)}  # noqa: E731
-    wait_for(lambda: about(record) == wanted, f"{record} of {wanted}", 30)
+    wait_for(lambda: about(record) == wanted, f"{record} of {wanted}")
     assert about(RECORDED[record]) == wanted
 
 
@@ -83,7 +83,7 @@ def test_a_recording_rule_tells_of_every_training_that_it_is_for(watched: Watche
 def test_an_alert_is_about_those_with_a_straggler_and_nobody_else(watched: Watched, alert: str) -> None:
     slow = {("waits", SLOW), ("ring", SLOW)} if alert == "PacelineWorkerStraggling" else set()
     about = lambda: {(it["training"], it.get("worker")) for it, _ in watched.prometheus.ask(ALERTS[alert])}  # noqa: E731
-    wait_for(lambda: about() == slow, f"{alert} to be about {slow or 'nobody'}", 30)
+    wait_for(lambda: about() == slow, f"{alert} to be about {slow or 'nobody'}")
 
 
 def test_the_alert_names_the_worker_in_its_words(watched: Watched) -> None:
@@ -127,14 +127,14 @@ def test_the_straggler_is_slow_and_stale_where_nobody_waits(watched: Watched) ->
 def test_nobody_is_named_without_a_straggler(watched: Watched) -> None:
     ever = 'max_over_time(paceline_server_straggler_cost_ratio{training="clean"}[1h])'
     rounds = 'paceline_server_round_duration_seconds_count{training="clean"} > 200'
-    wait_for(lambda: watched.prometheus.ask(rounds), "rounds enough for a verdict", 60)
+    wait_for(lambda: watched.prometheus.ask(rounds), "rounds enough for a verdict")
     assert watched.prometheus.ask(ever) == []
     assert watched.dashboard("clean").shown("Who makes the others wait", "Cost") == []
 
 
 def test_every_process_is_scraped(watched: Watched) -> None:
     servers = sum(asked.servers for asked in RUNS)
-    wait_for(lambda: watched.prometheus.all_up(servers + WORKERS * len(RUNS)), "every target to be up", 30)
+    wait_for(lambda: watched.prometheus.all_up(servers + WORKERS * len(RUNS)), "every target to be up")
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 PROGRAM = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"), "bin", "versitygw")
-NONE_HERE = f"there is no S3 server at {PROGRAM}: `make tools` compiles it (needs Go)"
+NONE_HERE = f"there is no S3 server at {PROGRAM}: `tests/cluster/cluster s3` compiles it (needs Go)"
 ACCESS, SECRET = "paceline", "of-this-test"
 NUMBERS = itertools.count()
 OWN_HEADERS = ("connection", "transfer-encoding", "content-length", "date", "server")

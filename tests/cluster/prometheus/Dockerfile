@@ -1,4 +1,4 @@
-# Prometheus as `cluster build` compiles it: it finds its targets in Kubernetes, which Debian's does not.
+# The Prometheus of `cluster build`. Unlike Debian's, it can discover targets in Kubernetes.
 FROM scratch
 COPY prometheus /prometheus
 USER 65534:65534
