@@ -122,6 +122,7 @@ for process in pathlib.Path("/proc").glob("[0-9]*"):
 
 
 @OWN_ONLY
+@pytest.mark.sweep
 def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
     trainings: Trainings, volume: None, tmp_path: Path
 ) -> None:
@@ -188,7 +189,7 @@ def unplugged(trainings: Trainings) -> None:
         pytest.param(stopped, 1, False, marks=pytest.mark.sweep),
         (out_of_memory, 1, False),
         pytest.param(taken_by_a_user, 0, True, marks=pytest.mark.sweep),
-        (stopped, 1, True),
+        pytest.param(stopped, 1, True, marks=pytest.mark.sweep),
         pytest.param(out_of_memory, 1, True, marks=pytest.mark.sweep),
     ],
 )
@@ -286,6 +287,7 @@ def test_what_is_told_to_end_saves_first(trainings: Trainings, volume: None, tmp
     assert sha(trainings) == undisturbed(manifest, tmp_path)
 
 
+@pytest.mark.sweep
 def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=EPOCHS, steps=40, resume="Never")
     trainings.apply(manifest)
@@ -369,6 +371,7 @@ def trains(trainings: Trainings, attempt: int) -> dict[str, Any] | None:
     return status if fits and "resumedFrom" in status.get("checkpoint", {}) else None
 
 
+@pytest.mark.sweep
 def test_a_new_training_of_the_name_goes_on_if_it_is_asked_to_and_else_keeps_its_hands_off(
     trainings: Trainings, volume: None, tmp_path: Path
 ) -> None:

@@ -96,7 +96,7 @@ def replace_a_worker_and_finish(trainings: Trainings) -> None:
     assert {name for name, uid in pod_uids(trainings).items() if uid != before[name]} == {f"{NAME}-worker-1"}
 
 
-@pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
+@pytest.mark.parametrize("ring", [False, pytest.param(True, marks=pytest.mark.sweep)], ids=["servers", "ring"])
 def test_the_released_trainer_runs_under_this_operator(trainings: Trainings, ring: bool) -> None:
     with checkpoint_volume(trainings):
         trainings.apply(as_ring(released_training()) if ring else released_training())
