@@ -15,12 +15,14 @@ import torch
 
 from paceline import failure, metrics
 from paceline.http_pages import serve
+from paceline.legacy_replay import is_legacy_replay
 from paceline.worker import script_end
 from paceline.worker.all_reduce.ddp_script import DdpScript
 from paceline.worker.all_reduce.ring import Ring
 from paceline.worker.collectives.store_client import ScriptPlace, StoreClient
 from paceline.worker.data.datasets import DataSet, DataSets
 from paceline.worker.data.epochs import Pass
+from paceline.worker.data.legacy_shard import legacy_batch_source
 from paceline.worker.data.loader_kinds import batch_source
 from paceline.worker.data.sharded_loader import ShardedLoader
 from paceline.worker.exit_code import Exits
@@ -119,7 +121,8 @@ class Training:
         """This worker's part of a loader's batches; what is such a part already stays as it is."""
         if isinstance(loader, ShardedLoader):
             return loader
-        held = batch_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
+        source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
+        held = source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, held, self)
 
     def completed_steps(self) -> int:

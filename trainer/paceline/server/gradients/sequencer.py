@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, Protocol
 
 from paceline.files import bounded_reading
 from paceline.files.patient_log import PatientLog
+from paceline.legacy_replay import LEGACY_COLUMNS
 from paceline.terminal import printable
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
 from paceline_core.events import (
@@ -78,17 +79,21 @@ def arrivals_file(ordinal: int, pair: int = 0) -> str:
 
 
 class ArrivalLog:
-    """The order in which pushes were handled, one CSV row each: enough to replay the run."""
+    """The order in which pushes were handled, one CSV row each: enough to replay the run.
 
-    def __init__(self, folder: str | None, ordinal: int, pair: int = 0) -> None:
+    The replay of a `legacy` run writes the legacy columns, so that it can be replayed in turn.
+    """
+
+    def __init__(self, folder: str | None, ordinal: int, pair: int = 0, legacy: bool = False) -> None:
+        self._columns = LEGACY_COLUMNS if legacy else COLUMNS
         self._file = PatientLog(Path(folder, arrivals_file(ordinal, pair))) if folder else None
         if self._file:
-            self._file.write_rows([COLUMNS])
+            self._file.write_rows([self._columns])
 
     def write(self, actions: Sequence[Action], event: Event) -> None:
         """Log the actions of one event."""
         if self._file:
-            self._file.write_rows(entries(actions, event))
+            self._file.write_rows([entry[: len(self._columns)] for entry in entries(actions, event)])
 
     def close(self) -> None:
         """Write what waits, and close."""
@@ -107,9 +112,11 @@ def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
     with file:
         try:
             rows = csv.reader(_lines(file), strict=True)
-            if next(rows, None) != COLUMNS:
+            header = next(rows, None)
+            if header not in (COLUMNS, LEGACY_COLUMNS):
                 raise ValueError(f"its first line is not {','.join(COLUMNS)}")
-            return [_entry(row) for row in islice(rows, most)]
+            padding = ["0"] if header == LEGACY_COLUMNS else []  # A legacy run has no local steps.
+            return [_entry([*row, *padding]) for row in islice(rows, most)]
         except (ValueError, csv.Error) as error:
             raise ReplayError(f"{path} is not a log of arrivals: {error}") from error
 

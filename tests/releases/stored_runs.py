@@ -1,0 +1,34 @@
+"""Helpers for the run folders that releases left in `fixtures/`."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+from safetensors.numpy import load_file
+
+from tests.releases import FIXTURES, SCRIPTS
+from tests.trainer.conftest import LONGEST_SECONDS, Outcome, command, environment
+
+
+def copy_run(release: str, strategy: str, tmp_path: Path) -> Path:
+    """Copy a stored run, because commands write into the folder that they read."""
+    return shutil.copytree(FIXTURES / release / "trainings" / strategy, tmp_path / "stored")
+
+
+def run_again(stored: Path, folder: Path, *arguments: str) -> Outcome:
+    """Run a stored run's manifest with today's code, and check that it succeeds."""
+    done = subprocess.run(
+        command(stored / "manifest.yaml", folder, *arguments),
+        cwd=SCRIPTS,
+        env=environment(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=LONGEST_SECONDS,
+    )
+    assert done.returncode == 0, done.stdout
+    return Outcome(done.returncode, done.stdout, folder)
+
+
+def weights(folder: Path) -> dict[str, list[float]]:
+    return {name: tensor.tolist() for name, tensor in load_file(folder / "weights.safetensors").items()}
