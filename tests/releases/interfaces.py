@@ -1,0 +1,118 @@
+"""Lists the public interfaces of the importable Paceline, one fact a line.
+
+Run as a script in the root of a release, it writes that release's lists into the folder given as its argument.
+"""
+
+import argparse
+import importlib
+import inspect
+import json
+import runpy
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+import paceline
+from paceline import cli, metrics
+from paceline_core import errors
+from paceline_core.spec import DistributedTraining
+
+Schema = dict[str, Any]
+
+
+def python_api(_: Path) -> Iterator[str]:
+    for name in paceline.__all__:
+        yield f"paceline.{name}"
+        for position, parameter in enumerate(inspect.signature(_function(name)).parameters.values()):
+            yield f"paceline.{name} argument {position}: {parameter.name}"
+            if parameter.default is not parameter.empty:
+                yield f"paceline.{name} default: {parameter.name}={parameter.default!r}"
+    for name, error in inspect.getmembers(errors, inspect.isclass):
+        yield from (f"errors.{name} is a {base.__name__}" for base in error.__mro__[1:-2])
+
+
+def command_line(_: Path) -> Iterator[str]:
+    return _arguments(cli._parser(), "paceline")
+
+
+def resource_fields(root: Path) -> Iterator[str]:
+    """List the fields that the API server accepts, with the status."""
+    crd = yaml.safe_load((root / "manifests/crd.yaml").read_text())
+    for version in crd["spec"]["versions"]:
+        if version["served"]:
+            yield from _fields(version["schema"]["openAPIV3Schema"], version["name"], {})
+
+
+def manifest_fields(_: Path) -> Iterator[str]:
+    """List the fields that `paceline run` and the operator read."""
+    schema = DistributedTraining.model_json_schema(by_alias=True)
+    return _fields(schema, "manifest", schema["$defs"])
+
+
+def chart_values(root: Path) -> Iterator[str]:
+    schema = json.loads((root / "charts/paceline/values.schema.json").read_text())
+    yield from _fields(schema, "schema", schema.get("definitions", {}) | schema.get("$defs", {}))
+    yield from _keys(yaml.safe_load((root / "charts/paceline/values.yaml").read_text()), "values")
+
+
+def metric_names(root: Path) -> Iterator[str]:
+    flat = (root / "operator/paceline_operator/metrics.py").exists()  # The layout of f05779f.
+    operator = importlib.import_module(f"paceline_operator{'' if flat else '.observability'}.metrics")
+    for metric in (*metrics.WORKER, *metrics.SERVER, *operator.DECLARED):
+        yield f"{metric.name} is a {metric.kind}"
+        yield from (f"{metric.name} has the label {label}" for label in metric.labels)
+
+
+INTERFACES: dict[str, Callable[[Path], Iterator[str]]] = {
+    lister.__name__: lister
+    for lister in (python_api, command_line, resource_fields, manifest_fields, chart_values, metric_names)
+}
+
+
+def _function(name: str) -> Callable[..., object]:
+    """Return a public function from a fresh copy of the package: importing `paceline.report` hides `report()`."""
+    return runpy.run_path(paceline.__file__)[name]
+
+
+def _arguments(parser: argparse.ArgumentParser, command: str) -> Iterator[str]:
+    yield command
+    positionals = 0
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, subparser in action.choices.items():
+                yield from _arguments(subparser, f"{command} {name}")
+            continue
+        positionals += not action.option_strings
+        for name in action.option_strings or [f"<argument {positionals}>"]:
+            yield f"{command} {name}" + (" VALUE" if action.option_strings and action.nargs != 0 else "")
+            yield from (f"{command} {name} {choice}" for choice in action.choices or ())
+
+
+def _fields(schema: Schema, path: str, definitions: dict[str, Schema]) -> Iterator[str]:
+    """List the path of every field in a JSON schema, and the values of its enums."""
+    if "$ref" in schema:
+        schema = definitions[schema["$ref"].rpartition("/")[2]]
+    yield from (f"{path} = {value}" for value in schema.get("enum", [schema["const"]] if "const" in schema else []))
+    for alternative in schema.get("anyOf", ()):
+        yield from _fields(alternative, path, definitions)
+    if "items" in schema:
+        yield from _fields(schema["items"], f"{path}[]", definitions)
+    for name, field in schema.get("properties", {}).items():
+        yield f"{path}.{name}"
+        yield from _fields(field, f"{path}.{name}", definitions)
+
+
+def _keys(values: object, path: str) -> Iterator[str]:
+    if isinstance(values, dict):
+        for name, value in values.items():
+            yield f"{path}.{name}"
+            yield from _keys(value, f"{path}.{name}")
+
+
+if __name__ == "__main__":
+    for interface, lister in INTERFACES.items():
+        lines = sorted(set(lister(Path.cwd())))
+        Path(sys.argv[1], f"{interface}.txt").write_text("".join(f"{line}\n" for line in lines))

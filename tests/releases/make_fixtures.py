@@ -1,0 +1,109 @@
+"""Regenerates `fixtures/` with the code of released commits: `python -m tests.releases.make_fixtures [COMMIT ...]`.
+
+This needs the git history; the tests do not. Run it to add a release, never to make a failing test pass.
+"""
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.releases import FIXTURES, RELEASES, SCRIPTS
+
+HERE = Path(__file__).parent
+WITHOUT_CHECKPOINTS = "f05779f"
+LOCAL_STEPS = {"steps": 3, "outer": {"learningRate": 0.5, "momentum": 0.5}}
+
+
+def main(commits: list[str]) -> None:
+    for commit in commits:
+        with tempfile.TemporaryDirectory() as temporary:
+            source = Path(temporary).resolve()
+            archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True, check=True)
+            subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+            target = FIXTURES / commit
+            shutil.rmtree(target, ignore_errors=True)
+            for script, folder in (("interfaces.py", "interfaces"), ("record_resources.py", "resources")):
+                (target / folder).mkdir(parents=True)
+                python(source, HERE / script, target / folder)
+            for strategy, spec in specs(commit).items():
+                record_run(source, strategy, spec, target / "trainings" / strategy)
+                if "checkpoint" in spec:
+                    record_resumed_weights(source, strategy, target / "resumed" / strategy)
+
+
+def specs(commit: str) -> dict[str, dict[str, Any]]:
+    """Return the trainings to record. Each that saves has one checkpoint, in the middle of its second epoch."""
+
+    def servers(strategy: str, replicas: int = 1, **settings: Any) -> dict[str, Any]:
+        section = {"strategy": strategy, "replicas": replicas, **settings}
+        return {"topology": "ParameterServer", "parameterServer": section}
+
+    found = {
+        "Asynchronous": servers("Asynchronous", asynchronous={"maxStaleness": 2}),
+        "Synchronous": servers("Synchronous", replicas=2),
+        "AllReduce": {"topology": "AllReduce"},
+    }
+    if commit != WITHOUT_CHECKPOINTS:
+        found["Synchronous"]["checkpoint"] = {"everySteps": 8}
+        found["AllReduce"]["checkpoint"] = {"everySteps": 8}
+        found["LocalSteps"] = servers("LocalSteps", localSteps=LOCAL_STEPS) | {"checkpoint": {"everySteps": 3}}
+    return found
+
+
+def record_run(source: Path, strategy: str, spec: dict[str, Any], target: Path) -> None:
+    container = {"name": "trainer", "command": ["python", "train.py"]}
+    manifest = {
+        "apiVersion": "paceline.dev/v1alpha1",
+        "kind": "DistributedTraining",
+        "metadata": {"name": strategy.lower()},
+        "spec": {**spec, "workers": {"replicas": 2, "template": {"spec": {"containers": [container]}}}},
+    }
+    (source / "training.yaml").write_text(yaml.safe_dump(manifest))
+    shutil.copy(SCRIPTS / "train.py", source)
+    slow = ["--slow", "worker-0=5ms", "--slow", "worker-1=20ms"]  # Makes some asynchronous gradients too stale.
+    python(source, "-m", "paceline.cli", "run", "training.yaml", "--run-dir", strategy, *slow)
+    for file in (source / strategy).rglob("*"):
+        if file.is_file():
+            copy = target / file.relative_to(source / strategy)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(anonymous(file, source))
+
+
+def record_resumed_weights(source: Path, strategy: str, target: Path) -> None:
+    """Store the weights that the release reaches from its own checkpoint.
+
+    With LocalSteps they differ from the uninterrupted run's, because the workers' optimizers restart empty.
+    """
+    folder = source / f"{strategy}-resumed"
+    python(source, "-m", "paceline.cli", "run", f"{strategy}/manifest.yaml", "--resume", strategy, "--run-dir", folder)
+    target.mkdir(parents=True)
+    shutil.copyfile(folder / "weights.safetensors", target / "weights.safetensors")
+
+
+def anonymous(file: Path, source: Path) -> bytes:
+    """Return the file's content without this machine's paths and name."""
+    original = file.read_bytes()
+    content = original.replace(f"{source}/".encode(), b"").replace(sys.prefix.encode(), b"/venv")
+    content = content.replace(f'"{socket.gethostname()}"'.encode(), b'"localhost"')
+    assert content == original or "checkpoints" not in file.parts, f"{file}: a checkpoint must not be edited"
+    assert not re.search(b"PRIVATE KEY|" + re.escape(bytes(source)), content), file
+    return content
+
+
+def python(source: Path, *arguments: str | Path) -> None:
+    """Run Python on the exported release instead of the installed code."""
+    path = os.pathsep.join(str(source / folder) for folder in ("trainer", "operator", "."))
+    environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
+    subprocess.run([sys.executable, "-P", *arguments], cwd=source, env=environment, check=True)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:] or list(RELEASES))

@@ -1,0 +1,91 @@
+"""Today's operator takes over v1alpha1 resources, with the status and the pods that a released operator left."""
+
+import copy
+import json
+import re
+import time
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+from kubernetes.aio import client
+
+from tests.operator.api import KEY, Api, Operator, answer, finished, run
+from tests.releases import FIXTURES, RELEASES
+
+TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d")
+REWRITTEN = ("message", "conditions", "goodput", "observability")  # Prose, and figures that grow with time.
+
+
+def restore(api: Api, release: str, phase: str) -> dict[str, Any]:
+    """Load stored objects into the API server as if they were written just now, and return the status."""
+    text = (FIXTURES / release / "resources" / f"{phase}.json").read_text()
+    age = timedelta(seconds=int(time.time() - json.loads(text)["time"]))
+    stored = json.loads(TIMESTAMP.sub(lambda match: (datetime.fromisoformat(match[0]) + age).isoformat(), text))
+    api.trainings[KEY] = stored["training"]
+    api.pods = stored["pods"]
+    api.others = stored["others"]
+    for objects in (api.trainings, api.pods, *api.others.values()):
+        for item in objects.values():
+            api.touch(item)
+    return copy.deepcopy(api.status())
+
+
+def pod_uids(api: Api) -> dict[str, str]:
+    return {name: pod["metadata"]["uid"] for name, pod in api.pods.items()}
+
+
+def lost(before: Any, after: Any, path: str = "status") -> list[str]:
+    """Return the paths of values that are gone or changed. New fields are allowed."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        return [found for key, value in before.items() for found in lost(value, after.get(key), f"{path}.{key}")]
+    if isinstance(before, list) and isinstance(after, list):
+        return lost(dict(enumerate(before)), dict(enumerate(after)), path)
+    return [] if before == after else [f"{path}: {before!r} became {after!r}"]
+
+
+def conditions(status: dict[str, Any]) -> set[tuple[str, str, str]]:
+    return {(each["type"], each["status"], each["lastTransitionTime"]) for each in status["conditions"]}
+
+
+@pytest.mark.parametrize("phase", ["Running", "Succeeded", "Failed"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_status_and_the_pods_are_kept(release: str, phase: str) -> None:
+    async def test(api: Api, connection: client.ApiClient) -> None:
+        before = restore(api, release, phase)
+        pods = pod_uids(api)
+        operator = Operator(connection)
+        await operator.reconcile()
+        if phase == "Running":
+            api.answer = answer(before["step"])
+            await operator.poll_until_step(before["step"])
+
+        after = api.status()
+        assert lost({key: value for key, value in before.items() if key not in REWRITTEN}, after) == []
+        assert conditions(before) <= conditions(after)
+        assert after["goodput"]["productiveSeconds"] >= before["goodput"]["productiveSeconds"]
+        assert pod_uids(api) == pods
+        assert [event for event in api.events if event[0] == "Warning"] == []
+
+    run(test)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_running_training_succeeds(release: str) -> None:
+    async def test(api: Api, connection: client.ApiClient) -> None:
+        restore(api, release, "Running")
+        await finished(api, Operator(connection))
+        assert (api.status()["phase"], api.status()["attempt"]) == ("Succeeded", 1)
+
+    run(test)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_failures_under_the_released_operator_still_count(release: str) -> None:
+    async def test(api: Api, connection: client.ApiClient) -> None:
+        restore(api, release, "Running")
+        api.end("digits-ps-0", code=1)
+        await Operator(connection).reconcile()
+        assert api.status()["phase"] == "Failed", "the stored status has used up backoffLimit"
+
+    run(test)

@@ -1,0 +1,54 @@
+"""Run folders of every release open in the commands that read runs."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from paceline import cli
+from tests.releases import FIXTURES
+from tests.releases.stored_runs import copy_run
+
+RUNS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/trainings/*"))
+WORKERS = ("worker-0", "worker-1")
+
+
+@pytest.fixture(params=RUNS, ids="-".join)
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    return copy_run(*request.param, tmp_path)
+
+
+def output_of(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> str:
+    code = cli.main([str(argument) for argument in arguments])
+    output, errors = capsys.readouterr()
+    assert (code, errors) == (0, "")
+    return output
+
+
+def test_report(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    output_of(capsys, "report", stored)
+    page = (stored / "report.html").read_text()
+    result = json.loads((stored / "result.json").read_text())
+    for text in (*WORKERS, "Succeeded", "<svg", result["weights_sha256"][:12]):
+        assert text in page
+
+
+def test_explain(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "Asynchronous" in output_of(capsys, "explain", stored)
+
+
+def test_top(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    table = output_of(capsys, "top", stored, "--once")
+    assert all(worker in table for worker in WORKERS)
+    shown = json.loads(output_of(capsys, "top", stored, "--output", "json"))["status"]
+    recorded = json.loads((stored / "status.json").read_text())
+    for field in ("step", "loss", "applied"):
+        assert [worker[field] for worker in shown["workers"]] == [worker[field] for worker in recorded["workers"]]
+
+
+def test_trace(stored: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    output_of(capsys, "trace", stored, "--output", tmp_path / "trace.json")
+    events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
+    processes = {event["args"]["name"]: event["pid"] for event in events if event["name"] == "process_name"}
+    assert processes.keys() == {file.stem for file in (stored / "traces").iterdir()}
+    assert {processes[worker] for worker in WORKERS} <= {event["pid"] for event in events if event["ph"] == "X"}
