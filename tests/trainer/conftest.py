@@ -16,10 +16,12 @@ import pytest
 import yaml
 
 from paceline.server.membership import acceptor
+from tests.support.references import made_once
 
 from . import leftover_threads, s3
 
 Run = Callable[..., "Outcome"]
+Reference = Callable[..., "Outcome"]
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it, and so would the runs
 
 
@@ -147,6 +149,30 @@ def run(tmp_path: Path) -> Iterator[Run]:
         return Outcome(done.returncode, done.stdout, folder)
 
     return go
+
+
+@pytest.fixture(scope="session")
+def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
+    """Return the outcome of an undisturbed run, made only once: reference(manifest, script, VARIABLE="value")."""
+
+    def outcome(asked: dict[str, Any], script: str, **variables: str) -> Outcome:
+        def make(folder: Path) -> None:
+            done = subprocess.run(
+                command(write(folder, script, asked), folder / "run"),
+                cwd=folder,
+                env=environment() | {"SEEN": str(folder / "seen")} | variables,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=LONGEST_SECONDS,
+            )
+            assert done.returncode == 0, done.stdout
+            (folder / "output").write_text(done.stdout)
+
+        folder = made_once(tmp_path_factory, [asked, script, variables], make)
+        return Outcome(0, (folder / "output").read_text(), folder / "run")
+
+    return outcome
 
 
 @pytest.fixture(scope="session")

@@ -24,6 +24,7 @@ SHOW = "import sys, paceline; print(paceline.rank(), paceline.world_size(), 'tor
         (launch(Role.SERVER, workers=5).to_environment(), "0 1 False\n"),
     ],
 )
+@pytest.mark.real_start
 def test_a_rank_is_known_without_taking_part(variables: dict[str, str], said: str) -> None:
     inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     done = subprocess.run(

@@ -67,6 +67,7 @@ def attempts(name: str) -> int:
 
 @pytest.mark.scalable
 @pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.real_start
 def test_a_server_grows_by_less_than_64_mib(server: tuple[int, Target], name: str) -> None:
     pid, target = server
     Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak is counted from now on

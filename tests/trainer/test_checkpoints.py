@@ -20,7 +20,7 @@ from paceline.local.preflight import ARRIVALS
 from paceline.server.gradients.sequencer import COLUMNS
 from tests.support.seeds import chosen_seed
 
-from .conftest import Outcome, Run, command, environment, eventually, manifest, write
+from .conftest import Outcome, Reference, Run, command, environment, eventually, manifest, write
 
 STEPS = 30
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # of the steps at which a run is killed; `make sweep`: all
@@ -66,17 +66,13 @@ def seen(folder: Path, worker: int) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    return to_the_end(tmp_path_factory.mktemp("undisturbed"))
+def undisturbed(reference: Reference) -> Outcome:
+    return to_the_end(reference)
 
 
-def to_the_end(where: Path, strategy: str = "Synchronous") -> Outcome:
-    """A run that nobody kills."""
-    asked = manifest(["python", "train.py"], strategy, servers=2, checkpoint=CHECKPOINT)
-    file = write(where, SCRIPT, asked)
-    told = environment() | {"SEEN": str(where / "seen")}
-    subprocess.run(command(file, where / "run"), cwd=where, env=told, check=True, timeout=110)
-    return Outcome(0, "", where / "run")
+def to_the_end(reference: Reference, strategy: str = "Synchronous") -> Outcome:
+    """Return a run that nobody kills."""
+    return reference(manifest(["python", "train.py"], strategy, servers=2, checkpoint=CHECKPOINT), SCRIPT)
 
 
 def stops() -> list[tuple[int, int, bool]]:

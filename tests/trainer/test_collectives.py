@@ -26,6 +26,7 @@ from paceline.worker.collectives.store_client import StoreClient
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError, UsageError
 from paceline_core.launch import Launch, Role
 from paceline_core.modes import MODES
+from paceline_core.timeouts import Timeouts
 
 from . import inprocess, test_ring
 from .conftest import eventually
@@ -38,7 +39,8 @@ def within(it: Launch, seconds: float) -> Launch:
     """The same training, in which nobody is waited for longer."""
     policy = it.spec.run_policy.model_copy(update={"start_timeout_seconds": seconds})
     gradients = it.spec.gradients.model_copy(update={"timeout_seconds": seconds})
-    return replace(it, spec=it.spec.model_copy(update={"run_policy": policy, "gradients": gradients}))
+    spec = it.spec.model_copy(update={"run_policy": policy, "gradients": gradients})
+    return replace(it, spec=spec, timeouts=Timeouts(refusal=2.0))
 
 
 class Common:
@@ -85,8 +87,7 @@ class Common:
 
 
 @pytest.fixture(params=MODES)
-def common(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Common]:
-    monkeypatch.setattr("paceline_core.limits.REFUSAL_SECONDS", 2.0)
+def common(request: pytest.FixtureRequest) -> Iterator[Common]:
     it = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])
     yield it
     it.close()
@@ -188,9 +189,9 @@ def test_a_worker_that_has_left_is_named_at_once(common: Common) -> None:
     assert found[:2] == ["PeerLost: worker-2 has left: it will not call paceline.mean()"] * 2
 
 
-def test_a_worker_that_dies_is_named(common: Common, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_that_dies_is_named(common: Common) -> None:
     common.on_each(lambda e: all_gather(1, e))
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", 0.0)
+    common.server.membership.grace = 0.0
     common.clients[2].close(leave=False)
     found = errors(common, lambda e: None if e.rank == 2 else mean(1, e))
     assert all("worker-2 was lost" in text for text in found[:2]), found

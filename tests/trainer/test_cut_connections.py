@@ -27,6 +27,7 @@ from paceline.worker.parameter_server.session import Session
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
 from paceline_core.strategies import STRATEGIES
+from paceline_core.timeouts import Timeouts
 from tests.support.seeds import chosen_seed
 
 from .inprocess import Cutting, Served, equal, launch
@@ -51,7 +52,13 @@ class Case:
 
     def asked(self) -> dict[str, object]:
         gradients = {"connections": self.connections} | ({"maxNorm": 0.5} if self.clipped else {})
-        return {"strategy": self.strategy, "workers": self.workers, "shards": self.shards, "gradients": gradients}
+        return {
+            "strategy": self.strategy,
+            "workers": self.workers,
+            "shards": self.shards,
+            "gradients": gradients,
+            "timeouts": Timeouts(worker_grace=GRACE, retry=GRACE),
+        }
 
     def knobs(self) -> Knobs:
         return launch(Role.SERVER, **self.asked()).spec.knobs  # type: ignore[arg-type]
@@ -155,9 +162,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def short_graces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", GRACE)
-    monkeypatch.setattr("paceline.wire.retries.TRY_SECONDS", GRACE)
+def frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     for level in PERIOD_SECONDS:
         monkeypatch.setitem(PERIOD_SECONDS, level, GRACE / 10)
 

@@ -63,6 +63,7 @@ weights.save = seen
 
 
 @pytest.mark.slow
+@pytest.mark.real_start
 def test_its_weights_are_written_once(run: Run, tmp_path: Path) -> None:
     """All had written to the same temporary file, and one of them took it away from the others."""
     outcome = run(DDP.replace("CHANGE", "pass") + SEEN, strategy="AllReduce")
@@ -146,6 +147,7 @@ def test_both_ways_in_one_script_are_refused(run: Run) -> None:
     assert "the script has initialized torch.distributed itself" in outcome.output
 
 
+@pytest.mark.real_start
 def test_the_sitecustomize_that_is_there_is_run_too(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import builtins; builtins.there = 5")
     given = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
@@ -186,6 +188,7 @@ def test_nobody_else_is(it: Launch) -> None:
 
 
 @pytest.mark.parametrize("it", [launch(Role.WORKER), in_server(Role.WORKER)])
+@pytest.mark.real_start
 def test_a_worker_imports_torch_without_collecting_garbage_and_then_collects(it: Launch) -> None:
     given = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     code = """if True:

@@ -43,6 +43,7 @@ def test_the_exit_code_is_the_scripts(command: list[str], code: int) -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.real_start
 def test_signals_are_forwarded() -> None:
     script = "trap 'echo told; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
     process = start("sh", "-c", script)
@@ -67,6 +68,7 @@ def test_what_a_shell_runs_may_save_before_it_ends() -> None:
     assert process.returncode == 128 + signal.SIGTERM
 
 
+@pytest.mark.real_start
 def test_it_hears_signals_before_it_imports_anything_slow() -> None:
     script = (
         "import signal, sys; from paceline import entrypoint; sys.modules['paceline.supervisor'] = None\n"

@@ -13,7 +13,7 @@ from paceline.checkpoints import checkpoint_folder
 from paceline.server.gradients.sequencer import read_arrivals
 from tests.support.seeds import chosen_seed
 
-from .conftest import Outcome, eventually, manifest
+from .conftest import Outcome, Reference, eventually, manifest
 from .test_checkpoints import SCRIPT, STEPS
 from .test_replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
 from .test_restarts import ended, killed_when, process_of, started, steps_of
@@ -32,11 +32,8 @@ def asked(every: int = NEVER, servers: int = SERVERS, **more: Any) -> dict[str, 
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    where = tmp_path_factory.mktemp("undisturbed")
-    outcome = ended(started(where, manifest(["python", "train.py"], checkpoint={"everySteps": NEVER}), PLAIN), where)
-    assert outcome.code == 0, outcome.output
-    return outcome
+def undisturbed(reference: Reference) -> Outcome:
+    return reference(manifest(["python", "train.py"], checkpoint={"everySteps": NEVER}), PLAIN)
 
 
 def versions(folder: Path, server: int, pair: int = 0) -> list[int]:

@@ -21,6 +21,7 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
 from paceline_core.strategies import STRATEGIES
+from paceline_core.timeouts import Timeouts
 
 from .conftest import Run, eventually
 from .inprocess import Served, Trainee, equal
@@ -151,9 +152,14 @@ def test_a_goodbye_over_a_new_connection_holds() -> None:
     assert membership.finished()
 
 
+@pytest.fixture
+def timeouts() -> Timeouts:
+    return Timeouts()
+
+
 @pytest.fixture(params=[1, 2])
-def shards(request: pytest.FixtureRequest) -> Iterator[list[Served]]:
-    asked = {"strategy": "Asynchronous", "replaced": True, "workers": 2, "shards": request.param}
+def shards(request: pytest.FixtureRequest, timeouts: Timeouts) -> Iterator[list[Served]]:
+    asked = {"strategy": "Asynchronous", "replaced": True, "workers": 2, "shards": request.param, "timeouts": timeouts}
     servers = [Served(**asked)]
     if request.param == 2:
         servers.append(Served(addresses=servers[0].address, ordinal=1, **asked))
@@ -194,10 +200,8 @@ def test_no_shard_ends_under_a_worker_that_took_the_place_of_another(shards: lis
     assert shards[0].service.training_status.version == 34
 
 
-def test_a_worker_that_was_cut_off_for_so_long_that_it_was_lost_goes_on(
-    shards: list[Served], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", 0.0)
+@pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0)], ids=["no grace"])
+def test_a_worker_that_was_cut_off_for_so_long_that_it_was_lost_goes_on(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
@@ -233,11 +237,8 @@ def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Se
     assert shards[0].service.training_status.version == 11
 
 
-def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_left(
-    shards: list[Served], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", 0.0)
-    monkeypatch.setattr("paceline_core.limits.REFUSAL_SECONDS", 0.0)
+@pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0, refusal=0.0)], ids=["no grace"])
+def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_left(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
@@ -257,12 +258,9 @@ def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_lef
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("count", [1, 2])
-def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(
-    strategy: str, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(strategy: str, count: int) -> None:
     grace = 2.0
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", grace)
-    asked = {"strategy": strategy, "workers": 2, "shards": count}
+    asked = {"strategy": strategy, "workers": 2, "shards": count, "timeouts": Timeouts(worker_grace=grace)}
     servers = [Served(**asked)]
     servers += [Served(addresses=servers[0].address, ordinal=1, **asked) for _ in range(count - 1)]
     addresses = ",".join(s.address for s in servers)
@@ -288,9 +286,8 @@ def reset(server: Served, peer: str) -> None:
             channel.close()
 
 
-def test_a_lost_worker_is_waited_for_and_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", 0.0)
-    server = Served(strategy="Asynchronous", replaced=True)
+def test_a_lost_worker_is_waited_for_and_replaced() -> None:
+    server = Served(strategy="Asynchronous", replaced=True, timeouts=Timeouts(worker_grace=0.0))
     first = Trainee(server.address, width=4, strategy="Asynchronous")
     first.steps(range(3))
     first.vanish()
@@ -307,11 +304,8 @@ def test_a_lost_worker_is_waited_for_and_replaced(monkeypatch: pytest.MonkeyPatc
     assert (server.error, server.service.training_status.version) == (None, 6)
 
 
-def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodbye(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("paceline.server.membership.membership.GRACE_SECONDS", 0.0)
-    server = Served(workers=2)
+def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodbye() -> None:
+    server = Served(workers=2, timeouts=Timeouts(worker_grace=0.0))
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, workers=2, ordinal=w), range(2))
     second.vanish()
@@ -321,12 +315,9 @@ def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodby
     server.stop()
 
 
-def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(tmp_path: Path) -> None:
     """It holds where that was last, however long nobody takes its place."""
-    monkeypatch.setattr("paceline.server.service.SHORT_GRACE_SECONDS", 0.1)
-    told: dict[str, Any] = {"workers": 2, "strategy": "Asynchronous"}
+    told: dict[str, Any] = {"workers": 2, "strategy": "Asynchronous", "timeouts": Timeouts(short_worker_grace=0.1)}
     server = Served(replaced=True, checkpoint={"everySteps": 3, "to": str(tmp_path)}, **told)
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, ordinal=w, **told), range(2))

@@ -16,7 +16,7 @@ from paceline.checkpoints.checkpoint_place import CheckpointPlace
 from paceline.checkpoints.finding import place_of
 from paceline.checkpoints.object_folder import ObjectFolder
 
-from .conftest import Outcome, Run, damage
+from .conftest import Outcome, Reference, Run, damage
 from .s3 import S3Server
 from .test_checkpoints import CHECKPOINT, SCRIPT, STEPS, seen, to_the_end
 from .test_object_store import proxy
@@ -34,8 +34,8 @@ DIES = (
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    return {it: to_the_end(tmp_path_factory.mktemp(it), it) for it in ("Synchronous", "AllReduce")}
+def undisturbed(reference: Reference) -> dict[str, Outcome]:
+    return {it: to_the_end(reference, it) for it in ("Synchronous", "AllReduce")}
 
 
 @pytest.fixture

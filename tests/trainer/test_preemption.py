@@ -14,7 +14,7 @@ from paceline.checkpoints import checkpoint_folder
 from paceline_core import limits
 from paceline_core.modes import names
 
-from .conftest import Outcome, command, environment, eventually, manifest
+from .conftest import Outcome, Reference, command, environment, eventually, manifest
 from .test_checkpoints import SCRIPT, STEPS
 from .test_restarts import ended, process_of, started, steps_of
 
@@ -69,9 +69,8 @@ def gone_on(tmp_path: Path, interrupted: Outcome) -> Outcome:
 
 
 @pytest.fixture(scope="module", params=EXACT)
-def undisturbed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    where = tmp_path_factory.mktemp("undisturbed")
-    return ended(started(where, saving(request.param), SLOW), where)
+def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
+    return reference(saving(request.param), SLOW)
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -21,10 +20,11 @@ import pytest
 from paceline.checkpoints import checkpoint_folder
 from tests.support.seeds import chosen_seed
 
-from .conftest import Outcome, command, environment, eventually, write
+from .conftest import Outcome, Reference, command, environment, eventually, write
 from .faults import FLIP, SIGNALS, Fault, Machine, clock_library, kinds, machine
+from .test_checkpoints import SCRIPT
 from .test_replaced_worker import SLOW, STEPS, asked
-from .test_restarts import ended, started, steps_of
+from .test_restarts import ended, steps_of
 
 MOMENTS = int(os.environ.get("PACELINE_PUNISH", "1"))  # pairs of faults in each mode; `make sweep` has more
 WORKERS, EVERY = 3, 4
@@ -47,13 +47,8 @@ def drawn(chance: random.Random, mode: str, weights: dict[str, int]) -> tuple[in
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Outcome]:
-    @cache
-    def of_mode(mode: str) -> Outcome:
-        where = tmp_path_factory.mktemp(mode)
-        return ended(started(where, asked(mode, WORKERS, EVERY)), where)
-
-    return of_mode
+def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
+    return lambda mode: reference(asked(mode, WORKERS, EVERY), SCRIPT)
 
 
 def begun(here: Machine, name: str, *arguments: str) -> subprocess.Popen[str]:

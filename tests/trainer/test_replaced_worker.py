@@ -5,7 +5,6 @@ import random
 import re
 import signal
 from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ import pytest
 
 from tests.support.seeds import chosen_seed
 
-from .conftest import Outcome, eventually, manifest
+from .conftest import Outcome, Reference, eventually, manifest
 from .test_checkpoints import SCRIPT, seen
 from .test_restarts import KEPT, ended, killed_when, process_of, started, steps_of
 
@@ -29,13 +28,8 @@ def asked(mode: str, workers: int, every: int, **spec: Any) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Outcome]:
-    @cache
-    def of_mode(mode: str) -> Outcome:
-        where = tmp_path_factory.mktemp(mode)
-        return ended(started(where, asked(mode, 3, 1000)), where)
-
-    return of_mode
+def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
+    return lambda mode: reference(asked(mode, 3, 1000), SCRIPT)
 
 
 @pytest.mark.slow
@@ -317,18 +311,16 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
-def test_scripts_whose_worker_is_killed(tmp_path: Path, mode: str, script: str, place: str) -> None:
+def test_scripts_whose_worker_is_killed(
+    tmp_path: Path, reference: Reference, mode: str, script: str, place: str
+) -> None:
     text, alone = SCRIPTS[script]
     victim = str(CASES.index((mode, script, place)) % 2)
     if "not finite" in script:  # of worker 0, by a count of steps that begins anew with its process
         victim = "1"
-    outcomes = []
-    for name, dies in (("undisturbed", ""), ("killed", place)):
-        (tmp_path / name).mkdir()
-        runner = started(tmp_path / name, asked(mode, 2, 3), text, DIES=dies, VICTIM=victim)
-        outcomes.append(ended(runner, tmp_path / name))
-        assert outcomes[-1].code == 0, outcomes[-1].output
-    undisturbed, outcome = outcomes
+    undisturbed = reference(asked(mode, 2, 3), text, DIES="", VICTIM=victim)
+    outcome = ended(started(tmp_path, asked(mode, 2, 3), text, DIES=place, VICTIM=victim), tmp_path)
+    assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     restarts = [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
     if script == "plain" and not place.endswith(

@@ -8,7 +8,7 @@ import pytest
 
 from paceline.checkpoints import checkpoint_folder
 from paceline.worker.observability import reporter
-from paceline_core import launch
+from paceline_core.timeouts import Timeouts
 
 from .conftest import eventually
 from .inprocess import Served, Trainee
@@ -20,10 +20,9 @@ SAVES = {"everySteps": 3}
 def test_what_could_not_be_told_is_told_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kept: int
 ) -> None:
-    monkeypatch.setattr(launch, "RECONNECT_SECONDS", 0.0)
     monkeypatch.setattr(reporter, "MOST_UNTOLD", kept)
     served = Served(tmp_path, checkpoint=SAVES)
-    trainee = Trainee(served.address, checkpoint=SAVES)
+    trainee = Trainee(served.address, checkpoint=SAVES, timeouts=Timeouts(reconnect=0.0))
     it = trainee.session.reporter
     here, it._launch = it._launch, replace(it._launch, servers=("127.0.0.1:1",))
     assert it._channel is not None

@@ -26,7 +26,7 @@ from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from tests.support.seeds import chosen_seed
 
-from .conftest import LONGEST_SECONDS, Outcome, Run, command, environment, eventually, manifest, write
+from .conftest import LONGEST_SECONDS, Outcome, Reference, Run, command, environment, eventually, manifest, write
 from .test_checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
 
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
@@ -103,9 +103,8 @@ def killed_when(runner: subprocess.Popen[str], name: str, when: Callable[[], boo
 
 
 @pytest.fixture(scope="module", params=PLACES)
-def undisturbed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    where = tmp_path_factory.mktemp("undisturbed")
-    return ended(started(where, saving(request.param)), where)
+def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
+    return reference(saving(request.param), SCRIPT)
 
 
 def saving(strategy: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import FrameKind, Header
 from paceline.wire.resumable_stream import ResumableReceiver, ResumableSender
 from paceline_core.errors import PacelineError, ProtocolError
+from paceline_core.timeouts import Timeouts
 from tests.support.seeds import chosen_seed
 
 from .conftest import eventually
@@ -112,17 +113,15 @@ def test_a_peer_that_has_received_what_cannot_be_is_refused(received: object, op
         sender.acknowledged(4)
 
 
-def two_shards(relayed: bool = False) -> tuple[list[Served], list[Cutting]]:
-    leader = Served(shards=2)
+def two_shards(relayed: bool = False, **more: object) -> tuple[list[Served], list[Cutting]]:
+    leader = Served(shards=2, **more)
     relays = [Cutting(leader.address, random.Random(0), cuts=0)] if relayed else []
     between = relays[0].address if relayed else leader.address
-    return [leader, Served(addresses=between, ordinal=1, shards=2)], relays
+    return [leader, Served(addresses=between, ordinal=1, shards=2, **more)], relays
 
 
-def test_a_shard_that_is_gone_for_good_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.wire.retries.TRY_SECONDS", 0.3)
-    monkeypatch.setattr("paceline_core.limits.REFUSAL_SECONDS", 0.0)
-    servers, relays = two_shards(relayed=True)
+def test_a_shard_that_is_gone_for_good_is_told() -> None:
+    servers, relays = two_shards(relayed=True, timeouts=Timeouts(retry=0.3, refusal=0.0))
     eventually(lambda: len(relays[0].relayed) == 2)
     relays[0].close()
     for server in servers:
@@ -162,8 +161,7 @@ def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pyte
     relays[0].close()
 
 
-def test_nobody_is_waited_for_that_cannot_hear_of_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.wire.retries.TRY_SECONDS", 0.2)
-    it = followers.FollowerConnections(2, lambda *_: None, lambda _: None, None)  # type: ignore[arg-type]
+def test_nobody_is_waited_for_that_cannot_hear_of_the_end() -> None:
+    it = followers.FollowerConnections(2, lambda *_: None, lambda _: None, None, retry_seconds=0.2)  # type: ignore[arg-type]
     eventually(lambda: it.end(0.1))
     assert it.lost() is None

@@ -69,10 +69,10 @@ def test_connections_that_break_now_and_then_while_an_answer_is_waited_for_end_n
             raise PeerLost("coordinator-0 closed the connection")
         return "an answer"
 
-    assert persist(waits, since=lambda: now - 2.0) == "an answer"
+    assert persist(waits, 10.0, since=lambda: now - 2.0) == "an answer"
     breaks = 50
     with pytest.raises(PeerLost):  # none was ever open
-        persist(waits)
+        persist(waits, 10.0)
 
 
 def from_peer() -> PacelineError:
@@ -105,7 +105,6 @@ BROKEN, CUT = PeerLost("the connection broke"), ProtocolError("truncated", "clos
 def test_what_another_connection_may_mend_is_tried_again(
     error: PacelineError, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retries, "TRY_SECONDS", 0.0)
     monkeypatch.setattr(retries, "FIRST_PAUSE_SECONDS", 0.0)
     tried = 0
 
@@ -115,7 +114,7 @@ def test_what_another_connection_may_mend_is_tried_again(
         raise error
 
     with pytest.raises(type(error)):
-        persist(attempt)
+        persist(attempt, 0.0)
     assert tried == attempts
 
 

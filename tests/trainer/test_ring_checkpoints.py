@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from paceline import cli
 from paceline.checkpoints import checkpoint_folder, checkpoint_manifest
 
-from .conftest import Outcome, Run
+from .conftest import Outcome, Reference, Run
 from .test_checkpoints import CHECKPOINT, SAMPLE, SCRIPT, STEPS, kill_and_go_on, seen, to_the_end
 from .test_ddp_script import DDP
 
@@ -80,11 +80,9 @@ def middle(of: Outcome) -> Path:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
+def undisturbed(reference: Reference) -> dict[str, Outcome]:
     """Runs that nobody kills, by strategy."""
-    return {
-        strategy: to_the_end(tmp_path_factory.mktemp(strategy), strategy) for strategy in ("AllReduce", "Synchronous")
-    }
+    return {strategy: to_the_end(reference, strategy) for strategy in ("AllReduce", "Synchronous")}
 
 
 @pytest.mark.scalable

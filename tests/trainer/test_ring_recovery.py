@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import Outcome, manifest
+from .conftest import Outcome, Reference, manifest
 from .test_lost_coordinator import restarts
 from .test_restarts import KEPT, ended, started
 
@@ -72,8 +72,9 @@ def run(folder: Path, script: str = SCRIPT, every: int = 3, **environment: str) 
 
 
 @pytest.fixture(scope="module")
-def sha(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return str(run(tmp_path_factory.mktemp("undisturbed") / "run").result["weights_sha256"])
+def sha(reference: Reference) -> str:
+    asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 3})
+    return str(reference(asked, SCRIPT).result["weights_sha256"])
 
 
 @pytest.mark.parametrize(
@@ -203,6 +204,7 @@ REDUCES_LATER = SCRIPT.replace(
 )
 
 
+@pytest.mark.real_start
 def test_a_ring_that_was_made_anew_serves_the_script_too(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", REDUCES_LATER, DIES="1 backward 9")
     assert outcome.result["weights_sha256"] == sha

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from paceline import weight_files
-from paceline.local import run_monitor, run_processes
+from paceline.local import run_monitor
 from paceline.local.preflight import Request
 from paceline.local.replica import Replica, Start
 from paceline.local.restarts import RunHistory, killed
@@ -23,6 +23,7 @@ from paceline.local.run_monitor import RunMonitor
 from paceline.local.run_processes import Interrupts, RunProcesses
 from paceline.views.sources import local_process
 from paceline_core.spec import DistributedTraining
+from paceline_core.timeouts import Timeouts
 
 from .conftest import manifest
 from .test_merged_weights import written
@@ -82,14 +83,14 @@ class SomeProcesses:
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a time to wait for others."""
-    for name in ("SETTLE_SECONDS", "TICK_SECONDS", "POLL_SECONDS"):
+    for name in ("TICK_SECONDS", "POLL_SECONDS"):
         monkeypatch.setattr(run_monitor, name, 0.0)
     monkeypatch.setattr(run_monitor.StoppedProcesses, "overdue", lambda *_: {})
 
 
 def a_monitor(mode: str, folder: Path, processes: Any, status: dict[str, Any] | None) -> RunMonitor:
     asked = manifest(["true"], mode, workers=WORKERS, checkpoint={"everySteps": 100})
-    request = Request(folder, "", DistributedTraining.model_validate(asked), folder)
+    request = Request(folder, "", DistributedTraining.model_validate(asked), folder, timeouts=Timeouts(settle=0.0))
     display: Any = SimpleNamespace(note=lambda _: None, line=None, waits=lambda: None)
     monitor = RunMonitor(RunHistory(request), processes, display, Interrupts())
     monitor._ask_status = lambda: status  # type: ignore[method-assign]
@@ -140,15 +141,15 @@ def test_it_says_that_it_waits_while_somebody_thinks_of_an_answer(
     assert told[-1] - told[0] < local_process.SECONDS
 
 
-def test_a_run_whose_time_is_over_lets_its_workers_save(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_processes, "WORKER_SECONDS", 0.0)
+def test_a_run_whose_time_is_over_lets_its_workers_save() -> None:
+    request = SimpleNamespace(timeouts=Timeouts(worker_exit=0.0))
     until, told = time.monotonic() + 0.3, list[int]()
     worker = SimpleNamespace(
         is_worker=True,
         code=lambda: 0 if time.monotonic() > until else None,
         signal=lambda number, alone: told.append(number),
     )
-    processes: Any = SimpleNamespace(replicas=[worker], _grace=30.0)
+    processes: Any = SimpleNamespace(replicas=[worker], _grace=30.0, request=request)
     RunProcesses.stop(processes, Interrupts(), saves=True)
     assert told == [signal.SIGTERM]
 

@@ -13,6 +13,7 @@ COMMAND = ["python", "train.py"]
 
 
 @pytest.mark.slow
+@pytest.mark.real_start
 def test_our_processes_do_not_import_what_lies_beside_the_script(run: Run, tmp_path: Path) -> None:
     for name in ("statistics", "csv"):  # which the servers use
         (tmp_path / f"{name}.py").write_text("mine = 'the file beside the script'\n")
@@ -23,6 +24,7 @@ def test_our_processes_do_not_import_what_lies_beside_the_script(run: Run, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["queue", "paceline"])
+@pytest.mark.real_start
 def test_a_file_that_breaks_a_worker_is_named(name: str, run: Run, tmp_path: Path) -> None:
     (tmp_path / f"{name}.py").write_text("")
     outcome = run(script(3, 0), workers=1)

@@ -8,15 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from paceline.server.coordinator import CUT_OFF_SECONDS, Coordinator
-from paceline.server.membership.membership import GRACE_SECONDS, Membership
+from paceline.server.coordinator import Coordinator
+from paceline.server.membership.membership import Membership
 from paceline.wire.channel import SOON, Channel
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Role
+from paceline_core.timeouts import Timeouts
 from paceline_credentials import files as credential_files
 
 from .faults import kinds, machine
 from .test_ring import WORKERS, launch
+
+GRACE_SECONDS = Timeouts.worker_grace
+CUT_OFF_SECONDS = Timeouts.cut_off
 
 
 @pytest.fixture

@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from paceline.stopped_processes import STOPPED_SECONDS, StoppedProcesses
+from paceline.stopped_processes import StoppedProcesses
+from paceline_core.timeouts import Timeouts
 
-from .conftest import Outcome, eventually, manifest
+from .conftest import Outcome, Reference, eventually, manifest
 from .test_checkpoints import CHECKPOINT, SCRIPT
 from .test_restarts import ended, process_of, saving, started, steps_of
 
+STOPPED_SECONDS = Timeouts.stopped
+SOON = Timeouts(stopped=1.0).to_environment()
 SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.05)")
 
 
@@ -43,7 +46,7 @@ def overdue(watch: StoppedProcesses, pid: int, seconds: float, begins: float = 0
 
 def test_what_is_stopped_for_long_is_found() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
-        watch = StoppedProcesses()
+        watch = StoppedProcesses(STOPPED_SECONDS)
         assert overdue(watch, pid, 2 * STOPPED_SECONDS) == {}
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: is_stopped(pid))
@@ -56,7 +59,7 @@ def test_what_is_stopped_for_long_is_found() -> None:
 
 def test_who_was_stopped_too_does_not_hold_the_others_for_stopped_since_then() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
-        watch = StoppedProcesses()
+        watch = StoppedProcesses(STOPPED_SECONDS)
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: is_stopped(pid))
         assert watch.overdue([pid], 0) == {}
@@ -69,13 +72,13 @@ def test_what_a_shell_waits_for_is_found_and_what_a_script_has_stopped_itself_is
     with process("sh", "-c", f'{sys.executable} -c "{sleeps}"; true') as shell:
         child = int(Path(f"/proc/{shell}/task/{shell}/children").read_text())
         eventually(lambda: is_stopped(child))
-        assert overdue(StoppedProcesses(), shell, STOPPED_SECONDS) == {shell: child}
+        assert overdue(StoppedProcesses(STOPPED_SECONDS), shell, STOPPED_SECONDS) == {shell: child}
         os.kill(child, signal.SIGKILL)
     starts = f"import subprocess, sys, time; c = subprocess.Popen([sys.executable, '-c', {sleeps!r}])\ntry: time.sleep(60)\nfinally: c.kill()"
     with process(sys.executable, "-c", starts) as script:
         child = int(Path(f"/proc/{script}/task/{script}/children").read_text())
         eventually(lambda: is_stopped(child))
-        assert overdue(StoppedProcesses(), script, STOPPED_SECONDS) == {}
+        assert overdue(StoppedProcesses(STOPPED_SECONDS), script, STOPPED_SECONDS) == {}
         os.kill(child, signal.SIGKILL)
 
 
@@ -119,26 +122,16 @@ def process_of_a_pod(**variables: str) -> Iterator["subprocess.Popen[str]"]:
             pod.kill()
 
 
-@pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The SHA-256 of each strategy's weights."""
-    found = {}
-    for strategy in ("Synchronous", "AllReduce"):
-        where = tmp_path_factory.mktemp("undisturbed")
-        found[strategy] = str(ended(started(where, saving(strategy)), where).result["weights_sha256"])
-    return found
-
-
 def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
     asked = manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
-    runner = started(tmp_path, asked, SLOW)
+    runner = started(tmp_path, asked, SLOW, **SOON)
     eventually(lambda: steps_of(tmp_path, int(name[-1]) if name.startswith("worker-") else 0) >= 6)
     pid = process_of(runner.pid, name)
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert f"{name}: process {pid} was stopped (SIGSTOP) for 5 s, and was ended" in outcome.output
+    assert f"{name}: process {pid} was stopped (SIGSTOP) for 1 s, and was ended" in outcome.output
     assert [it["replica"] for it in outcome.result["restarts"]] == [name]
     return outcome
 
@@ -155,10 +148,10 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
     ],
 )
 def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
-    tmp_path: Path, undisturbed: dict[str, str], strategy: str, name: str
+    tmp_path: Path, reference: Reference, strategy: str, name: str
 ) -> None:
     outcome = stopped(tmp_path, strategy, name)
-    assert outcome.result["weights_sha256"] == undisturbed[strategy]
+    assert outcome.result["weights_sha256"] == reference(saving(strategy), SCRIPT).result["weights_sha256"]
     assert outcome.result["restarts"][0]["alone"] == (not name.startswith("ps-"))
 
 
@@ -171,7 +164,7 @@ def test_so_it_does_where_workers_do_not_wait_for_each_other(tmp_path: Path, nam
 @pytest.mark.slow
 def test_without_checkpoints_it_is_said_and_the_run_waits(tmp_path: Path) -> None:
     asked = manifest(["python", "train.py"], "Synchronous", workers=2)
-    runner = started(tmp_path, asked, SLOW)
+    runner = started(tmp_path, asked, SLOW, **SOON)
     eventually(lambda: steps_of(tmp_path) >= 3)
     pid = process_of(runner.pid, "worker-1")
     assert pid is not None

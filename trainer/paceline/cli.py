@@ -13,6 +13,7 @@ from paceline import __version__, manifest, slow_work, standard_streams
 from paceline.files import private_writing
 from paceline.terminal import printable
 from paceline_core.errors import SpecError
+from paceline_core.timeouts import Timeouts
 
 if TYPE_CHECKING:
     from paceline.views.sources.run_folders import Run
@@ -175,10 +176,14 @@ def _run(options: argparse.Namespace) -> int:
         if asked is None and options.replay is None:
             asked = earlier_checkpoints(training)
         resume = asked and checkpoint_of(asked)
+    try:
+        timeouts = Timeouts.from_environment(os.environ)
+    except ValueError as error:
+        raise SpecError([str(error)]) from None
     folder = options.run_dir or new_folder(training.metadata.name)
     request = Request(
         options.file, written, training, folder, options.replay, resume, slow, kills, options.port,
-        options.metrics_port,
+        options.metrics_port, timeouts=timeouts,
     )  # fmt: skip
     try:
         lost = lambda trouble: standard_streams.say(f"{trouble}; everything is in {printable(str(folder))}")  # noqa: E731

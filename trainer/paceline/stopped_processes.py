@@ -8,7 +8,6 @@ than Linux nothing is found.
 from collections.abc import Iterable
 from pathlib import Path
 
-STOPPED_SECONDS = 5.0  # until somebody who has stopped it will not let it go on any more
 LOOK_SECONDS = 1.0
 STOPPED = "T"  # as proc_pid_stat(5) has it; "t" is of a debugger
 SHELLS = frozenset({"sh", "ash", "bash", "dash", "zsh"})  # they wait for the process that matters
@@ -17,12 +16,13 @@ SHELLS = frozenset({"sh", "ash", "bash", "dash", "zsh"})  # they wait for the pr
 class StoppedProcesses:
     """Since when which process is stopped."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
         self._since: dict[int, float] = {}
         self._looked = float("-inf")
 
     def overdue(self, pids: Iterable[int], now: float) -> dict[int, int]:
-        """Of these processes the ones that have been stopped for STOPPED_SECONDS, and what is stopped of each.
+        """Of these processes the ones that have been stopped for `seconds`, and what is stopped of each.
 
         Looks once in LOOK_SECONDS; who was stopped together with them has to see for as long again that they are.
         """
@@ -33,7 +33,7 @@ class StoppedProcesses:
         self._looked = now
         found = {pid: it for pid in pids if (it := _stopped(pid)) is not None}
         self._since = {pid: self._since.get(pid, now) for pid in found}
-        return {pid: it for pid, it in found.items() if now >= self._since[pid] + STOPPED_SECONDS}
+        return {pid: it for pid, it in found.items() if now >= self._since[pid] + self.seconds}
 
 
 def behind_shells(pid: int) -> int:

@@ -17,10 +17,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline import failure, startup
-from paceline.stopped_processes import LOOK_SECONDS, STOPPED_SECONDS, StoppedProcesses, behind_shells
+from paceline.stopped_processes import LOOK_SECONDS, StoppedProcesses, behind_shells
 from paceline_core.errors import LaunchError, ProcessStopped
 from paceline_core.launch import PREFIX, SUPERVISOR, local_environments
 from paceline_core.spec import TrainingSpec
+from paceline_core.timeouts import Timeouts
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
@@ -73,13 +74,14 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
 
 def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
     """From now on end what stays stopped, or say it: `_wait` is interrupted for that."""
-    stopped, told, goes_on = StoppedProcesses(), set[int](), _goes_on_without(os.environ)
+    stopped = StoppedProcesses(Timeouts.from_environment(os.environ).stopped)
+    told, goes_on = set[int](), _goes_on_without(os.environ)
 
     def look(*_: object) -> None:
         for pid in stopped.overdue(list(children), time.monotonic()).values():
             if goes_on:
                 _tell([pid], signal.SIGKILL)
-                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {STOPPED_SECONDS:g} s, and was ended")
+                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s, and was ended")
                 failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
             elif pid not in told:
                 told.add(pid)

@@ -13,10 +13,10 @@ from paceline_core import limits
 from paceline_core.errors import LaunchError
 from paceline_core.limits import START, STEP, Limit
 from paceline_core.spec import TrainingSpec
+from paceline_core.timeouts import Timeouts
 
 PREFIX = "PACELINE_"
 SUPERVISOR = PREFIX + "SUPERVISOR"  # the number of the process that started this one
-RECONNECT_SECONDS = 10.0  # for a process that is there, and to which connections broke
 NEWEST = "newest"  # in place of a checkpoint's path: the newest whole one of this training, or its beginning
 
 
@@ -92,6 +92,7 @@ class Launch:
     shares_gpu: bool = False  # with another worker, which NCCL does not allow
     rehearses: bool = False  # whether the script is given a batch of each epoch that passes, which counts nowhere
     extra: Mapping[str, str] = field(default_factory=dict)  # further variables, passed through
+    timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
     def name(self) -> str:
@@ -122,7 +123,7 @@ class Launch:
     @property
     def return_limit(self) -> float:
         """How long a worker waits at most for shard 0 or the coordinator, once it was connected."""
-        return self.start_limit if self.spec.coordinator_returns else RECONNECT_SECONDS
+        return self.start_limit if self.spec.coordinator_returns else self.timeouts.reconnect
 
     @property
     def end_limit(self) -> float:
@@ -153,7 +154,7 @@ class Launch:
             "SHARES_GPU": "1" if self.shares_gpu else None,
             "REHEARSES": "1" if self.rehearses else None,
         }
-        own = {PREFIX + k: v for k, v in texts.items() if v is not None}
+        own = {PREFIX + k: v for k, v in texts.items() if v is not None} | self.timeouts.to_environment()
         return own | self.of_replica(self.ordinal, self.incarnation) | self._rendezvous() | dict(self.extra)
 
     def of_replica(self, ordinal: int, incarnation: int) -> dict[str, str]:
@@ -205,6 +206,7 @@ class Launch:
                 node=get("NODE") or "",
                 shares_gpu=get("SHARES_GPU") == "1",
                 rehearses=get("REHEARSES") == "1",
+                timeouts=Timeouts.from_environment(environment),
             )
             if len(bytes.fromhex(launch.training_id)) != 16:
                 raise ValueError(f"{PREFIX}TRAINING_ID must be 32 hexadecimal digits")

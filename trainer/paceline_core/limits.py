@@ -1,7 +1,5 @@
 """The limit of a wait, with the field that moves it: whoever reads that it was too short shall know what to change."""
 
-# after a failure a server answers each connection with it for so long, for the others to ask what happened
-REFUSAL_SECONDS = 5.0
 SAME_ORDER_SECONDS = 1.0  # a signal that comes again so soon is of who ends all processes, as a shutdown does
 MARGIN_SECONDS, MARGIN_SHARE = 3.0, 0.2  # the lesser is left of the time of grace, to end in
 START, STEP = "spec.runPolicy.startTimeoutSeconds", "spec.gradients.timeoutSeconds"

@@ -23,6 +23,7 @@ from paceline_core.errors import PacelineError, ReplayError, SpecError, UsageErr
 from paceline_core.launch import Role, Slowdown, replicas
 from paceline_core.pod_template import TRAINER_CONTAINER, Container, expanded
 from paceline_core.spec import DistributedTraining, TrainingSpec
+from paceline_core.timeouts import Timeouts
 
 ARRIVALS = "arrivals-ps-0.csv"
 PYTHON_OPTION = re.compile(r"-[a-zA-Z]*?([cmWX])(.*)")  # that has a value, there or in the next argument
@@ -44,6 +45,7 @@ class Request:
     port: int = 0  # first port of the servers; 0: any
     metrics_port: int = 0  # first port for metrics; 0: any
     rehearses: bool = False  # whether the script needs a batch of each epoch that passes
+    timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
     def container(self) -> Container:

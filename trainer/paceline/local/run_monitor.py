@@ -19,16 +19,14 @@ from paceline.local.output.display import Display
 from paceline.local.replica import Replica
 from paceline.local.restarts import RunHistory, is_to_be_replaced, killed
 from paceline.local.run_processes import Interrupts, RunProcesses
-from paceline.stopped_processes import STOPPED_SECONDS, StoppedProcesses
+from paceline.stopped_processes import StoppedProcesses
 from paceline.views.sources import local_process
-from paceline_core import limits
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 
 TICK_SECONDS = 0.1
 POLL_SECONDS = 0.5
 STATUS_SECONDS = 5.0  # for server 0 to say whether a worker can be replaced alone
 FIRST_STATUS_SECONDS = 60.0  # from the beginning, while it begins itself
-SETTLE_SECONDS = 1.5  # after the first failure, for others that failed by themselves
 # after the last worker, for servers to end; longer if workers had come to them, for then they have weights to write
 UNJOINED_SECONDS, SAVING_SECONDS = 60.0, 3600.0
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
@@ -53,7 +51,7 @@ class RunMonitor:
         self._not_finite: str | None = None  # a tensor of the weights
         self._not_renewed: str | None = None  # why the certificates are not
         self._said = ""  # why progress could not be shown
-        self._stopped, self._told = StoppedProcesses(), set[int]()
+        self._stopped, self._told = StoppedProcesses(self._request.timeouts.stopped), set[int]()
 
     def until_end(self) -> None:
         """Return when every process has ended or has been told to."""
@@ -219,7 +217,7 @@ class RunMonitor:
         for group, pid in self._stopped.overdue(replicas, time.monotonic()).items():
             replica = replicas[group]
             if self._history.may_lose(replica):
-                replica.kill(f"process {pid} was stopped (SIGSTOP) for {STOPPED_SECONDS:g} s, and was ended")
+                replica.kill(f"process {pid} was stopped (SIGSTOP) for {self._stopped.seconds:g} s, and was ended")
             elif pid not in self._told:
                 self._told.add(pid)
                 self._display.note(
@@ -230,7 +228,7 @@ class RunMonitor:
         replicas = self._processes.replicas
         if not any(r.code() for r in replicas):
             return None
-        settled = time.monotonic() + SETTLE_SECONDS
+        settled = time.monotonic() + self._request.timeouts.settle
         while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in replicas):
             time.sleep(TICK_SECONDS)
         for replica in replicas:
@@ -254,7 +252,7 @@ class RunMonitor:
 
     def _failure_on_its_way(self) -> dict[str, Any] | None:
         """The failure of another process, if one ends with it: a server answers others for some seconds before that."""
-        limit = time.monotonic() + limits.REFUSAL_SECONDS + SETTLE_SECONDS
+        limit = time.monotonic() + self._request.timeouts.refusal + self._request.timeouts.settle
         replicas = self._processes.replicas
         while time.monotonic() < limit and not self._interrupts.count and not any(r.code() for r in replicas):
             time.sleep(TICK_SECONDS)

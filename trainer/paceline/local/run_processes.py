@@ -29,8 +29,6 @@ from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # by what the socket is for, and whose it is
 LISTEN, METRICS = "port", "metrics-port"  # what a socket is for, as the options name it
-WORKER_SECONDS = 5.0  # to end after SIGTERM
-SERVER_SECONDS = 10.0
 ELSEWHERE = "name a folder that has room in the variable TMPDIR"
 
 
@@ -125,8 +123,8 @@ class RunProcesses:
         write large weights, and those that hold each other's shards to save what a lost one held.
         """
         can_save = interrupts.count or not any(r.code() for r in self.replicas)
-        longest = self._grace if saves and can_save else WORKER_SECONDS
-        servers = max(SERVER_SECONDS, self._grace)
+        longest = self._grace if saves and can_save else self.request.timeouts.worker_exit
+        servers = max(self.request.timeouts.server_exit, self._grace)
         for chosen, limit in ((True, longest), (False, servers)):
             group = [r for r in self.replicas if r.is_worker is chosen and r.code() is None]
             for replica in group:
@@ -242,6 +240,7 @@ class RunProcesses:
             grace=self._grace,
             shares_gpu=0 < len(self._gpus) < self.spec.world_size,
             rehearses=request.rehearses,
+            timeouts=request.timeouts,
         )
 
     def _tell_watchdog(self, line: str) -> None:

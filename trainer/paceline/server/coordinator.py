@@ -21,7 +21,7 @@ from paceline.server.checkpoints.ring_checkpoints import RingCheckpoints
 from paceline.server.membership.acceptor import Acceptor, Handler
 from paceline.server.membership.gathering import ToldCall
 from paceline.server.membership.key_value_store import Asker, KeyValueStore
-from paceline.server.membership.membership import GRACE_SECONDS, SHORT_GRACE_SECONDS, Membership, lost
+from paceline.server.membership.membership import Membership, lost
 from paceline.server.membership.place_files import PlaceFiles
 from paceline.server.membership.places import Places
 from paceline.server.membership.regrouping import FirstMeeting, Regrouping
@@ -32,13 +32,11 @@ from paceline.server.membership.ring_gradients import RingGradients, Told
 from paceline.server.observability.training_status import TrainingStatus
 from paceline.server.observability.watch_page import WatchPage
 from paceline.server.told_to_end import ToldToEnd
-from paceline_core import limits, metric_series
+from paceline_core import metric_series
 from paceline_core.errors import NotFinite, PacelineError, PeerLost, WeightsDiffer, WorkerQuarantined
 from paceline_core.launch import Launch
 
 TICK_SECONDS = 0.1
-CUT_OFF_SECONDS = 60.0  # for which workers are waited for that have all gone at once, without ending a connection
-OTHERS_SECONDS = 10.0  # after SIGTERM, for workers that are told to end with the coordinator, and hear of it later
 log = logging.getLogger("paceline")
 
 
@@ -50,7 +48,9 @@ class Coordinator:
         self.metrics = metrics.of_server(launch.training, 0, metric_series.level(launch.spec))
         self.trace = ProcessTrace(launch.name, time.monotonic())
         self.patience = launch.start_limit
-        self.membership = Membership(launch.world_size, self.patience, launch.replaced, in_ring=True)
+        self.membership = Membership(
+            launch.world_size, self.patience, launch.replaced, launch.timeouts.worker_grace, in_ring=True
+        )
         self.training_status = TrainingStatus(launch, self.metrics, self.membership.begun)
         self.diagnosis = RingDiagnosis(launch, self.membership)
         self._is_broken = False  # the ring, as a worker has said
@@ -126,7 +126,7 @@ class Coordinator:
             self.acceptor.refuse(
                 error if isinstance(error, PacelineError) else PeerLost(f"the coordinator failed: {error}")
             )
-            limit = time.monotonic() + limits.REFUSAL_SECONDS
+            limit = time.monotonic() + self.launch.timeouts.refusal
             while waiting and not self.told_to_end and time.monotonic() < limit:
                 time.sleep(TICK_SECONDS)
             raise
@@ -147,7 +147,7 @@ class Coordinator:
 
     def _may_go(self) -> bool:
         """Told to end, it may: workers go on, and another takes its place. But who was told too has to save first."""
-        self._goes_at = self._goes_at or time.monotonic() + OTHERS_SECONDS
+        self._goes_at = self._goes_at or time.monotonic() + self.launch.timeouts.coordinator_exit
         told, here = self.checkpoints.told_to_end(), self.membership.connected_workers()
         self.training_status.servers_end |= here > 0 and len(told) == here
         return self.checkpoints.idle() and not told and (not here or time.monotonic() > self._goes_at)
@@ -245,9 +245,10 @@ class Coordinator:
         if self.places is not None and self.training_status.replaceable(worker):
             return False
         now, stepped = time.monotonic(), self.training_status.stepped
-        if since + SHORT_GRACE_SECONDS < stepped and now < stepped + GRACE_SECONDS:
+        timeouts = self.launch.timeouts
+        if since + timeouts.short_worker_grace < stepped and now < stepped + timeouts.worker_grace:
             return math.isfinite(since)
-        return now < since + min(CUT_OFF_SECONDS, self.launch.return_limit) and self.membership.is_cut_off()
+        return now < since + min(timeouts.cut_off, self.launch.return_limit) and self.membership.is_cut_off()
 
     def _tell_of_ended_workers(self) -> None:
         """Each is told of once, to those that make steps with it."""

@@ -13,6 +13,7 @@ from paceline import json_text, metrics
 from paceline.checkpoints import folder_probe, worker_states
 from paceline.files.patient_log import patiently
 from paceline.http_pages import Page, serve
+from paceline.legacy_replay import is_legacy_replay
 from paceline.process_trace import ProcessTrace, Update
 from paceline.server import final_weights
 from paceline.server.checkpoints.beginning import Beginning
@@ -28,7 +29,7 @@ from paceline.server.gradients.worker_connections import WorkerConnections
 from paceline.server.late_gradients import LateGradients
 from paceline.server.membership.acceptor import Acceptor, Handler
 from paceline.server.membership.key_value_store import KeyValueStore
-from paceline.server.membership.membership import SHORT_GRACE_SECONDS, Membership, lost
+from paceline.server.membership.membership import Membership, lost
 from paceline.server.membership.places import Places
 from paceline.server.membership.reports import Reports
 from paceline.server.observability.training_status import TrainingStatus
@@ -39,7 +40,7 @@ from paceline.server.replication.replication import Replication
 from paceline.server.round_calls import RoundCalls
 from paceline.server.told_to_end import ToldToEnd
 from paceline.server.worker_lines import WorkerLines
-from paceline_core import limits, metric_series
+from paceline_core import metric_series
 from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken, UsageError
 from paceline_core.events import (
     SILENT,
@@ -75,7 +76,7 @@ class ParameterService:
         if self.knobs.greatest_delay is not None:
             self.metrics.set(metrics.MAX_STALENESS, self.knobs.greatest_delay)
         self.trace = ProcessTrace(launch.name, time.monotonic())
-        grace = SHORT_GRACE_SECONDS if self.knobs.goes_on_at_once else None
+        grace = launch.timeouts.short_worker_grace if self.knobs.goes_on_at_once else launch.timeouts.worker_grace
         self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace)
         self.first = launch.ordinal == 0
         self.connections = WorkerConnections(
@@ -96,7 +97,7 @@ class ParameterService:
         self.norms = Norms(spec.server.replicas, launch.step_limit)
         self.followers = FollowerConnections(
             spec.server.replicas, self._sequence, self.fail, self.norms, self.checkpointing.hear_shard,
-            self.checkpointing.begins_at, beginning.probe,
+            self.checkpointing.begins_at, beginning.probe, launch.timeouts.retry,
         )  # fmt: skip
         self.norms.give = self.followers.give_norm
         local, self.lines = self.knobs.local, WorkerLines()
@@ -176,7 +177,7 @@ class ParameterService:
             self.membership.rest(TICK_SECONDS)
             executors = list(self.connections.executors.values())
             ends = bool(self.told_to_end) or self.followers.told_to_end()
-            if (server := self._away(server_losses.limit(ends))) is not None:
+            if (server := self._away(server_losses.limit(ends, self.launch.timeouts))) is not None:
                 self._rescue(server)
             failure = self.membership.failure or next((e.failure for e in executors if e.failure), None)
             if failure is not None:
@@ -244,7 +245,7 @@ class ParameterService:
         if self.leader:
             self.leader.tell_failure(known)
         self.acceptor.refuse(known)
-        limit = time.monotonic() + limits.REFUSAL_SECONDS
+        limit = time.monotonic() + self.launch.timeouts.refusal
         while time.monotonic() < limit and not self.told_to_end:
             time.sleep(TICK_SECONDS)
 
@@ -516,7 +517,7 @@ class ParameterService:
 
     def _log(self, pair: int) -> ArrivalLog:
         if pair not in self._logs:
-            self._logs[pair] = ArrivalLog(self.launch.output, self.launch.ordinal, pair)
+            self._logs[pair] = ArrivalLog(self.launch.output, self.launch.ordinal, pair, is_legacy_replay(self.launch))
         return self._logs[pair]
 
     def _close_logs(self) -> None:

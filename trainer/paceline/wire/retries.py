@@ -8,20 +8,21 @@ from typing import TypeVar
 from paceline_core.errors import PeerLost, ProtocolError, Unreachable
 
 T = TypeVar("T")
-TRY_SECONDS, ATTEMPTS = 10.0, 5  # a network may break every connection for so long; and never fewer attempts
+ATTEMPTS = 5  # at least, however short the timeout
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0  # between two attempts, from the second failure on
 LASTED_SECONDS = 1.0  # a connection that breaks after so long was a good one: failures before it are another matter
 
 
 class Attempts:
-    """Counts failures in a row, and tells when to give up."""
+    """Counts failures in a row, and gives up once they have lasted for `seconds`."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
         self._failures, self._until = 0, 0.0
 
     def failed(self, error: PeerLost | ProtocolError) -> None:
         """An attempt has failed. Raises its error when another is no use."""
-        self._failures, self._until = self._failures + 1, self._until or time.monotonic() + TRY_SECONDS
+        self._failures, self._until = self._failures + 1, self._until or time.monotonic() + self._seconds
         if _is_final(error) or (self._failures >= ATTEMPTS and time.monotonic() > self._until):
             raise error
 
@@ -35,14 +36,19 @@ class Attempts:
 
 
 def persist(
-    attempt: Callable[[], T], failed: Callable[[], None] = lambda: None, since: Callable[[], float] = lambda: math.inf
+    attempt: Callable[[], T],
+    seconds: float,
+    failed: Callable[[], None] = lambda: None,
+    since: Callable[[], float] = lambda: math.inf,
 ) -> T:
-    """What `attempt` gives, called again when its connection broke; `failed` is told. Raises its last error.
+    """Call `attempt`, retrying broken connections for `seconds`, and return its result. Raises its last error.
+
+    `failed` is called before each retry.
 
     For an answer that may take hours, as while others are waited for, in which connections break now and then: `since`
     tells when that was open over which it was last asked (time.monotonic; infinity where none was).
     """
-    attempts = Attempts()
+    attempts = Attempts(seconds)
     while True:
         try:
             return attempt()

@@ -23,7 +23,7 @@ class ServerLine:
 
     def __init__(self, launch: Launch, name: str, hear: Callable[[Mapping[str, Any]], dict[str, Any] | None]) -> None:
         self._launch, self._name, self._hear, self._closed = launch, name, hear, False
-        self._channel = persist(self._connect)
+        self._channel = persist(self._connect, self._launch.timeouts.retry)
         threading.Thread(target=self._listen, name=name, daemon=True).start()
 
     def close(self) -> None:
@@ -59,7 +59,7 @@ class ServerLine:
         if self._closed:
             return False
         try:
-            self._channel = persist(self._connect)
+            self._channel = persist(self._connect, self._launch.timeouts.retry)
         except PacelineError:
             return False
         if self._closed:  # meanwhile

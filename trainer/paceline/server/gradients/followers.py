@@ -15,12 +15,12 @@ from typing import Any
 from paceline.checkpoints import folder_probe
 from paceline.server.gradients.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.server.gradients.sequencer import event_from_wire, to_wire
-from paceline.wire import retries
 from paceline.wire.channel import Channel, remote_error, wait_for_bytes
 from paceline.wire.frames import FrameKind, Header
 from paceline.wire.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
 from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.events import Action, Event, Joined, Pushed
+from paceline_core.timeouts import Timeouts
 
 BEGINS_AT = "begins_at"  # in READY: every shard must go on from the checkpoint of the same step
 Arrived = Callable[[int, int, Joined | Pushed], None]  # of a pair, on a shard
@@ -70,7 +70,9 @@ class FollowerConnections:
         saved: Callable[[int, dict[str, Any]], None] = lambda *_: None,
         begins_at: int = 0,
         probe: str | None = None,
+        retry_seconds: float = Timeouts.retry,
     ) -> None:
+        self._retry_seconds = retry_seconds
         self._probe = probe  # What followers must see in the checkpoint folder.
         self._begins_at = begins_at  # the step of the checkpoint that the training goes on from
         self._arrived, self._fail, self._norms, self._saved = arrived, fail, norms, saved
@@ -95,7 +97,7 @@ class FollowerConnections:
                 self._over_since = time.monotonic()
                 self._tell(FrameKind.END, {})
             all_ended = self._news.wait_for(lambda: all(f.ended for f in self._followers.values()), seconds)
-            return all_ended or time.monotonic() > self._over_since + retries.TRY_SECONDS
+            return all_ended or time.monotonic() > self._over_since + self._retry_seconds
 
     def told_to_end(self) -> bool:
         """Whether a follower waits to end until a checkpoint is saved."""
@@ -127,7 +129,7 @@ class FollowerConnections:
             ends = follower.told_to_end and self._let_end
             if ends and follower.away_seconds() > 0:
                 return PeerLost(f"ps-{ordinal} was told to end, and has ended")
-            limit = retries.TRY_SECONDS
+            limit = self._retry_seconds
             if self._over_since is None and follower.away_seconds() > limit:
                 return PeerLost(f"ps-{ordinal} was lost: its connection broke and it did not come back in {limit:g} s")
         return None

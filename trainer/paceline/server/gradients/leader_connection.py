@@ -9,7 +9,7 @@ from paceline.checkpoints import folder_probe
 from paceline.server.gradients.followers import BEGINS_AT
 from paceline.server.gradients.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.server.gradients.sequencer import event_to_wire, from_wire
-from paceline.wire import endpoint, retries
+from paceline.wire import endpoint
 from paceline.wire.channel import Channel, error_to_wire, remote_error, wait_for_bytes
 from paceline.wire.frames import FrameKind, Header
 from paceline.wire.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
@@ -29,7 +29,7 @@ class Reopened:
     channel: Channel
     open: Callable[[], Channel]
     progress: Callable[[], int]
-    attempts: Attempts = field(default_factory=Attempts)
+    attempts: Attempts
     since: float = field(default_factory=time.monotonic)
     before: int = 0
 
@@ -65,12 +65,11 @@ class LeaderConnection:
         self._received = ResumableReceiver()
         self._sent = ResumableSender(launch.ordinal, lambda: self._received.received)
         patience = launch.start_limit
-        self._orders = Reopened(
-            persist(lambda: self._open_orders(patience)), self._open_orders, lambda: self._received.received
-        )
-        self._arrivals = Reopened(
-            persist(lambda: self._open_arrivals(patience)), self._open_arrivals, lambda: self._sent.delivered
-        )
+        retry = launch.timeouts.retry
+        orders = persist(lambda: self._open_orders(patience), retry)
+        self._orders = Reopened(orders, self._open_orders, lambda: self._received.received, Attempts(retry))
+        arrivals = persist(lambda: self._open_arrivals(patience), retry)
+        self._arrivals = Reopened(arrivals, self._open_arrivals, lambda: self._sent.delivered, Attempts(retry))
 
     def arrived(self, pair: int, event: Joined | Pushed) -> None:
         """Tell shard 0 that a push is complete here."""
@@ -174,7 +173,7 @@ class LeaderConnection:
     def _connect(self, name: str, more: dict[str, Any], patience: float | None) -> tuple[Channel, dict[str, Any]]:
         launch, training = self._launch, bytes.fromhex(self._launch.training_id)
         channel = endpoint.connect(
-            launch.servers[0], training, "ps-0", launch.tls, retries.TRY_SECONDS if patience is None else patience,
+            launch.servers[0], training, "ps-0", launch.tls, launch.timeouts.retry if patience is None else patience,
             launch.step_limit,
         )  # fmt: skip
         hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)

@@ -11,11 +11,10 @@ from paceline.wire import process_port
 from paceline.wire.channel import Channel
 from paceline_core import limits
 from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, PlaceTaken
+from paceline_core.timeouts import Timeouts
 
 PRESENCE_SECONDS = 1.0  # between two looks whether who waits is still there
-GRACE_SECONDS = 10.0  # to come back after the last connection broke
 NOT_COME_SECONDS = 0.3  # without a connection, for a worker of a broken ring to which all others have come
-SHORT_GRACE_SECONDS = 6.0  # where the others go on at once: longer than workers take between two reports
 LIVES_SECONDS = 0.5  # between two looks whether a process does: each takes one of its port's places
 SILENT_END = "if it was neither killed nor cut off, its script ended by os._exit() or os.exec*(): let it return"
 
@@ -28,11 +27,11 @@ class Membership:
         world_size: int,
         patience: float,
         replaced: bool = False,
-        grace: float | None = None,
+        grace: float = Timeouts.worker_grace,
         in_ring: bool = False,
     ) -> None:
         self._in_ring = in_ring  # where who comes is not there before the others have made another ring with it
-        self.world_size, self.patience, self.replaced, self._grace = world_size, patience, replaced, grace
+        self.world_size, self.patience, self.replaced, self.grace = world_size, patience, replaced, grace
         self.signatures: dict[int, Signature] = {}  # worker 0's, of each pair of a model and an optimizer
         self.failure: Exception | None = None
         self.here: set[int] = set()  # workers that ever connected
@@ -286,9 +285,9 @@ class Membership:
         with self.changed:
             ended = {w for w, it in lives.items() if it is False and not self._open[w]} | self._ended
             ended = {worker for worker in ended if worker in at_once}
-            now, grace = time.monotonic(), GRACE_SECONDS if self._grace is None else self._grace
+            now = time.monotonic()
             soon = {worker for worker in soon if not lives.get(worker)}  # who lives may be slow to come back
-            waits = {w: 0.0 if w in ended else NOT_COME_SECONDS if w in soon else grace for w in self._gone}
+            waits = {w: 0.0 if w in ended else NOT_COME_SECONDS if w in soon else self.grace for w in self._gone}
             late = [(w, since) for w, since in self._gone.items() if since <= now - waits[w] and w not in self.left]
             out = [w for w, since in late if not trains(w, since)]
             for worker in out:

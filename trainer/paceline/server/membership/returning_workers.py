@@ -11,7 +11,7 @@ from typing import Any
 
 from paceline.model_signature import Signature
 from paceline.server.membership.acceptor import Handler
-from paceline.server.membership.membership import GRACE_SECONDS, Membership
+from paceline.server.membership.membership import Membership
 from paceline.wire.channel import Channel
 from paceline.wire.frames import UNREADABLE, FrameKind, Header
 from paceline_core import limits
@@ -55,7 +55,7 @@ class ReturningWorkers:
     def absent(self) -> set[int]:
         """Workers that do not come back."""
         with self._membership.changed:
-            if self._met is None or time.monotonic() < self._met + GRACE_SECONDS:
+            if self._met is None or time.monotonic() < self._met + self._membership.grace:
                 return set()
             return set(range(self._membership.world_size)) - self._membership.here
 

@@ -2,12 +2,12 @@
 
 from paceline.server.gradients.followers import FollowerConnections
 from paceline.server.gradients.leader_connection import GONE_SECONDS, LeaderConnection
-from paceline.wire import retries
+from paceline_core.timeouts import Timeouts
 
 
-def limit(told_to_end: bool) -> float:
+def limit(told_to_end: bool, timeouts: Timeouts) -> float:
     """For how long it may be away, in seconds; who was told to end has not long to wait."""
-    return GONE_SECONDS if told_to_end else retries.TRY_SECONDS
+    return GONE_SECONDS if told_to_end else timeouts.retry
 
 
 def away(leader: LeaderConnection | None, followers: FollowerConnections, seconds: float) -> int | None:

@@ -42,7 +42,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         self._seconds = launch.start_limit
         self._number = 0  # of the last question
         self.least_wait = 0.0  # whatever time-out is given
-        self._channel: Channel | None = persist(lambda: self._connect(self._seconds))
+        self._channel: Channel | None = persist(lambda: self._connect(self._seconds), launch.timeouts.retry)
         self._since = time.monotonic()  # when the connection was open
 
     def _connect(self, patience: float) -> Channel:
@@ -158,7 +158,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         with self._lock:
             self._number += 1
             self._journal.asks(value)
-            answer = persist(lambda: self._try(value), since=lambda: self._since)
+            answer = persist(lambda: self._try(value), self._launch.timeouts.retry, since=lambda: self._since)
             self._journal.answered(value, answer)
             return answer
 

@@ -110,7 +110,7 @@ class StoreClient:
                 "of its DataLoader's processes"
             )
         self._journal.asks(ask)
-        answer = persist(lambda: self._try(ask), since=lambda: self._since)
+        answer = persist(lambda: self._try(ask), self._launch.timeouts.retry, since=lambda: self._since)
         self._journal.answered(ask, answer)
         return answer
 

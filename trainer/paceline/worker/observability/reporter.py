@@ -82,7 +82,7 @@ class Reporter:
             None  # for others to see whether this process has ended, where they soon need to
         )
         patience = launch.start_limit
-        self._channel: Channel | None = persist(lambda: self._connect(patience))
+        self._channel: Channel | None = persist(lambda: self._connect(patience), self._launch.timeouts.retry)
         self._thread = threading.Thread(target=self._run, name="reporter", daemon=True)
         self._thread.start()
 
@@ -166,7 +166,7 @@ class Reporter:
 
         And whether it is the place of another process, which the others wait for, and not a checkpoint's.
         """
-        return persist(self._try_to_fetch)
+        return persist(self._try_to_fetch, self._launch.timeouts.retry)
 
     def tell_rest(self) -> None:
         """This worker fails: send what is left, for a short time at most, and stop."""
@@ -188,7 +188,7 @@ class Reporter:
     def _tell(self, kind: FrameKind, number: int, value: dict[str, Any]) -> None:
         """Send a frame that is answered, over a new connection if the old one broke."""
         header = replace(self._header(kind), step=number)
-        persist(lambda: self._try_to_tell(header, value))
+        persist(lambda: self._try_to_tell(header, value), self._launch.timeouts.retry)
 
     def _try_to_tell(self, header: Header, value: dict[str, Any]) -> None:
         def tell(channel: Channel) -> None:
@@ -321,7 +321,7 @@ class Reporter:
                 self._send(*place)
 
     def _send(self, header: Header, state: bytes) -> None:
-        persist(lambda: self._try_to_send(header, state))
+        persist(lambda: self._try_to_send(header, state), self._launch.timeouts.retry)
 
     def _try_to_send(self, header: Header, state: bytes) -> None:
         def send(channel: Channel) -> None:

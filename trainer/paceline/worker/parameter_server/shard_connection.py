@@ -26,7 +26,6 @@ from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.launch import Launch, Slowed
 
-RECONNECT_SECONDS = 10.0
 BLAME_SECONDS = 1.0  # after a connection's failure, for another to be told whose fault it is
 MARGIN_SECONDS = 15.0  # the server's limit passes first, because its error names who was waited for
 ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # the last: an answer comes later
@@ -140,7 +139,9 @@ class ShardConnection:
         try:
             if problem is not None:
                 raise problem
-            answer = persist(partial(self._exchange, commit), self._retried, lambda: self._since)
+            answer = persist(
+                partial(self._exchange, commit), self.launch.timeouts.retry, self._retried, lambda: self._since
+            )
         except Exception as error:
             self._pushed.clear()
             commit.answer.set_exception(error)  # it is raised again in the training's own thread
@@ -173,7 +174,7 @@ class ShardConnection:
         joining = commit.header.kind is FrameKind.JOIN
         limit = self.launch.start_limit if joining else self.launch.step_limit
         address = self.launch.servers[self.shard.ordinal]
-        patience = limit if joining else RECONNECT_SECONDS
+        patience = limit if joining else self.launch.timeouts.reconnect
         channel = endpoint.connect(
             address, self._training, self._peer, self.launch.tls, patience, limit.plus(MARGIN_SECONDS)
         )

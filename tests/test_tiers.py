@@ -1,0 +1,47 @@
+"""The marks select the same tests in every run, and CI accepts only skips that are about the machine."""
+
+import pytest
+
+SUITE = """
+import pytest
+def test_plain(): pass
+@pytest.mark.parametrize("row", [1, pytest.param(2, marks=pytest.mark.sweep)])
+def test_table(row): pass
+"""
+
+
+@pytest.fixture
+def suite(pytester):
+    pytester.makeini("[pytest]\nmarkers =\n  sweep\n  cluster")
+    return lambda *arguments: pytester.runpytest("-p", "tests.support.tiers", "-p", "no:cacheprovider", *arguments)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "passed"),
+    [
+        ((), 3),
+        (("-m", "sweep"), 1),
+        (("-m", "cluster"), 1),
+        (("-m", "not cluster and not sweep"), 2),
+        (("test_suite.py::test_table",), 2),
+    ],
+)
+def test_selection(pytester, suite, arguments, passed):
+    pytester.makepyfile(test_suite=SUITE, **{"control_plane/test_server": "def test_server(): pass"})
+    suite(*arguments).assert_outcomes(passed=passed)
+
+
+@pytest.mark.parametrize(
+    ("ci", "source", "outcome"),
+    [
+        ("true", "def test_a(): pytest.skip('machine: no GPU')", {"skipped": 1}),
+        ("true", "def test_a(): pytest.skip('too slow')", {"failed": 1}),
+        ("true", "@pytest.mark.skipif(True, reason='later')\ndef test_a(): pass", {"errors": 1}),
+        ("true", "pytest.importorskip('not_installed')", {"errors": 1}),
+        ("", "def test_a(): pytest.skip('promtool is missing')", {"skipped": 1}),
+    ],
+)
+def test_skips(pytester, suite, monkeypatch, ci, source, outcome):
+    monkeypatch.setenv("CI", ci)
+    pytester.makepyfile(f"import pytest\n{source}")
+    suite().assert_outcomes(**outcome)
