@@ -2,7 +2,7 @@
 
 import pytest
 
-from paceline_core.limits import REFUSAL_SECONDS
+from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.persisted_state import TRAINING
 from tests.operator.builders import Scene, a_spec
@@ -33,7 +33,7 @@ def test_a_server_on_a_lost_node_is_one_failure(noticed: bool) -> None:
     scene = a_training().change("ps-1", unreachable=noticed)
     for worker in range(4):
         scene.fail(f"worker-{worker}", details=LOST)
-    pass_time(scene, int(REFUSAL_SECONDS), answers=True)
+    pass_time(scene, int(Timeouts.refusal), answers=True)
     assert scene.state.failures == (), "server 0 still says what happened"
     scene.fail("ps-0", details=LOST)
     pass_time(scene, 10, answers=False)

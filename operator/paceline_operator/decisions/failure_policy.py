@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline_core import limits
 from paceline_core.launch import Role
 from paceline_core.run_policy import CleanPodPolicy
+from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions import pod_failures
 from paceline_operator.decisions.decision import Decision, Observed, finish, has_ended_itself_as_failed, pods_of
 from paceline_operator.decisions.observe import Pod
@@ -15,7 +15,7 @@ from paceline_operator.objects import labels
 
 SETTLE_SECONDS = 3.0  # after a failure, for what is told or seen of it a little later
 # After a victim's failure, for the one that made it one: a server that fails tells the others first.
-VICTIM_SECONDS = limits.REFUSAL_SECONDS + SETTLE_SECONDS
+VICTIM_SECONDS = Timeouts.refusal + SETTLE_SECONDS
 NO_ROOM = ("Unschedulable", "SchedulingGated")  # waiting for room is nobody's failure
 UNANSWERED_SECONDS = 60.0  # after it, for server 0 to answer, or for Kubernetes to notice that a node is lost
 
@@ -96,7 +96,7 @@ def _servers_go_on(it: Observed, since: float) -> bool | None:
     if any(p.phase != "Running" or p.unreachable for p in it.current if not p.is_worker):
         return False
     # None: by an operator that was just started; and a server that has failed answers for some seconds
-    if it.told_at is None or it.told_at > since + limits.REFUSAL_SECONDS:
+    if it.told_at is None or it.told_at > since + Timeouts.refusal:
         return True
     return None if it.now < since + UNANSWERED_SECONDS else False
 
