@@ -4,8 +4,14 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+# More pytest processes than cores, because a training spends much of its time waiting.
+JOBS ?= 5
+PARALLEL := -n $(JOBS) --dist worksteal
+SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 \
+	PACELINE_KILL_STEPS=26 PACELINE_KILLS=30,200 PACELINE_PUNISH=50 PACELINE_STORM_SECONDS=300 \
+	PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PYTEST_ADDOPTS=--timeout=7200
 
-.PHONY: site help run test check lint sweep bench bench-operator docs crd release images tools cluster cluster-down pins format clean
+.PHONY: site help run test test-cluster unit-tests check lint sweep bench bench-operator docs crd release images tools cluster cluster-down pins format clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -28,11 +34,17 @@ run: $(READY) ## train the digits example: 2 servers, 4 workers
 	@echo "  $(BIN)/paceline run manifests/examples/language.yaml                      # 51 MB of parameters"
 	@echo "  docs/tutorial.md                                                              # your own script"
 
-test: $(READY) ## every test
-	@$(BIN)/python -P tests/all.py
+check: $(READY) ## lint and the unit tests
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync lint unit-tests
 
-check: lint ## lint, and the fast tests
-	@$(BIN)/pytest -m "not slow"
+unit-tests: $(READY)
+	@$(BIN)/pytest -m "not slow and not cluster and not sweep" tests/core tests/operator
+
+test: $(READY) ## every test that needs neither root nor an outside server, except the sweep's
+	@$(BIN)/pytest -m "not cluster and not sweep" $(PARALLEL) --durations 10
+
+test-cluster: $(READY) ## the tests with a real cluster, Prometheus, a browser and S3, which it installs (needs root)
+	@tests/cluster/run
 
 lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/ruff format --check .
@@ -47,8 +59,10 @@ lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/sphinx-build -q -W --keep-going -b dummy -d build/links docs build/links
 	@$(BIN)/python -m paceline_operator.definition.crd --check
 
-sweep: $(READY) ## random tests in their long form, with their seeds: hours
-	@PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 PACELINE_KILL_STEPS=26 PACELINE_KILLS=30,200 PACELINE_PUNISH=50 PACELINE_STORM_SECONDS=300 PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PACELINE_CASES=all $(BIN)/pytest -m sweep --timeout 7200 -rP
+sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
+	@export PACELINE_SEED=$${PACELINE_SEED:-$$(date +%s)} $(SWEEP_SIZES); echo "PACELINE_SEED=$$PACELINE_SEED"; failed=0; \
+		$(BIN)/pytest -m "(sweep or scalable) and not cluster" $(PARALLEL) || failed=1; \
+		tests/cluster/run sweep || failed=1; exit $$failed
 
 bench: $(READY) ## measure against baselines; writes benchmarks/RESULTS.md (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks

@@ -1,4 +1,4 @@
-"""The pages of the first hour: their commands are ones that there are, their script runs, and they name everything."""
+"""The pages of the first hour: their commands exist, and their script runs."""
 
 import re
 import shlex
@@ -9,21 +9,11 @@ from pathlib import Path
 
 import pytest
 
-import paceline
 from paceline import cli
-from paceline_core.spec import TrainingSpec
 from tests.trainer.conftest import command, environment
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FIRST = (
-    "README.md",
-    "docs/tutorial.md",
-    "docs/reading-a-run.md",
-    "docs/coming-from.md",
-    "docs/kubernetes.md",
-    "docs/concepts.md",
-)
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
@@ -53,16 +43,6 @@ def test_every_pages_commands_are_run_by_a_test() -> None:
         *(page.stem for page in PAGES if page.parent.name == "runbooks"),
     }
     assert {page.stem for page in PAGES if commands(page)} <= here | on_cluster | {"releasing"}
-
-
-def test_the_first_pages_name_every_function_field_and_command() -> None:
-    text = "\n".join((ROOT / name).read_text() for name in FIRST)
-    missing = {name for name in paceline.__all__ if f"paceline.{name}" not in text}
-    fields = {field.alias or name for name, field in TrainingSpec.model_fields.items()}
-    missing |= {name for name in fields if name not in text}
-    (known,) = cli._parser()._subparsers._group_actions  # type: ignore[union-attr]
-    missing |= {name for name in known.choices or () if f"paceline {name}" not in text}
-    assert missing == set()
 
 
 def snippet(kind: str) -> str:

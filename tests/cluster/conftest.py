@@ -36,10 +36,6 @@ WAIT_SECONDS = 300  # A guard against hangs, not an expectation of speed.
 OWN_ONLY = pytest.mark.skipif(not OWN, reason="machine: needs access to the node, and KUBECONFIG names another cluster")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "exclusive: disturbs the whole cluster, so no other test may use it meanwhile")
-
-
 def inside(*command: str) -> list[str]:
     """A command as it runs where the cluster can be reached."""
     return [str(SCRIPT), "run", *command] if OWN else list(command)
