@@ -93,9 +93,8 @@ site: $(READY) ## the documentation as a site in build/site
 images: ## build both images with buildah, podman or docker (see images/build)
 	@images/build
 
-tools: ## Prometheus, Chromium and an S3 server, which some tests use and are skipped without (needs root and Go)
-	@(command -v promtool && command -v chromium) >/dev/null || { apt-get update -qq && \
-		DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -y -qq --no-install-recommends prometheus chromium fonts-liberation; } >/dev/null
+tools: ## install what `make test-cluster` needs, to run single tests by hand (needs root and Go)
+	@tests/cluster/cluster install prometheus chromium fonts-liberation fish zsh gcc libc6-dev
 	@tests/cluster/cluster s3
 
 cluster: $(READY) ## a real Kubernetes on this machine with Paceline in it and a first training (needs root and Go)
