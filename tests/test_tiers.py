@@ -5,14 +5,15 @@ import pytest
 SUITE = """
 import pytest
 def test_plain(): pass
-@pytest.mark.parametrize("row", [1, pytest.param(2, marks=pytest.mark.sweep)])
+@pytest.mark.sweep_except("1")
+@pytest.mark.parametrize("row", [1, 2])
 def test_table(row): pass
 """
 
 
 @pytest.fixture
 def suite(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n  sweep\n  cluster")
+    pytester.makeini("[pytest]\nmarkers =\n  sweep\n  sweep_except\n  cluster")
     return lambda *arguments: pytester.runpytest("-p", "tests.support.tiers", "-p", "no:cacheprovider", *arguments)
 
 
@@ -29,6 +30,11 @@ def suite(pytester):
 def test_selection(pytester, suite, arguments, passed):
     pytester.makepyfile(test_suite=SUITE, **{"control_plane/test_server": "def test_server(): pass"})
     suite(*arguments).assert_outcomes(passed=passed)
+
+
+def test_a_row_that_does_not_exist_is_refused(pytester, suite):
+    pytester.makepyfile(SUITE.replace('"1"', '"3"'))
+    suite().stderr.fnmatch_lines(["*sweep_except names *test_table?3?, which does not exist*"])
 
 
 @pytest.mark.parametrize(

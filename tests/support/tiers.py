@@ -15,10 +15,24 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path.parent.name in CLUSTER_FOLDERS or "s3_server" in getattr(item, "fixturenames", ()):
             item.add_marker("cluster")
-    if config.option.markexpr or any("::" in argument for argument in config.args):
+        if (kept := item.get_closest_marker("sweep_except")) and item.callspec.id not in kept.args:
+            item.add_marker("sweep")
+    if any("::" in argument for argument in config.args):
+        return
+    _check_named_rows(items)
+    if config.option.markexpr:
         return
     config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("sweep")])
     items[:] = [item for item in items if not item.get_closest_marker("sweep")]
+
+
+def _check_named_rows(items: list[pytest.Item]) -> None:
+    """Refuse a `sweep_except` that names no row, which would silently move that row's test to the sweep."""
+    collected = {item.nodeid for item in items}
+    for item in items:
+        for row in getattr(item.get_closest_marker("sweep_except"), "args", ()):
+            if (wanted := f"{item.nodeid.partition('[')[0]}[{row}]") not in collected:
+                raise pytest.UsageError(f"sweep_except names {wanted}, which does not exist; correct the id")
 
 
 @pytest.hookimpl(wrapper=True)
