@@ -12,7 +12,7 @@ import helm_python
 
 ROOT = Path(__file__).parents[1]
 OTHERS = re.compile(
-    r"\.ci/constraints\.txt|.*/go\.(mod|sum)|CHANGELOG\.md|.*\.png"
+    r"\.ci/constraints\.txt|.*/go\.(mod|sum)|CHANGELOG\.md|.*\.png|tests/releases/fixtures/.*"
 )  # in which no version is Paceline's
 GENERATED = (
     ["-m", "charts.dashboards"],
