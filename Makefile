@@ -41,7 +41,8 @@ unit-tests: $(READY)
 	@$(BIN)/pytest -m "not slow and not cluster and not sweep" tests/core tests/operator
 
 test: $(READY) ## every test that needs neither root nor an outside server, except the sweep's
-	@$(BIN)/pytest -m "not cluster and not sweep" $(PARALLEL) --durations 10
+	@failed=0; $(BIN)/pytest -m "not cluster and not sweep and not exclusive" $(PARALLEL) --durations 10 || failed=1; \
+		$(BIN)/pytest -m "not cluster and not sweep and exclusive" || failed=1; exit $$failed
 
 test-cluster: $(READY) ## the tests with a real cluster, Prometheus, a browser and S3, which it installs (needs root)
 	@tests/cluster/run
@@ -61,7 +62,8 @@ lint: $(READY) ## format, style, types, layers, generated files
 
 sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
 	@export PACELINE_SEED=$${PACELINE_SEED:-$$(date +%s)} $(SWEEP_SIZES); echo "PACELINE_SEED=$$PACELINE_SEED"; failed=0; \
-		$(BIN)/pytest -m "(sweep or scalable) and not cluster" $(PARALLEL) || failed=1; \
+		$(BIN)/pytest -m "(sweep or scalable) and not cluster and not exclusive" $(PARALLEL) || failed=1; \
+		$(BIN)/pytest -m "(sweep or scalable) and not cluster and exclusive" || failed=1; \
 		tests/cluster/run sweep || failed=1; exit $$failed
 
 bench: $(READY) ## measure against baselines; writes benchmarks/RESULTS.md (needs iperf3 for one of them)

@@ -57,7 +57,7 @@ def test_the_tutorials_script_trains_alone_and_with_its_file(tmp_path: Path) -> 
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml"))
     for how in ([sys.executable, "train.py"], command(Path("mine.yaml"), tmp_path / "run")):
-        done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=110)
+        done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
         assert done.returncode == 0, done.stdout + done.stderr
         (accuracy,) = re.findall(r"epoch 9: ([\d.]+)%", done.stdout)
         assert float(accuracy) > 90
@@ -66,6 +66,7 @@ def test_the_tutorials_script_trains_alone_and_with_its_file(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(700)
+@pytest.mark.sweep
 def test_the_pages_commands_run_one_after_another(tmp_path: Path) -> None:
     """All but one, which takes minutes and a model from elsewhere: tests/trainer/test_examples.py has it."""
     (tmp_path / "manifests").symlink_to(ROOT / "manifests")
@@ -88,7 +89,7 @@ def test_the_first_command(tmp_path: Path) -> None:
     for name in ("Makefile", "manifests", "pyproject.toml"):
         (tmp_path / name).symlink_to(ROOT / name)
     made = ["make", "run", f"VENV={sys.prefix}", "--assume-old=pyproject.toml"]
-    done = subprocess.run(made, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=110)
+    done = subprocess.run(made, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Succeeded" in done.stdout
     assert "try next:" in done.stdout

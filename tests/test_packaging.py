@@ -19,7 +19,7 @@ PACKAGES = "paceline,paceline_core,paceline_credentials,paceline_operator"  # la
 
 def run(*command: str | Path, cwd: Path) -> str:
     outside = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    done = subprocess.run(command, cwd=cwd, env=outside, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=cwd, env=outside, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -60,6 +60,7 @@ if rank == 0:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
+@pytest.mark.sweep_except("Synchronous", "LocalSteps", "AllReduce")
 def test_epochs_looks_and_seeds(run: Run, strategy: str) -> None:
     found, asked = [], {"strategy": strategy}
     if strategy in PATIENT:
@@ -127,6 +128,7 @@ TOLD = "all workers have reported the same loss for 20 steps: do they all read t
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize(("own", "averaged", "times"), [("0", "False", 1), ("rank", "False", 0), ("rank", "True", 0)])
+@pytest.mark.sweep_except("0-False-1-Synchronous", "rank-False-0-AllReduce", "rank-True-0-Synchronous")
 def test_workers_that_read_the_same_are_told_so_once(
     run: Run, strategy: str, own: str, averaged: str, times: int
 ) -> None:
@@ -157,6 +159,7 @@ def test_calls_that_do_not_match_fail_in_words(run: Run, script: str, words: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
+@pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
 def test_a_script_that_only_gathers_ends_well(run: Run, strategy: str) -> None:
     outcome = run("import paceline\nprint('SUM', sum(paceline.all_gather(paceline.rank() + 1)))\n", strategy=strategy)
     assert outcome.code == 0, outcome.output

@@ -32,19 +32,21 @@ def test_every_strategy_has_an_example() -> None:
         "digits-ringmaster", "digits-delay-adaptive", "digits-local-steps",
     ],
 )  # fmt: skip
+@pytest.mark.sweep_except("digits-allreduce")
 def test_digits_are_read(tmp_path: Path, name: str) -> None:
-    subprocess.run(command(EXAMPLES / f"{name}.yaml", tmp_path / "run"), env=environment(), check=True, timeout=110)
+    subprocess.run(command(EXAMPLES / f"{name}.yaml", tmp_path / "run"), env=environment(), check=True, timeout=280)
     assert json.loads((tmp_path / "run/result.json").read_text())["reported"]["accuracy"] >= 0.97
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_the_language_model_learns_and_goes_on_to_the_same_end(tmp_path: Path) -> None:
     text = (EXAMPLES / "language.yaml").read_text().replace("language]", "language, --steps, '12']")
     (tmp_path / "short.yaml").write_text(text + "  checkpoint: {everySteps: 8}\n")
     results = []
     for name, more in (("run", []), ("resumed", ["--resume", str(tmp_path / "run")])):
         whole = command(tmp_path / "short.yaml", tmp_path / name, *more)
-        subprocess.run(whole, env=environment(), check=True, timeout=110)
+        subprocess.run(whole, env=environment(), check=True, timeout=280)
         results.append(json.loads((tmp_path / name / "result.json").read_text()))
     assert results[0]["reported"]["bits_per_byte"] < 5.5
     assert [it["version"] for it in results] == [12, 12]

@@ -49,6 +49,8 @@ def batches(folder: Path) -> float:
         ("StaleSynchronous", {}),
     ],
 )
+@pytest.mark.sweep_except("Asynchronous-settings0")
+@pytest.mark.exclusive
 def test_what_it_says_is_what_comes(run: Run, strategy: str, settings: dict[str, Any], capsys: Any) -> None:
     plain = run(SCRIPT, workers=WORKERS)
     assert plain.code == 0, plain.output

@@ -20,6 +20,7 @@ PLAIN = {"learningRate": 1, "momentum": 0}
 
 
 @pytest.mark.parametrize(("replicas", "steps"), [(2, 1), (1, 7)])
+@pytest.mark.sweep_except("2-1")
 def test_learners_make_what_as_many_workers_do(run: Run, replicas: int, steps: int) -> None:
     """Bit for bit where no number is rounded: with one step, or of one learner, it is data parallelism."""
     asked = local(steps=steps, outer=PLAIN)
@@ -42,6 +43,7 @@ def test_a_learner_on_gpus_makes_what_as_many_workers_do(run: Run) -> None:
 
 
 @pytest.mark.parametrize(("victim", "saves"), [(2, False), (3, False), (2, True), (3, True)])
+@pytest.mark.sweep_except("3-True")
 def test_a_learner_is_lost_as_a_whole_and_the_others_go_on(tmp_path: Path, victim: int, saves: bool) -> None:
     """Without checkpoints the others begin their scripts anew; with them they go on, both after the same exchange."""
     servers = local(steps=10, quorum=1, **({} if saves else {"updates": 30}))
@@ -62,6 +64,7 @@ def test_a_learner_is_lost_as_a_whole_and_the_others_go_on(tmp_path: Path, victi
 
 
 @pytest.mark.parametrize(("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (1, 4))])
+@pytest.mark.sweep_except("before0-after0")
 def test_other_processes_go_on_as_learners(tmp_path: Path, before: tuple[int, int], after: tuple[int, int]) -> None:
     """From where each process was in the data: each sample is used once, before the checkpoint or after it."""
     resume, used = list[str](), Counter[str]()

@@ -150,6 +150,7 @@ def shared(samples: int, epochs: int = 1) -> str:
 
 
 @pytest.mark.parametrize("overlap", [0, 4])
+@pytest.mark.sweep_except("4")
 def test_nobody_waits_for_a_slow_worker_whose_steps_count_all_the_same(run: Run, overlap: int) -> None:
     asked = {
         "workers": 3,
@@ -242,6 +243,7 @@ def test_a_run_that_is_interrupted_saves_the_steps_of_a_round_that_would_last_lo
 
 
 @pytest.mark.parametrize("encoding", ["BFloat16", "Int8", "Int4"])
+@pytest.mark.sweep_except("Int8")
 def test_changes_may_travel_in_fewer_bits(run: Run, encoding: str) -> None:
     """What rounding leaves out is sent later: with workers that stand still at the end, all of it has come."""
     outcome = run(shared(1200, epochs=4), parameterServer=local(steps=10, encoding=encoding, outer={"momentum": 0.5}))

@@ -165,6 +165,7 @@ NOT_FINITE = SCRIPT.replace(
 @pytest.mark.parametrize(
     ("script", "question"), [(EXCHANGES, "gather"), (NOT_FINITE, "gradients")], ids=["mean", "not finite"]
 )
+@pytest.mark.sweep_except("mean")
 def test_what_all_ask_together_is_answered_alike_by_both(tmp_path: Path, script: str, question: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
     for number, place in enumerate(("asks", "answered")):

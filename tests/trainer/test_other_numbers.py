@@ -93,6 +93,7 @@ def items(lines: Sequence[Sequence[Sequence[int]]], epoch: int) -> Counter[int]:
     ],
     ids=["more", "fewer", "alone", "twice as many"],
 )
+@pytest.mark.sweep_except("more", "fewer")
 def test_each_sample_of_each_epoch_is_used_once(
     tmp_path: Path, mode: str, before: int, after: int, script: str
 ) -> None:
@@ -158,6 +159,7 @@ paceline.state(steps=steps)
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("AllReduce")
 def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(tmp_path: Path, mode: str) -> None:
     """Two workers, one of which is killed; then three, of which one is killed, and then the server or a second one."""
     script = (

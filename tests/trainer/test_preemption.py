@@ -84,6 +84,7 @@ def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome
         "all",
     ],
 )
+@pytest.mark.sweep_except("Synchronous-worker-0", "Synchronous-first server", "AllReduce-first server", "AllReduce-all")
 def test_a_process_that_is_told_to_end_costs_no_step(tmp_path: Path, undisturbed: Outcome, who: str) -> None:
     outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), who)
     assert outcome.code == 0, outcome.output
@@ -115,6 +116,7 @@ def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
+@pytest.mark.sweep_except("Synchronous")
 def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: str) -> None:
     asked = saving(strategy)
     container = asked["spec"]["workers"]["template"]["spec"]["containers"][0]
@@ -126,6 +128,7 @@ def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OTHERS)
+@pytest.mark.sweep_except("Asynchronous", "LocalSteps")
 def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path: Path, strategy: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), "worker-1")
     assert outcome.code == 0, outcome.output
@@ -138,6 +141,7 @@ def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path:
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=pytest.mark.sweep), "all"])
 @pytest.mark.parametrize("strategy", OTHERS)
+@pytest.mark.sweep_except("Asynchronous-runner", "LocalSteps-all")
 def test_where_workers_do_not_wait_at_most_a_step_of_each_is_lost(tmp_path: Path, strategy: str, who: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), who)
     if who == "runner":

@@ -87,6 +87,7 @@ def test_another_takes_its_place_and_the_training_ends_well(run: Run, mode: str)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.sweep_except("AllReduce")
 def test_of_two_optimizers_one_alone_is_enough(run: Run, mode: str) -> None:
     script = SCRIPT.replace("loader =", f"{SECOND}loader =").replace(STEP, TWO_STEPS.replace("SPOILS", ONCE))
     outcome = run(script.replace("EPOCHS", "2"), strategy=mode, workers=3, checkpoint={"everySteps": 1000})
@@ -97,6 +98,7 @@ def test_of_two_optimizers_one_alone_is_enough(run: Run, mode: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.sweep_except("Synchronous")
 def test_where_the_one_in_its_place_is_not_well_either_the_training_ends(run: Run, mode: str) -> None:
     outcome = run(
         SCRIPT.replace("SPOILS", "True").replace("EPOCHS", "4"),

@@ -311,6 +311,13 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
+@pytest.mark.sweep_except(
+    "Synchronous-plain-drawn 7",
+    "AllReduce-plain-backward 6",
+    "AllReduce-plain-drawn 1",
+    "Synchronous-two batches for a step-drawn 1",
+    "Synchronous-two loaders at once-backward 6",
+)
 def test_scripts_whose_worker_is_killed(
     tmp_path: Path, reference: Reference, mode: str, script: str, place: str
 ) -> None:

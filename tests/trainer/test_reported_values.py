@@ -145,6 +145,7 @@ for number in range(10):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
+@pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
 def test_a_training_goes_on(run: Run, strategy: str) -> None:
     outcome = run(SCRIPT, strategy=strategy)
     assert outcome.code == 0, outcome.output

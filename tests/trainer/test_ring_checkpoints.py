@@ -141,6 +141,7 @@ for step, x in enumerate(paceline.shard(data), START):
     ("first", "second"),
     [("Synchronous", "Synchronous"), ("AllReduce", "AllReduce"), ("Synchronous", "AllReduce")],
 )
+@pytest.mark.sweep_except("Synchronous-AllReduce")
 def test_a_target_network_that_follows_after_a_step_is_saved_so(run: Run, first: str, second: str) -> None:
     whole = run(FOLLOWS.replace("START", "1"), strategy=first, checkpoint=CHECKPOINT)
     assert whole.code == 0, whole.output

@@ -87,6 +87,7 @@ def sha(reference: Reference) -> str:
         "2 forward 7,2 forward 6",  # again, while it repeats steps
     ],
 )
+@pytest.mark.sweep_except("1 forward 5,2 forward 5", "0 backward 9,1 stepped 9", "2 forward 7,2 forward 6")
 def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, sha: str, dies: str) -> None:
     outcome = run(tmp_path / "run", DIES=dies)
     assert outcome.result["weights_sha256"] == sha
@@ -94,6 +95,7 @@ def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, sha: str, d
 
 
 @pytest.mark.parametrize("place", ["forward", "backward", "stepped"])
+@pytest.mark.sweep_except("backward")
 def test_a_ring_whose_connections_break_goes_on_without_a_restart(tmp_path: Path, sha: str, place: str) -> None:
     outcome = run(tmp_path / "run", DIES=f"1 {place} 5,0 {place} 9,1 {place} 9", CUTS="yes")
     assert outcome.result["weights_sha256"] == sha
@@ -136,6 +138,7 @@ optimizer = torch.optim""",
 
 
 @pytest.mark.parametrize("calls", [1, 2, 3])
+@pytest.mark.sweep_except("2")
 def test_who_dies_while_it_joins_holds_nobody_up(tmp_path: Path, sha: str, calls: int) -> None:
     outcome = run(tmp_path / "run", DIES_WHILE_IT_JOINS, DIES="1 forward 5", CALLS=str(calls))
     assert outcome.result["weights_sha256"] == sha
@@ -162,6 +165,7 @@ optimizer = torch.optim""",
 
 
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
+@pytest.mark.sweep_except("RingGroup.receive")
 def test_who_joins_goes_on_though_another_dies_meanwhile(tmp_path: Path, sha: str, what: str) -> None:
     outcome = run(tmp_path / "run", ANOTHER_DIES_MEANWHILE, DIES="1 forward 9", WHILE=what)
     assert outcome.result["weights_sha256"] == sha
@@ -175,6 +179,7 @@ CHANGES_A_LARGE_BUFFER = SCRIPT.replace("steps.made += 1\n", "steps.made += 1; m
 
 
 @pytest.mark.parametrize("script", [REDUCES_ITSELF, CHANGES_A_LARGE_BUFFER], ids=["reduces itself", "large buffer"])
+@pytest.mark.sweep_except("reduces itself")
 def test_what_cannot_be_repeated_goes_on_from_the_checkpoint(tmp_path: Path, script: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
     outcome = run(tmp_path / "killed", script, DIES="1 backward 9")

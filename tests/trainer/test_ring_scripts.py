@@ -213,6 +213,7 @@ SAMPLE = (
 
 
 @pytest.mark.parametrize("name", SCRIPTS if WHOLE else SAMPLE)  # `make sweep` has all
+@pytest.mark.sweep_except("several steps for a batch", "a scaler that leaves out a step")
 def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)
@@ -275,6 +276,7 @@ if not WHOLE:
 
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
+@pytest.mark.sweep_except("averaged weights for an evaluation")
 def test_so_they_are_with_servers(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)

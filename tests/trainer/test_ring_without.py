@@ -222,6 +222,7 @@ setattr(kind, name, dies)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
+@pytest.mark.sweep_except("GroupMaker.make")
 def test_who_dies_while_it_joins_is_not_waited_for(tmp_path: Path, what: str) -> None:
     runner = started(tmp_path, asked(), DIES_WHILE_IT_JOINS, LATE="0", WHILE=what)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)

@@ -42,6 +42,7 @@ def script(steps: int, pause: float) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.exclusive
 def test_the_straggler_is_named(run: Run, strategy: str) -> None:
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
@@ -53,6 +54,7 @@ def test_the_straggler_is_named(run: Run, strategy: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive
 def test_the_straggler_is_slow_and_stale_but_nobody_waits_in_asynchronous(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", workers=4, parameterServer=server)
@@ -63,6 +65,8 @@ def test_the_straggler_is_slow_and_stale_but_nobody_waits_in_asynchronous(run: R
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
+@pytest.mark.sweep_except("Synchronous", "AllReduce")
+@pytest.mark.exclusive
 def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
     outcome = run(script(200, 0.03), strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
@@ -71,6 +75,7 @@ def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive
 def test_only_the_slow_worker_is_rejected(run: Run) -> None:
     server = {"replicas": 2, "strategy": "Asynchronous", "asynchronous": {"maxStaleness": 9, "onStale": "NextBatch"}}
     outcome = run(script(150, 0.02), "--slow", "worker-3=10x", workers=4, parameterServer=server)
@@ -96,6 +101,7 @@ def test_replay_is_bit_for_bit_and_two_free_runs_differ(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.sweep_except("2")
 def test_a_replay_of_another_script_ends_and_says_where(run: Run, servers: int) -> None:
     asked = {"workers": 2, "servers": servers, "strategy": "Asynchronous", "gradients": {"timeoutSeconds": 3600}}
     first = run(script(20, 0), **asked)

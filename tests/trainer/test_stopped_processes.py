@@ -147,6 +147,7 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
         ("AllReduce", "coordinator-0"),
     ],
 )
+@pytest.mark.sweep_except("Synchronous-worker-0", "Synchronous-ps-1", "AllReduce-worker-1", "AllReduce-coordinator-0")
 def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
     tmp_path: Path, reference: Reference, strategy: str, name: str
 ) -> None:
@@ -157,6 +158,7 @@ def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["worker-1", "ps-1"])
+@pytest.mark.sweep_except("worker-1")
 def test_so_it_does_where_workers_do_not_wait_for_each_other(tmp_path: Path, name: str) -> None:
     assert stopped(tmp_path, "Asynchronous", name).result["restarts"][0]["alone"] == name.startswith("worker-")
 

@@ -28,6 +28,8 @@ def ended(outcome: Outcome) -> Outcome:
     return outcome
 
 
+@pytest.mark.sweep_except("Synchronous", "Asynchronous", "BackupWorkers", "LocalSteps")
+@pytest.mark.exclusive
 def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(STEPS, 0.02), "--slow", f"worker-{SLOW}=10x", strategy=mode.name, workers=WORKERS))
     result, workers = outcome.result, outcome.result["workers"]
@@ -52,6 +54,7 @@ def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mod
     assert (lost.get("rework", 0.0) > 0.0) == mode.knobs.rejects_late
 
 
+@pytest.mark.sweep_except("Synchronous", "Asynchronous", "LocalSteps")
 def test_the_order_of_updates_is_what_the_knobs_say(run: Run, mode: Mode) -> None:
     asked = {"strategy": mode.name, "workers": WORKERS, "servers": 1 if mode.ring else 2}
     first = ended(run(script(40, 0.002), "--slow", f"worker-{SLOW}=20ms", **asked))
@@ -65,6 +68,7 @@ def test_the_order_of_updates_is_what_the_knobs_say(run: Run, mode: Mode) -> Non
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
+@pytest.mark.sweep_except("Asynchronous", "BackupWorkers", "Ringmaster")
 def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(40, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")
