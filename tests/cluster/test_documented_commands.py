@@ -80,8 +80,12 @@ def prometheus_operator(cluster: None) -> Iterator[None]:
     kinds = ("podmonitors", "servicemonitors", "prometheusrules", "prometheuses")
     definitions = [f"--filename={HOME}/definitions/monitoring.coreos.com_{kind}.yaml" for kind in kinds]
     kubectl("apply", "--server-side", *definitions)
-    kubectl("wait", "--for=condition=Established", *definitions)
     try:
+        # `kubectl wait` fails on a CRD that has no conditions yet.
+        established = 'jsonpath={.items[*].status.conditions[?(@.type=="Established")].status}'
+        wait_for(
+            lambda: kubectl("get", *definitions, "-o", established, check=False).count("True") == len(kinds), "CRDs"
+        )
         kubectl("apply", "-f", "-", text=STACK)
         yield
     finally:
