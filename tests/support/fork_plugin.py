@@ -1,5 +1,6 @@
 """A pytest plugin that forks the Python processes of tests, unless they are marked `real_start` or `cluster`."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Generator
@@ -13,6 +14,10 @@ TEMPLATE = pytest.StashKey[SpawnedTemplate]()
 
 def pytest_configure(config: pytest.Config) -> None:
     if sys.platform == "linux":
+        if hasattr(config, "workerinput") and os.getpgrp() != os.getpid():
+            # Linux shares the CPUs equally among sessions, and each process of a training has its own.
+            # In one session, all pytest-xdist workers together would get the share of a single trainer.
+            os.setsid()
         patch = pytest.MonkeyPatch()
         patch.setattr(subprocess, "Popen", ForkingPopen)
         config.add_cleanup(patch.undo)

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,7 +44,7 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         address, metrics = (f"127.0.0.1:{s.getsockname()[1]}" for s in (wire, web))
     try:
         target = Target(address, metrics, bytes.fromhex(ID), str(folder / "worker-1") if tls else None)
-        ATTACKS["HTTP /status"](target)  # it answers, so that all is loaded
+        urllib.request.urlopen(f"http://{metrics}/status", timeout=200).close()  # Waits until the server has loaded.
         honest = target.store()  # without it worker 1 would be lost
         yield process.pid, target
         honest.close()

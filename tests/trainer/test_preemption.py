@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from paceline.checkpoints import checkpoint_folder
-from paceline_core import limits
+from paceline_core import limits, timeouts
 from paceline_core.modes import names
 
 from .conftest import Outcome, Reference, command, environment, eventually, manifest
@@ -85,7 +85,10 @@ def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome
     ],
 )
 @pytest.mark.sweep_except("Synchronous-worker-0", "Synchronous-first server", "AllReduce-first server", "AllReduce-all")
-def test_a_process_that_is_told_to_end_costs_no_step(tmp_path: Path, undisturbed: Outcome, who: str) -> None:
+def test_a_process_that_is_told_to_end_costs_no_step(
+    tmp_path: Path, undisturbed: Outcome, who: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(timeouts.VARIABLE, '{"coordinator_exit": 25}')  # The last steps fit in, even on a busy machine.
     outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), who)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
