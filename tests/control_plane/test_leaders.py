@@ -4,14 +4,17 @@ import asyncio
 import itertools
 import json
 import os
+import secrets
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.control_plane import faults
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life, until
 from tests.control_plane.operated import Nodes, Operated, nodes
@@ -45,10 +48,12 @@ async def two(plane: ControlPlane, it: Nodes, folder: Path) -> AsyncIterator[tup
     recorder, second = Recorder(), Proxy(plane)
     async with second.serving():
         plane.write_kubeconfig(folder / "second.kubeconfig", second.url)
-        async with it.operated("leaders", LEADER_ELECTION="true", IDENTITY="first") as first:
+        # A lease of its own: one that an earlier test left behind would have to expire first.
+        election = {"LEADER_ELECTION": "true", "LEASE": f"lease-{secrets.token_hex(3)}"}
+        async with it.operated("leaders", IDENTITY="first", **election) as first:
             first.proxy.faults.append(recorder.of("first"))
             second.faults.append(recorder.of("second"))
-            settings = {"WATCH": first.namespace, "LEADER_ELECTION": "true", "IDENTITY": "second"}
+            settings = {"WATCH": first.namespace, "IDENTITY": "second", **election}
             other = OperatorProcess(folder / "second.kubeconfig", folder / "second.log", **settings)
             await Life(first, "Asynchronous").start()
             other.start()
@@ -106,7 +111,12 @@ def test_a_standby_knows_the_trainings_and_finds_out_what_it_missed(
             await training.lose_all()
             pods = {pod["metadata"]["uid"] for pod in training.pods()}
             assert "second" not in {name for name, *_ in recorder.writes}
+            no_lease = faults.refuse(lambda _: True, 503, "ServiceUnavailable", lambda call: "/leases" in call.path)
+            second.faults += [no_lease] * (not deaf)
             await asyncio.to_thread(first.operator.end, signal.SIGTERM)  # Its proxy runs in this event loop.
+            if not deaf:  # It takes over only once it has seen the leader's last write, as on an idle machine.
+                await until(partial(_resyncs, second, second.asked["GET networkpolicies"] + 1), "two more resyncs")
+                second.faults.remove(no_lease)
             second.event_faults.clear()
             await training.lose_a_worker()
             assert (await training.status())["attempt"] == 1
@@ -117,8 +127,8 @@ def test_a_standby_knows_the_trainings_and_finds_out_what_it_missed(
     asyncio.run(main())
 
 
-async def _resyncs(proxy: Proxy) -> bool:
-    return proxy.asked["GET networkpolicies"] > 1
+async def _resyncs(proxy: Proxy, more_than: int = 1) -> bool:
+    return proxy.asked["GET networkpolicies"] > more_than
 
 
 def test_a_leader_that_stood_still_writes_nothing_when_it_goes_on(plane: ControlPlane, tmp_path: Path) -> None:
