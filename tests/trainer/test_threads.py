@@ -255,7 +255,8 @@ def test_progress_that_cannot_be_shown_does_not_end_the_watch(tmp_path: Path) ->
             status_url=f"{address}/status", began=datetime.now(UTC).timestamp(), in_place=False, replicas=[]
         )
         display: Any = SimpleNamespace(progress=progress, note=notes.append)
-        history: Any = SimpleNamespace(request=SimpleNamespace(folder=tmp_path), kills=PlannedKills(()))
+        request = SimpleNamespace(folder=tmp_path, timeouts=Timeouts())
+        history: Any = SimpleNamespace(request=request, kills=PlannedKills(()))
         monitor = RunMonitor(history, processes, display, Interrupts())  # type: ignore[arg-type]
         monitor._over = SimpleNamespace(wait=lambda _: len(shown) == 3)  # type: ignore[assignment]
         monitor._poll()

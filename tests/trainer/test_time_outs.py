@@ -31,6 +31,8 @@ from .test_ring import launch
 ROOT = Path(paceline.__file__).parents[2]
 # every other place that writes seconds with a limit's words; why no field moves it
 FIXED = {
+    "trainer/paceline/checkpoints/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
+    "trainer/paceline/checkpoints/folder_probe.py": "70 s for NFS to show the probe file",
     "trainer/paceline/supervisor.py": "5 s for a process that somebody stopped to go on",
     "trainer/paceline/files/bounded_reading.py": "a pipe that a user gave: 30 s",
     "trainer/paceline/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
