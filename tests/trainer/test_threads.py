@@ -40,6 +40,7 @@ from paceline.worker.server_line import ServerLine
 from paceline_core.events import Admit, RequestChanges
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
+from paceline_core.timeouts import Timeouts
 
 from .conftest import eventually
 from .inprocess import Served, Trainee, launch
