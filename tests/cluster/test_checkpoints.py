@@ -339,7 +339,8 @@ def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, 
 
 @OWN_ONLY
 @pytest.mark.exclusive
-@pytest.mark.parametrize("ring", [pytest.param(False, marks=pytest.mark.sweep), True], ids=["servers", "ring"])
+@pytest.mark.sweep
+@pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
 def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     trainings: Trainings, volume: None, ring: bool
 ) -> None:
