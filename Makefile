@@ -73,7 +73,7 @@ bench-operator: $(READY) ## pods a second beside JobSet, Jobs and Kubeflow, on a
 	@tests/cluster/cluster install >/dev/null
 	@tests/cluster/cluster build
 	@tests/cluster/cluster rivals
-	@$(BIN)/python -m benchmarks operator "operator repair"
+	@$(BIN)/python -m benchmarks operator "operator repair" "operator recovery"
 
 docs: $(READY) ## write reference.md, metrics.md, compatibility.md, the chart's README.md and the dashboards anew
 	@$(BIN)/python docs/generate_reference.py
