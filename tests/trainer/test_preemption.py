@@ -289,7 +289,7 @@ for method in ("fork", "spawn"):
 @pytest.mark.slow
 def test_a_process_that_the_script_ends_is_not_the_worker(tmp_path: Path) -> None:
     main = "if __name__ == '__main__':\n" + "".join(
-        f"    {line}\n" for line in (STUCK.replace("90", "0") + FORKS).splitlines()
+        f"    {line}\n" for line in (STUCK.replace("3600", "0") + FORKS).splitlines()
     )
     outcome = ended(started(tmp_path, saving("Synchronous"), main), tmp_path)
     assert outcome.code == 0, outcome.output

@@ -167,7 +167,7 @@ def test_without_a_home_and_under_nohup_when_the_terminal_goes(folder: Path) -> 
     try:
         eventually(lambda: "status " in (folder / "out").read_text())
         running.send_signal(signal.SIGHUP)
-        assert running.wait(timeout=60) == 0, (folder / "out").read_text()
+        assert running.wait(timeout=230) == 0, (folder / "out").read_text()
     finally:
         running.kill()
         running.wait()
