@@ -7,6 +7,8 @@ READY := $(VENV)/.ready
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
 PARALLEL := -n $(JOBS) --dist worksteal
+# Python's container images set this. Without cached bytecode, every pytest process compiles all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 \
 	PACELINE_KILL_STEPS=26 PACELINE_KILLS=30,200 PACELINE_PUNISH=50 PACELINE_STORM_SECONDS=300 \
 	PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PYTEST_ADDOPTS=--timeout=7200

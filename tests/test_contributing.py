@@ -87,10 +87,11 @@ def test_the_files_touched_are_those_that_it_names(copy: Copy) -> None:
 
 
 def test_it_keeps_the_contract_of_a_strategy(copy: Copy) -> None:
-    told = copy.run("-m", "pytest", "-v", "tests/core/test_strategy.py", "tests/core/test_replay.py", "-k", "Share")
-    assert "2 passed" in told or told.count("PASSED") == 2
+    told = copy.run("-m", "pytest", "tests/core/test_strategy.py", "tests/core/test_replay.py", "-k", "Share")
+    assert "2 passed" in told, told
 
 
+@pytest.mark.sweep
 def test_it_trains_and_names_the_slow_worker(copy: Copy) -> None:
     (copy.folder / "train.py").write_text(script(80, 0.06))
     asked = manifest([sys.executable, "train.py"], strategy="Share", workers=4)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import paceline
+from tests.trainer.conftest import manifest, write
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = "paceline,paceline_core,paceline_credentials,paceline_operator"  # layers: import-linter keeps them apart
@@ -53,7 +54,7 @@ def test_the_wheel_trains_where_the_repository_is_not(built: Path, tmp_path: Pat
     Path(own, "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     where = run(python, "-c", "import paceline, paceline_operator; print(paceline.__file__)", cwd=tmp_path)
     assert where.startswith(own)
-    file = ROOT / "manifests/examples/digits.yaml"
+    file = write(tmp_path, "", manifest(["python", "-m", "paceline.examples.digits", "--epochs", "1"], workers=1))
     assert "Succeeded" in run(tmp_path / "new/bin/paceline", "run", file, cwd=tmp_path)
 
 

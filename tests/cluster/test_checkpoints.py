@@ -252,7 +252,8 @@ if os.environ["PACELINE_ORDINAL"] == "1":
 """
 
 
-@pytest.mark.parametrize("take", [taken_by_a_user, pytest.param(killed, marks=pytest.mark.sweep)])
+@pytest.mark.sweep
+@pytest.mark.parametrize("take", [taken_by_a_user, killed])
 def test_a_worker_that_is_taken_after_its_end_has_lost_nothing(
     trainings: Trainings, volume: None, take: Callable[[Trainings], None]
 ) -> None:
@@ -305,22 +306,21 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
 
 
 @pytest.mark.parametrize(
-    "mode",
-    [
-        "Synchronous",
-        pytest.param("AllReduce", marks=pytest.mark.sweep),
-        pytest.param("Asynchronous", marks=pytest.mark.sweep),
-    ],
+    ("mode", "sizes"),
+    [("Synchronous", (1,)), ("Synchronous", (3, 1)), ("AllReduce", (3, 1)), ("Asynchronous", (3, 1))],
 )
-def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, volume: None, mode: str) -> None:
-    manifest = a_training(epochs=8, steps=100_000, resume="Never")
+@pytest.mark.sweep_except("Synchronous-sizes0")
+def test_the_number_of_workers_is_changed_while_it_trains(
+    trainings: Trainings, volume: None, mode: str, sizes: tuple[int, ...]
+) -> None:
+    manifest = a_training(epochs=4 * len(sizes), steps=100_000, resume="Never")
     if mode == "AllReduce":
         manifest = as_ring(manifest)
     else:
         manifest["spec"]["parameterServer"]["strategy"] = mode
     trainings.apply(manifest)
     wait_for(lambda: trainings.status(NAME).get("step", 0) > 3, "the first steps")
-    for attempt, workers in enumerate((3, 1), start=1):
+    for attempt, workers in enumerate(sizes, start=1):
         before = trainings.status(NAME)["step"]
         trainings.kubectl("scale", "dt", NAME, f"--replicas={workers}")
         status = trainings.until(NAME, reason="Scaling")
@@ -332,7 +332,7 @@ def test_the_number_of_workers_is_changed_while_it_trains(trainings: Trainings, 
         assert status["checkpoint"]["resumedFrom"] >= before, "it was saved first"
     status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
-    assert (status["attempt"], status["restarts"], status["scalings"]) == (2, 0, 2)
+    assert (status["attempt"], status["restarts"], status["scalings"]) == (len(sizes), 0, len(sizes))
     assert status["step"] == status["totalSteps"] or mode == "Asynchronous"
     sha(trainings)
 

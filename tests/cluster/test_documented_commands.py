@@ -157,7 +157,8 @@ def test_from_images_to_a_finished_training(trainings: Trainings) -> None:
         )
     try:
         said = run([line for line in typed if "make images" not in line], trainings.namespace)
-        assert "accuracy" in said, said
+        (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", said)
+        assert float(accuracy) >= 97
         assert f"{OTHERS}/operator" in kubectl("get", "deploy", "-n", SYSTEM, "-o", "yaml")
     finally:
         install(SETTINGS)

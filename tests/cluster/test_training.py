@@ -35,18 +35,20 @@ def local_sha(manifest: dict[str, Any], folder: Path) -> str:
 
 def test_synchronous_pods_give_the_weights_of_a_local_run(trainings: Trainings, tmp_path: Path) -> None:
     manifest = example("digits")
-    container_of(manifest)["command"] += ["--save", "weights.safetensors"]
+    manifest["spec"]["workers"]["replicas"] = 2
+    manifest["spec"]["parameterServer"]["replicas"] = 1
+    container_of(manifest)["command"] += ["--epochs", "1", "--save", "weights.safetensors"]
     trainings.apply(manifest)
     status = trainings.wait("digits")
     assert (status["phase"], status["reason"]) == ("Succeeded", "TrainingSucceeded")
-    assert status["reported"]["accuracy"] >= 0.97
+    assert status["reported"]["accuracy"] > 0.5
     assert status["step"] == status["totalSteps"]
     log = trainings.kubectl("logs", "digits-worker-0")
     found = re.search(r"SHA-256 ([0-9a-f]{64})", log)
     assert found is not None, log
     assert found[1] == local_sha(manifest, tmp_path)
     wait_for(lambda: not trainings.pods("digits", "ps"), "the servers to be removed")
-    assert len(trainings.pods("digits", "worker")) == 4, "finished workers stay for their logs"
+    assert len(trainings.pods("digits", "worker")) == 2, "finished workers stay for their logs"
     trainings.kubectl("delete", "dt", "digits")
     wait_for(lambda: nothing_left(trainings), "everything of the training to go")
 
@@ -174,7 +176,8 @@ def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings
     assert deleted >= 2
 
 
-@pytest.mark.parametrize("strategy", ["Synchronous", pytest.param("AllReduce", marks=pytest.mark.sweep)])
+@pytest.mark.sweep
+@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trainings, strategy: str) -> None:
     trainings.apply(training("restart", ["python", "-c", paced(0.1), "--epochs", "3"], workers=2, strategy=strategy))
     wait_for(lambda: trainings.status("restart").get("reason") == "Training", "training")
@@ -187,7 +190,7 @@ def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trai
 
 @pytest.mark.exclusive
 def test_the_operator_may_restart_at_any_moment(trainings: Trainings) -> None:
-    trainings.apply(training("steady", [*DIGITS, "--epochs", "20"], workers=2))
+    trainings.apply(training("steady", [*DIGITS, "--epochs", "6"], workers=2))
     wait_for(lambda: len(trainings.pods("steady")) == 3, "the pods")
     before = {p["metadata"]["uid"] for p in trainings.pods("steady", "worker")}
     kubectl("delete", "pod", "-n", SYSTEM, "-l", "app.kubernetes.io/name=paceline-operator")

@@ -4,11 +4,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paceline_core.buckets import ALIGNMENT, OFFSET_BYTES, Parameter, plan
+from tests.support.seeds import examples
 
 SIZES = st.lists(st.tuples(st.integers(0, 20_000), st.sampled_from([2, 4, 8])), max_size=12)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(sizes=SIZES, shards=st.integers(1, 5), bucket=st.sampled_from([1, 4096, 10_000, 65_536]))
 def test_every_element_lies_in_exactly_one_slice(sizes: list[tuple[int, int]], shards: int, bucket: int) -> None:
     parameters = [Parameter(f"p{i}", n, size) for i, (n, size) in enumerate(sizes)]

@@ -23,6 +23,7 @@ from paceline_core.replay import Entry, entries, follow
 from paceline_core.spec import ParameterServer
 from paceline_core.state_machine import start
 from paceline_core.strategies.local_steps import LocalSteps
+from tests.support.seeds import examples
 
 STEPS = 3
 
@@ -94,7 +95,7 @@ class Run:
                 self.tell(Elapsed(version))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(steps=st.lists(st.integers(0, 12), min_size=2, max_size=4), quorum=st.integers(1, 4), data=st.data())
 def test_each_local_step_is_merged_once_and_nobody_waits_for_ever(
     steps: list[int], quorum: int, data: st.DataObject

@@ -14,6 +14,7 @@ from paceline_core.replay import Entry, entries, follow
 from paceline_core.spec import ParameterServer
 from paceline_core.state_machine import start
 from paceline_core.strategies import STRATEGIES
+from tests.support.seeds import examples
 
 KNOBS = Knobs(quorum=1, greatest_delay=2)
 WORKERS = 3
@@ -35,7 +36,7 @@ def record(order: list[int]) -> tuple[list[Entry], list[object]]:
     return log, actions
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(order=st.lists(st.integers(0, WORKERS - 1), max_size=30), data=st.data())
 def test_replay_repeats_the_decisions_in_any_order_of_arrival(order: list[int], data: st.DataObject) -> None:
     log, expected = record(order)
@@ -80,9 +81,8 @@ class Script:
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(steps=st.lists(st.integers(0, 6), min_size=2, max_size=4), data=st.data())
-@pytest.mark.sweep_except("Synchronous", "Asynchronous", "Ringmaster", "LocalSteps")
 def test_a_run_of_every_strategy_is_followed_to_its_end(strategy: str, steps: list[int], data: st.DataObject) -> None:
     """Workers leave at different times; whoever leaves may be the one that the others' update waited for."""
     knobs = ParameterServer(strategy=strategy).knobs(len(steps))

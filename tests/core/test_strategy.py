@@ -25,6 +25,7 @@ from paceline_core.knobs import Knobs
 from paceline_core.spec import ParameterServer
 from paceline_core.state_machine import State, start
 from paceline_core.strategies import STRATEGIES
+from tests.support.seeds import examples
 
 LR = 0.25
 
@@ -53,7 +54,7 @@ class Worker:
         return Pushed(self.number, 0, self.step, self.version), value
 
 
-@settings(max_examples=2000, deadline=None)
+@settings(max_examples=examples(2000), deadline=None)
 @given(order=st.lists(st.integers(0, 3), max_size=40), bound=st.integers(0, 5))
 def test_asynchronous_is_the_delayed_gradient_rule(order: list[int], bound: int) -> None:
     """P(n + 1) = P(n) - lr * g(P(n - d)), and never d > maxStaleness."""
@@ -74,7 +75,7 @@ def test_asynchronous_is_the_delayed_gradient_rule(order: list[int], bound: int)
     assert state.version == len(history) - 1
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(orders=st.lists(st.permutations(range(4)), max_size=8))
 def test_synchronous_applies_everyone_in_worker_order(orders: list[list[int]]) -> None:
     state = formed(Knobs(), 4)
@@ -88,7 +89,7 @@ def test_synchronous_applies_everyone_in_worker_order(orders: list[list[int]]) -
         assert [a.worker for a in actions[1:]] == [0, 1, 2, 3]
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(order=st.lists(st.integers(0, 3), max_size=60), bound=st.integers(0, 3))
 def test_clock_bound_keeps_workers_together(order: list[int], bound: int) -> None:
     state = formed(Knobs(quorum=1, clock_bound=bound), 4)
@@ -145,7 +146,7 @@ KNOBS = {name: ParameterServer(strategy=name).knobs(3) for name in STRATEGIES} |
 
 
 @pytest.mark.parametrize("strategy", KNOBS)
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(data=st.data())
 def test_every_strategy_decides_each_push_once_and_answers_it(strategy: str, data: st.DataObject) -> None:
     """The contract of a strategy: random pushes, retries, departures and replacements.

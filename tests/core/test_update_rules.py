@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from paceline_core.events import Apply, Reject, Reply
 from paceline_core.spec import ParameterServer
+from tests.support.seeds import examples
 
 from .test_strategy import LR, Worker, formed, gradient
 
@@ -51,7 +52,7 @@ def on_arrival(order: Sequence[int], rate: Callable[[int], float | None]) -> Ite
         yield weights[-1], set()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, threshold=st.just("Auto") | st.integers(1, 6))
 def test_ringmaster_drops_what_is_as_old_as_the_threshold(order: list[int], threshold: Any) -> None:
     """arXiv 2501.16168, algorithm 4."""
@@ -60,7 +61,7 @@ def test_ringmaster_drops_what_is_as_old_as_the_threshold(order: list[int], thre
     assert served(order, strategy="Ringmaster", ringmaster={"threshold": threshold}) == list(expected)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS)
 def test_delay_adaptive_falls_with_delays_beyond_the_number_of_workers(order: list[int]) -> None:
     """arXiv 2206.08307."""
@@ -68,7 +69,7 @@ def test_delay_adaptive_falls_with_delays_beyond_the_number_of_workers(order: li
     assert served(order, strategy="DelayAdaptive") == list(expected)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, backups=st.integers(1, WORKERS - 1))
 def test_backup_workers_apply_the_mean_of_the_first(order: list[int], backups: int) -> None:
     """arXiv 1604.00981: a gradient of an earlier update is dropped, and its worker begins anew."""
@@ -86,7 +87,7 @@ def test_backup_workers_apply_the_mean_of_the_first(order: list[int], backups: i
     assert served(order, strategy="BackupWorkers", backupWorkers={"backups": backups}) == expected
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, bound=st.integers(0, 4))
 def test_stale_synchronous_holds_exactly_those_that_are_too_far_ahead(order: list[int], bound: int) -> None:
     """Ho et al., NIPS 2013: who may go on reads the newest weights."""

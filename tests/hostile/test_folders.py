@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from paceline import cli
 from paceline.server.gradients.sequencer import read_arrivals
 from paceline_core.errors import ReplayError
+from tests.support.seeds import examples
 
 from . import folders
 from .checks import check_output, limited
@@ -115,7 +116,7 @@ def good(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@settings(deadline=None, max_examples=100)
+@settings(deadline=None, max_examples=examples(100))
 @example([("status.json", 0.5, 0, b"\xff")])
 @given(EDITS)
 def test_any_run_folder_is_shown_or_refused(good: Path, edits: list[tuple[str, float, int, str | bytes]]) -> None:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from paceline import cli, manifest, manifest_nodes
 from paceline_core.errors import SpecError
+from tests.support.seeds import examples
 
 from . import manifests
 from .checks import check_output, limited
@@ -112,7 +113,7 @@ SEED = a_manifest(
 )
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=examples(300))
 @given(EDITS)
 def test_any_text_is_a_manifest_or_is_refused(edits: list[tuple[int, int, str]]) -> None:
     text = SEED
@@ -121,7 +122,7 @@ def test_any_text_is_a_manifest_or_is_refused(edits: list[tuple[int, int, str]])
     _read(text.encode("utf-8", errors="surrogatepass"))
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=examples(300))
 @given(st.binary(max_size=200), st.integers(0, len(SEED)))
 def test_any_bytes_are_a_manifest_or_are_refused(some: bytes, at: int) -> None:
     _read(some)
@@ -135,7 +136,7 @@ ANY = st.recursive(
 )
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=examples(300))
 @given(st.lists(st.tuples(st.lists(st.integers(0, 9), max_size=8), ANY), min_size=1, max_size=3))
 def test_any_values_are_a_manifest_or_are_refused(changes: list[tuple[list[int], object]]) -> None:
     data = copy.deepcopy(yaml.safe_load(SEED))

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from paceline import cli, manifest
 from paceline.files import private_writing
 from paceline.manifest_redaction import HIDDEN, masked, redacted, secret
+from tests.support.seeds import examples
 from tests.trainer.conftest import command, environment, write
 from tests.trainer.conftest import manifest as a_training
 
@@ -108,7 +109,7 @@ VALUE = st.sampled_from(
 SPACE = st.sampled_from([" ", "   ", " # hunter0 is no value\n          "])
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=examples(200))
 @given(st.lists(st.tuples(st.booleans(), SPACE, VALUE), min_size=1, max_size=4))
 def test_however_a_value_is_written_it_is_not_in_the_copy(variables: list[tuple[bool, str, str]]) -> None:
     rows = ""

@@ -14,8 +14,6 @@ from tests.observability import grafana
 from tests.observability.grafana import Viewer
 from tests.observability.prometheus import Api, configured, prometheus
 from tests.observability.runs import Asked, Training, end
-from tests.support.fork_plugin import TEMPLATE
-from tests.support.forking import ForkingPopen
 from tests.trainer.conftest import run
 
 __all__ = ["run"]
@@ -31,12 +29,6 @@ RUNS = (
     Asked("clean", "Synchronous", more={"checkpoint": {"everySteps": 20}}),
 )
 FEWEST_STEPS = 50
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fork the trainings' processes, as outside this tier: they run on this machine, and there are dozens of them."""
-    ForkingPopen.template = item.config.stash.get(TEMPLATE, None)
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from paceline_operator.decisions.decision import Decision
 from paceline_operator.decisions.observe import End, Trouble
 from paceline_operator.decisions.persisted_state import LONGEST_DELAY_SECONDS, TRAINING, PersistedState
 from tests.operator.builders import NOW, Scene, a_spec
+from tests.support.seeds import examples
 
 VICTIM = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True}
 NAN = {"kind": "RuntimeError", "message": "loss is nan", "victim": False}
@@ -345,7 +346,7 @@ def test_pods_of_an_earlier_attempt_go_first() -> None:
     assert decision.create == ()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.data())
 def test_restarts_of_the_operator_change_nothing(data: st.DataObject) -> None:
     """The persisted state goes through the status and back at every step, and counts each failure once."""

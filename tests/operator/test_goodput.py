@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paceline_operator.decisions.goodput import PRODUCTIVE, Ledger, Stage, TimeSpent, account, settled
+from tests.support.seeds import examples
 
 START = 1_764_000_000.0
 PENDING, STARTUP, RESTART, TRAINING, STOPPED = Stage
@@ -144,7 +145,7 @@ SECONDS = st.floats(0, 1000, allow_nan=False).map(lambda x: round(x, 4))
 MOVES = st.sampled_from(["wait", "run", "train", "train", "train", "poll", "poll", "fail", "suspend", "resume"])
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.data())
 def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
     """Any sequence of stages, answers (late, missing, from clocks that go wrong) and restarts of the operator."""
@@ -187,7 +188,7 @@ def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
     assert ledger.total == pytest.approx(now - START - stopped, abs=0.01)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.tuples(SECONDS, st.sampled_from([PRODUCTIVE, "straggler", "data"]), st.booleans()), min_size=1))
 def test_the_ledger_agrees_with_the_training(stretches: list[tuple[float, str, bool]]) -> None:
     """Whatever polls are answered, the end is exactly what the training told, and the rest was startup and shutdown."""

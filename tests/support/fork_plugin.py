@@ -1,4 +1,4 @@
-"""A pytest plugin that forks the Python processes of tests, unless they are marked `real_start` or `cluster`."""
+"""A pytest plugin that forks the Python processes of tests, unless they are marked `real_start`."""
 
 import os
 import subprocess
@@ -28,7 +28,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Choose for the whole test, including the module fixtures that it sets up."""
-    forks = not any(item.get_closest_marker(name) for name in ("real_start", "cluster"))
+    forks = not item.get_closest_marker("real_start")
     ForkingPopen.template = item.config.stash.get(TEMPLATE, None) if forks else None
     try:
         return (yield)

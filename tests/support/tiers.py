@@ -4,6 +4,7 @@ import os
 from collections.abc import Generator
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 CLUSTER_FOLDERS = {"cluster", "control_plane", "observability", "rules"}
 MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
@@ -11,10 +12,14 @@ MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
 
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before `-m` selects.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark tests that need a server, and leave out the sweep unless the user selects by mark or names a test."""
+    """Add the automatic marks, and leave out the sweep unless the user selects by mark or names a test."""
     for item in items:
         if item.path.parent.name in CLUSTER_FOLDERS or "s3_server" in getattr(item, "fixturenames", ()):
             item.add_marker("cluster")
+        if item.path.parent.name == "control_plane":  # The operator must not inherit torch from the template.
+            item.add_marker("real_start")
+        if is_hypothesis_test(getattr(item, "obj", None)):
+            item.add_marker("scalable")
         if (kept := item.get_closest_marker("sweep_except")) and item.callspec.id not in kept.args:
             item.add_marker("sweep")
     if any("::" in argument for argument in config.args):

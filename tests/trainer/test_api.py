@@ -64,7 +64,7 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
-@pytest.mark.sweep_except("spawn", "fork")
+@pytest.mark.sweep_except("fork")
 def test_the_processes_of_a_data_loader_know_their_rank(run: Run, method: str) -> None:
     outcome = run(SPAWNED.replace("METHOD", method))
     assert outcome.code == 0, outcome.output

@@ -40,6 +40,7 @@ for epoch in range(3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("Synchronous")
 def test_it_goes_on_in_the_middle_of_an_epoch_bit_for_bit(run: Run, strategy: str) -> None:
     asked = {"strategy": strategy, "workers": 2, "checkpoint": {"everySteps": 10, "keep": 9}}
     whole = run(SCRIPT, **asked)

@@ -60,7 +60,7 @@ if rank == 0:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "LocalSteps", "AllReduce")
+@pytest.mark.sweep_except("Synchronous", "AllReduce")
 def test_epochs_looks_and_seeds(run: Run, strategy: str) -> None:
     found, asked = [], {"strategy": strategy}
     if strategy in PATIENT:

@@ -64,6 +64,7 @@ weights.save = seen
 
 @pytest.mark.slow
 @pytest.mark.real_start
+@pytest.mark.sweep
 def test_its_weights_are_written_once(run: Run, tmp_path: Path) -> None:
     """All had written to the same temporary file, and one of them took it away from the others."""
     outcome = run(DDP.replace("CHANGE", "pass") + SEEN, strategy="AllReduce")

@@ -64,7 +64,7 @@ assert not errors, errors
 
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.real_start
-@pytest.mark.sweep_except("nothing", "a step", "DistributedDataParallel")
+@pytest.mark.sweep_except("nothing", "a step")
 def test_a_script_does_not_see_that_it_was_not_there(use: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"], env={"PYTHONPATH": str(STARTUP)},
@@ -74,6 +74,7 @@ def test_a_script_does_not_see_that_it_was_not_there(use: str) -> None:
 
 
 @pytest.mark.real_start
+@pytest.mark.sweep
 def test_torch_marks_its_own_functions_once_it_is_there() -> None:
     """Else a compiled script would trace into what torch leaves out."""
     shows = "\ntorch._dynamo.config\nprint(type(torch._dynamo), optimizer.add_param_group.__wrapped__.__dict__.keys())"

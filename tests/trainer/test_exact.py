@@ -104,6 +104,7 @@ def one_process(tmp_path: Path, kind: str, clip: bool) -> dict[str, torch.Tensor
     ("kind", "clip", "overlap"),
     [("sgd", False, True), ("adamw", False, True), ("sgd", True, True), ("sgd", False, False)],
 )
+@pytest.mark.sweep_except("adamw-False-True", "sgd-True-True", "sgd-False-False")
 def test_parameter_server_equals_one_process(run: Run, tmp_path: Path, kind: str, clip: bool, overlap: bool) -> None:
     gradients = {"bucketMib": 0.03, "connections": 2, "overlap": overlap, "timeoutSeconds": 30}
     outcome = run(script(kind, clip), workers=WORKERS, servers=2, gradients=gradients)
@@ -140,6 +141,7 @@ os._exit(0)  # while Python ends a thread of the group may abort the process (3 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "kind"), [(2, "adamw"), (3, "sgd")])
+@pytest.mark.sweep_except("2-adamw")
 def test_all_reduce_equals_plain_ddp(run: Run, tmp_path: Path, workers: int, kind: str) -> None:
     ours = script(kind).replace("paceline.rank(), step)", "paceline.rank(), 3 * step)")
     outcome = run(ours, strategy="AllReduce", workers=workers, gradients={"bucketMib": 0.03})

@@ -19,7 +19,7 @@ from .conftest import Outcome, command, environment, eventually, manifest
 from .test_restarts import ended, process_of, started
 
 WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch
-STEPS, SAMPLES = EPOCHS * BATCHES, WORKERS * BATCHES * 4
+SAMPLES = WORKERS * BATCHES * 4
 # Who takes a lost worker's place comes LATE seconds later; a batch is known by its first sample.
 SCRIPT = f"""
 import os, time, torch, paceline
@@ -93,7 +93,7 @@ def every_sample_once(folder: Path, counted: list[Entry], epochs: int = EPOCHS) 
     "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
 )
 def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: Path, victims: tuple[int, ...]) -> None:
-    epochs = 3 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
+    epochs = 2 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
     runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
         kill(tmp_path, runner, victim, 8 + 25 * number)
@@ -122,6 +122,7 @@ GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_who_waits_for_the_values_of_one_that_is_behind_lets_it_step_alone(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(), GATHERS, LATE="1")
     kill(tmp_path, runner, 1, 4)
@@ -174,7 +175,7 @@ def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp
 def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
     def weights(folder: Path, kills: bool) -> Outcome:
         folder.mkdir()
-        runner = started(folder, asked(least=3), SCRIPT, LATE="1")
+        runner = started(folder, asked(least=3), SCRIPT, LATE="1", EPOCHS="3")
         if kills:
             kill(folder, runner, 1, 8)
         outcome = ended(runner, folder)
@@ -184,7 +185,7 @@ def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
     expected, outcome = weights(tmp_path / "undisturbed", kills=False), weights(tmp_path / "killed", kills=True)
     assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
     assert "go on without it" not in outcome.output
-    assert outcome.result["version"] == STEPS
+    assert outcome.result["version"] == 3 * BATCHES
 
 
 def test_who_is_gone_without(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,6 +46,7 @@ def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("strategy", "other"), [("Synchronous", "AllReduce"), ("AllReduce", "Synchronous")])
+@pytest.mark.sweep_except("Synchronous-AllReduce")
 def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_topology(
     run: Run, place: str, undisturbed: dict[str, Outcome], s3_server: S3Server, tmp_path: Path,
     strategy: str, other: str, capfd: pytest.CaptureFixture[str],

@@ -133,6 +133,7 @@ def test_where_nobody_waits_what_each_has_left_is_divided(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_it_may_change_more_than_once_in_an_epoch(tmp_path: Path) -> None:
     numbers = (2, 3, 1)
     resume, parts = None, []

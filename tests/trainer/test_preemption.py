@@ -84,7 +84,7 @@ def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome
         "all",
     ],
 )
-@pytest.mark.sweep_except("Synchronous-worker-0", "Synchronous-first server", "AllReduce-first server", "AllReduce-all")
+@pytest.mark.sweep_except("Synchronous-first server", "Synchronous-worker-0", "AllReduce-all")
 def test_a_process_that_is_told_to_end_costs_no_step(
     tmp_path: Path, undisturbed: Outcome, who: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,7 +131,7 @@ def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OTHERS)
-@pytest.mark.sweep_except("Asynchronous", "LocalSteps")
+@pytest.mark.sweep_except("Asynchronous")
 def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path: Path, strategy: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), "worker-1")
     assert outcome.code == 0, outcome.output
@@ -144,7 +144,7 @@ def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path:
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=pytest.mark.sweep), "all"])
 @pytest.mark.parametrize("strategy", OTHERS)
-@pytest.mark.sweep_except("Asynchronous-runner", "LocalSteps-all")
+@pytest.mark.sweep_except("LocalSteps-all")
 def test_where_workers_do_not_wait_at_most_a_step_of_each_is_lost(tmp_path: Path, strategy: str, who: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), who)
     if who == "runner":

@@ -102,7 +102,7 @@ def left_behind(folder: Path) -> list[str]:
     [False, pytest.param(True, marks=[pytest.mark.cluster, pytest.mark.sweep])],
     ids=["signals", "all faults"],
 )
-@pytest.mark.sweep_except("signals-Synchronous", "signals-AllReduce")
+@pytest.mark.sweep_except("signals-Synchronous")
 def test_two_faults_at_once(tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, as_root: bool) -> None:
     clock = clock_library(tmp_path) if as_root else None
     expected = undisturbed(mode).result

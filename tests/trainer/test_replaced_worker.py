@@ -63,6 +63,7 @@ def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.sweep_except("Synchronous")
 def test_the_others_wait_for_another_longer_than_for_a_gradient(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
@@ -101,6 +102,7 @@ COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer =
     ("mode", "told"),
     [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
 )
+@pytest.mark.sweep_except("Synchronous-told1", "AllReduce-told2")
 def test_one_that_is_killed_before_all_have_begun_is_replaced_alone(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, told: dict[str, str]
 ) -> None:

@@ -224,6 +224,7 @@ for phase in range(2):
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("AllReduce")
 def test_a_model_that_is_distributed_later_begins_where_a_checkpoint_does_not_have_it(run: Run, strategy: str) -> None:
     """Of 10 steps each, in the middle of the first ones, and at their end."""
     slow = PHASES.replace("optimizer.step()", "optimizer.step(); __import__('time').sleep(0.1)")

@@ -213,7 +213,7 @@ SAMPLE = (
 
 
 @pytest.mark.parametrize("name", SCRIPTS if WHOLE else SAMPLE)  # `make sweep` has all
-@pytest.mark.sweep_except("several steps for a batch", "a scaler that leaves out a step")
+@pytest.mark.sweep_except("a scaler that leaves out a step")
 def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)
@@ -249,6 +249,7 @@ for epoch in range(2):
 
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize("place", ["backward 5", "stepped 6", "backward 8"][:: 1 if WHOLE else 2])
+@pytest.mark.sweep_except("backward 5-Synchronous", "backward 8-AllReduce")
 def test_a_batch_that_was_fetched_ahead_is_not_lost(tmp_path: Path, mode: str, place: str) -> None:
     expected = outcome_of(tmp_path / "undisturbed", FETCHES_AHEAD, mode, VICTIM="1").result
     outcome = outcome_of(tmp_path / "killed", FETCHES_AHEAD, mode, VICTIM="1", DIES=place)

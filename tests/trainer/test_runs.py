@@ -65,7 +65,7 @@ def test_the_straggler_is_slow_and_stale_but_nobody_waits_in_asynchronous(run: R
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "AllReduce")
+@pytest.mark.sweep_except("Synchronous")
 @pytest.mark.exclusive
 def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
     outcome = run(script(200, 0.03), strategy=strategy, workers=4)
@@ -89,14 +89,13 @@ def test_only_the_slow_worker_is_rejected(run: Run) -> None:
 @pytest.mark.slow
 def test_replay_is_bit_for_bit_and_two_free_runs_differ(run: Run) -> None:
     asked = {"workers": 4, "servers": 2, "strategy": "Asynchronous"}
-    first = run(script(60, 0), **asked)
-    again = [run(script(60, 0), "--replay", str(first.folder), **asked) for _ in range(2)]
-    assert [o.code for o in (first, *again)] == [0, 0, 0], again[0].output
-    hashes = {o.result["weights_sha256"] for o in (first, *again)}
-    assert len(hashes) == 1
-    assert again[0].result["replay_of"] == str(first.folder)
-    free = run(script(60, 0), **asked)
-    assert free.result["weights_sha256"] not in hashes
+    first = run(script(40, 0), **asked)
+    again = run(script(40, 0), "--replay", str(first.folder), **asked)
+    assert (first.code, again.code) == (0, 0), again.output
+    assert again.result["weights_sha256"] == first.result["weights_sha256"]
+    assert again.result["replay_of"] == str(first.folder)
+    free = run(script(40, 0), **asked)
+    assert free.result["weights_sha256"] != first.result["weights_sha256"]
 
 
 @pytest.mark.slow

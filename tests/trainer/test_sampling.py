@@ -43,6 +43,7 @@ from paceline.worker.data.sharded_loader import ShardedLoader
 from paceline.worker.observability.step_metrics import LastStep
 from paceline.worker.training import Training
 from paceline_core.errors import UsageError
+from tests.support.seeds import examples
 
 
 class Told:
@@ -534,7 +535,7 @@ def test_a_sampler_without_an_end() -> None:
         len(workers(1)[0].shard(DataLoader(numbers(40), 4, sampler=Endless())))
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=examples(80), deadline=None)
 @given(st.data())
 def test_every_sample_once_over_all_workers_whoever_looks(data: st.DataObject) -> None:
     count, size, world = data.draw(st.integers(1, 60)), data.draw(st.integers(1, 7)), data.draw(st.integers(1, 5))

@@ -147,7 +147,7 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
         ("AllReduce", "coordinator-0"),
     ],
 )
-@pytest.mark.sweep_except("Synchronous-worker-0", "Synchronous-ps-1", "AllReduce-worker-1", "AllReduce-coordinator-0")
+@pytest.mark.sweep_except("Synchronous-ps-1", "AllReduce-worker-1")
 def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
     tmp_path: Path, reference: Reference, strategy: str, name: str
 ) -> None:
