@@ -53,3 +53,33 @@ def test_it_goes_on_in_the_middle_of_an_epoch_bit_for_bit(run: Run, strategy: st
         assert again.code == 0, again.output
         assert f"from step {step} " in again.output
         assert again.result["weights_sha256"] == whole.result["weights_sha256"], step
+
+
+TWO_MODELS = """
+import torch, paceline
+from torch import nn
+torch.manual_seed(1)
+models = [nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)) for _ in range(2)]
+(first, first_optimizer), (second, second_optimizer) = (
+    paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.05)) for model in models
+)
+for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), batch_size=4)):
+    first_optimizer.zero_grad()
+    first(x).square().mean().backward()
+    first_optimizer.step()
+    second_optimizer.zero_grad()
+    (second(x) - first(x).detach()).square().mean().backward()
+    second_optimizer.step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+def test_buffers_that_change_between_two_optimizers_steps_are_restored(run: Run, strategy: str) -> None:
+    asked = {"strategy": strategy, "checkpoint": {"everySteps": 6}}
+    whole = run(TWO_MODELS, **asked)
+    assert whole.code == 0, whole.output
+    oldest = checkpoint_folder.complete(whole.folder / "checkpoints")[-1]
+    again = run(TWO_MODELS, "--resume", str(oldest), **asked)
+    assert again.code == 0, again.output
+    assert again.result["weights_sha256"] == whole.result["weights_sha256"]

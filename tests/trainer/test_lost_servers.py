@@ -216,7 +216,7 @@ REFUSED = {
 def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
     seed = chosen_seed()
     chance = random.Random(f"{seed} {kind}")
-    lost, number = chance.randrange(SERVERS), chance.randrange(2, 9)
+    lost, number = chance.randrange(SERVERS), chance.choice((4, 7))  # Between checkpoints, and after the first place.
     print(f"seed {seed}: ps-{lost} in update {number}")
     outcomes = []
     for name in ("undisturbed", "killed"):
@@ -231,10 +231,13 @@ def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
     undisturbed, outcome = outcomes
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     (restart,) = outcome.result["restarts"]
-    if (restart["step"] or 0) % 6 == 0:
-        assert REFUSED.get(kind, f"with what ps-{lost} held") in outcome.output
-        return
-    assert f"step {restart['step']} is saved, with what ps-{lost} held" in outcome.output
+    step = restart["step"] or 0
+    if step % 6:
+        assert f"step {step} is saved, with what ps-{lost} held" in outcome.output
+    elif kind in REFUSED:
+        assert REFUSED[kind] in outcome.output
+    else:
+        assert step >= number, "it was killed just at a checkpoint, which holds every update"
 
 
 def _applies(log: Path) -> int:

@@ -259,7 +259,8 @@ class OwnState:
         self._without_gradient = None
         self.data_sets.gradient_came(self.last_gradient())
         stepped, self._stepped = self._stepped, Counter()
-        first = not self._most_steps and bool(stepped)
+        if stepped and not self._most_steps:
+            self._keep_at = 0.0  # Keep the next possible place: a lost server cannot be restored from the initial one.
         self._most_steps = max(self._most_steps, *stepped.values(), 0)
         restored = it is None and self._at_next
         if restored:
@@ -275,7 +276,7 @@ class OwnState:
         self._reads = data_set if it is not None else self._reads
         if trains:
             asked = self._send_what_was_asked_for()
-            self._keep_place(stepped, at_once=asked > 0 or first)
+            self._keep_place(stepped, at_once=asked > 0)
             self._reads = data_set
             self._hold_after(asked)
         self._reads = data_set
@@ -382,7 +383,11 @@ class OwnState:
         late, self._late = self._late, None
         if late is None:
             return {}
-        found = late.found(self.last_gradient() is not None, MOST_CHANGED_BYTES)
+        is_computed = self.last_gradient() is not None
+        found = late.found(is_computed, MOST_CHANGED_BYTES)
+        if len(self._trained) > 1 and not is_computed:
+            # Servers hold a model's buffers as of its own optimizer's step. A GAN changes them before the last one's.
+            found |= _buffers(self.untrained())
         is_small = sum(it.nbytes for it in found.values()) <= MOST_CHANGED_BYTES
         return found if is_small or self.data_sets.rank == 0 else {}
 
@@ -534,14 +539,21 @@ class OwnState:
                 for number, value in changed.items():
                     parameters[number].copy_(value)
             for number, tensor in enumerate(self.untrained()):
-                if tensor is not None and number in held.get("untrained", ()):
-                    tensor.copy_(held["untrained"][number])
+                value = held.get("untrained", {}).get(number)
+                if tensor is not None and value is not None and not torch.equal(tensor, value.to(tensor.device)):
+                    tensor.copy_(value)
         set_random_states(held["random"])
         self._at_end = held.get("at_end")
         rank = self.data_sets.rank
         is_own = rank < held.get("workers", self.data_sets.division.workers)  # of before they told whose they are
         if held.get("worker", rank if is_own else None) != rank:
             draw_otherwise(rank)
+
+
+def _buffers(untrained: Sequence[torch.Tensor | None]) -> dict[int, torch.Tensor]:
+    """Return the buffers by their numbers, or none if they are too large for a worker's state."""
+    found = {n: it for n, it in enumerate(untrained) if it is not None and not isinstance(it, torch.nn.Parameter)}
+    return found if sum(it.nbytes for it in found.values()) <= MOST_CHANGED_BYTES else {}
 
 
 def next_place(seconds: float) -> float:
