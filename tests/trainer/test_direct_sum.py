@@ -3,12 +3,13 @@
 import socket
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch
 
-from paceline.worker.all_reduce.direct_sum import MOST_BYTES, MOST_BYTES_OF_TWO, is_small
+from paceline.worker.all_reduce.direct_sum import MOST_BYTES, MOST_BYTES_OF_TWO, PeerLine, is_small
 
 SUMS = """
 import os, socket, sys, time, torch, torch.distributed as dist
@@ -66,6 +67,16 @@ def test_all_have_the_sum_in_the_order_of_the_workers_until_one_is_gone(
                 assert torch.equal(torch.load(f"{file}-{rank}-{repeated}")[place], expected)
     assert [len(lines) for lines in said] == [2] * (workers - 1) + [0]
     assert all(line.startswith("True False a direct sum: Connection closed") for lines in said for line in lines), said
+
+
+def test_a_broken_connection_raises_in_receive_and_not_in_send() -> None:
+    """The ring can recover only from an error that is raised while it waits."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        connection.shutdown(socket.SHUT_WR)
+        line = PeerLine(connection, timedelta(seconds=30))
+        sent = line.send(b"gradient")
+        with pytest.raises(RuntimeError, match="Connection closed"):
+            line.receive(memoryview(bytearray(8)), sent)
 
 
 LATE = """

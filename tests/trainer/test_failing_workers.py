@@ -50,7 +50,9 @@ def test_the_last_steps_are_known(run: Run, strategy: str, how: str) -> None:
         rows = [(row["worker"], row["step"], float(row["loss"])) for row in csv.DictReader(file)]
     assert [r for r in rows if r[0] == "1"] == [("1", str(step), step) for step in range(1, 6)]
     assert [r for r in rows if r[0] == "0"] == [("0", str(step), step) for step in range(1, 6)]
-    assert [(w["step"], w["loss"]) for w in outcome.result["workers"]] == [(5, 5.0), (5, 5.0)]
+    repeats = MODES[strategy].knobs.repeats  # There a rejected gradient does not count as a step.
+    last = [(w["step"] + (w["rejected"] if repeats else 0), w["loss"]) for w in outcome.result["workers"]]
+    assert last == [(5, 5.0), (5, 5.0)]
     trace = json.loads((outcome.folder / "traces/worker-1.json").read_text())
     assert max(span[3] for span in trace["spans"]) == 5
 

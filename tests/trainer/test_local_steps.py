@@ -1,6 +1,5 @@
 """LocalSteps in real runs: its formula bit for bit, who is called, what a lost worker costs, its replay and its end."""
 
-import csv
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from paceline.worker.parameter_server.local_exchange import follow_steps
+from paceline_core.timeouts import Timeouts
 
 from .conftest import Outcome, Run, manifest
 from .test_preemption import gone_on, told_at
@@ -219,14 +219,16 @@ def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
     assert lost["absent"] > 0.5, "one of three was away for 2 s at least"
 
 
-def test_who_is_killed_holds_up_nobody_also_where_all_are_waited_for(run: Run) -> None:
-    """Its process is seen to have ended. Who is merely silent is waited for during a time of grace, of 10 s."""
-    asked = {"workers": 3, "parameterServer": local(steps=10, updates=25)}
-    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+2s", **asked)
+def test_a_killed_worker_delays_nobody_although_the_quorum_is_all(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server sees that the process has ended. The grace period and the replacement's delay outlast the test."""
+    for name, value in Timeouts(worker_grace=3600, short_worker_grace=3600).to_environment().items():
+        monkeypatch.setenv(name, value)
+    asked = {"workers": 3, "parameterServer": local(steps=10, updates=15)}
+    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+3600s", **asked)
     assert outcome.code == 0, outcome.output
-    with (outcome.folder / "steps.csv").open() as file:
-        longest = max(float(row["wall"]) for row in csv.DictReader(file) if row["worker"] != "1")
-    assert longest < 5
+    assert outcome.result["version"] == 15
+    first, killed, third = (worker["step"] for worker in outcome.result["workers"])
+    assert killed < min(first, third)
 
 
 def test_a_run_that_is_interrupted_saves_the_steps_of_a_round_that_would_last_long(tmp_path: Path) -> None:
