@@ -189,6 +189,7 @@ def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trai
 
 
 @pytest.mark.exclusive
+@pytest.mark.sweep
 def test_the_operator_may_restart_at_any_moment(trainings: Trainings) -> None:
     trainings.apply(training("steady", [*DIGITS, "--epochs", "6"], workers=2))
     wait_for(lambda: len(trainings.pods("steady")) == 3, "the pods")
