@@ -216,7 +216,7 @@ REFUSED = {
 def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
     seed = chosen_seed()
     chance = random.Random(f"{seed} {kind}")
-    lost, number = chance.randrange(SERVERS), chance.choice((4, 7))  # Between checkpoints, and after the first place.
+    lost, number = chance.randrange(SERVERS), chance.choice((4, 7))  # Both are between two checkpoints.
     print(f"seed {seed}: ps-{lost} in update {number}")
     outcomes = []
     for name in ("undisturbed", "killed"):

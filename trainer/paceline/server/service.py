@@ -497,7 +497,8 @@ class ParameterService:
         self.training_status.applied(version + self._versions_beside(pair), merged, None)
 
     def _versions_beside(self, pair: int) -> int:
-        return sum(e.version for number, e in self.connections.executors.items() if number != pair)
+        executors = self.connections.executors.copy()  # Another thread may add one.
+        return sum(executor.version for number, executor in executors.items() if number != pair)
 
     def _count_not_finite(self, pair: int, steps: Mapping[int, int]) -> None:
         """Which workers' gradients of these steps are not finite."""
