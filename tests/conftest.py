@@ -1,7 +1,9 @@
 """Settings and plugins that apply to all tests."""
 
 import os
+import threading
 
+import pytest
 from hypothesis import settings
 
 os.environ["OMP_NUM_THREADS"] = "1"  # Set before torch is imported: more threads change the order of sums.
@@ -11,3 +13,11 @@ settings.register_profile("paceline", settings.get_profile("ci"), derandomize="P
 settings.load_profile("paceline")
 
 pytest_plugins = ["pytester", "tests.support.tiers", "tests.support.fork_plugin"]
+
+
+def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+    """Exit after Ctrl-C, even if the interrupted test left a server in a thread that Python would wait for."""
+    if exitstatus == pytest.ExitCode.INTERRUPTED:
+        timer = threading.Timer(3, os._exit, [exitstatus])
+        timer.daemon = True
+        session.config.add_cleanup(timer.start)

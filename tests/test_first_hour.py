@@ -1,5 +1,6 @@
 """The pages of the first hour: their commands exist, and their script runs."""
 
+import json
 import re
 import shlex
 import shutil
@@ -93,3 +94,5 @@ def test_the_first_command(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Succeeded" in done.stdout
     assert "try next:" in done.stdout
+    result = next(tmp_path.glob("runs/*/result.json"))
+    assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.97

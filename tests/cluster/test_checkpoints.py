@@ -187,7 +187,7 @@ def unplugged(trainings: Trainings) -> None:
         pytest.param(taken_by_a_user, 0, False, marks=pytest.mark.sweep),
         pytest.param(killed, 1, False, marks=pytest.mark.sweep),
         pytest.param(stopped, 1, False, marks=pytest.mark.sweep),
-        (out_of_memory, 1, False),
+        pytest.param(out_of_memory, 1, False, marks=pytest.mark.sweep),
         pytest.param(taken_by_a_user, 0, True, marks=pytest.mark.sweep),
         pytest.param(stopped, 1, True, marks=pytest.mark.sweep),
         pytest.param(out_of_memory, 1, True, marks=pytest.mark.sweep),
@@ -216,7 +216,8 @@ def test_a_worker_that_is_taken_goes_on_where_it_was(
     assert sha(trainings) == undisturbed(manifest, tmp_path)
 
 
-@pytest.mark.parametrize("deleted", [False, pytest.param(True, marks=pytest.mark.sweep)])
+@pytest.mark.parametrize("deleted", [False, True])
+@pytest.mark.sweep
 def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
     trainings: Trainings, volume: None, tmp_path: Path, deleted: bool
 ) -> None:

@@ -126,9 +126,8 @@ def evict(trainings: Trainings, pod: str) -> None:
     trainings.kubectl("create", "--raw", path, "-f", "-", text=json.dumps(eviction))
 
 
-@pytest.mark.parametrize(
-    ("take", "reason"), [pytest.param(delete, "PodDeleted", marks=pytest.mark.sweep), (evict, "Evicted")]
-)
+@pytest.mark.parametrize(("take", "reason"), [(delete, "PodDeleted"), (evict, "Evicted")])
+@pytest.mark.sweep
 def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
     trainings: Trainings, take: Callable[[Trainings, str], None], reason: str
 ) -> None:

@@ -10,6 +10,11 @@ def chosen_seed() -> int:
     return int(os.environ.get("PACELINE_SEED", DEFAULT_SEED))
 
 
+def is_sweep() -> bool:
+    """Return True if tests should run at full size: in `make sweep`, or when one is repeated with its seed."""
+    return "PACELINE_SEED" in os.environ
+
+
 def examples(in_sweep: int) -> int:
-    """Return the number of examples for a Hypothesis test: all with a chosen seed, otherwise a quarter."""
-    return in_sweep if "PACELINE_SEED" in os.environ else in_sweep // 4
+    """Return the number of examples for a Hypothesis test: a quarter outside the sweep."""
+    return in_sweep if is_sweep() else in_sweep // 4

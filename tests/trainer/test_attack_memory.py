@@ -28,7 +28,7 @@ runpy.run_module("paceline.server", run_name="__main__")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="machine: no /proc")]
 
 
-@pytest.fixture(scope="module", params=["plain", "TLS"])
+@pytest.fixture(scope="module", params=[pytest.param("plain", marks=pytest.mark.sweep), "TLS"])
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Target]]:
     """The process of a parameter server, and what an attacker knows of it."""
     folder = tmp_path_factory.mktemp("credentials")

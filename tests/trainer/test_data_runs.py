@@ -60,7 +60,7 @@ if rank == 0:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "AllReduce")
+@pytest.mark.sweep_except("Synchronous")
 def test_epochs_looks_and_seeds(run: Run, strategy: str) -> None:
     found, asked = [], {"strategy": strategy}
     if strategy in PATIENT:
@@ -150,6 +150,10 @@ EARLY = "import paceline\npaceline.all_gather(1)\nif paceline.rank() == 0:\n    
         (UNLIKE, "every worker must make the same calls in the same order"),
         (EARLY, "worker-1 has left: it will not call paceline.all_gather()"),
     ],
+    ids=["other calls", "fewer calls"],
+)
+@pytest.mark.sweep_except(
+    "other calls-Synchronous", "other calls-AllReduce", "fewer calls-Asynchronous", "fewer calls-AllReduce"
 )
 def test_calls_that_do_not_match_fail_in_words(run: Run, script: str, words: str, strategy: str) -> None:
     outcome = run(script, strategy=strategy)

@@ -94,7 +94,7 @@ model.register_comm_hook(local.PostLocalSGDState(None, dist.new_subgroups(1)[0],
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
-@pytest.mark.sweep_except("ZeRO")
+@pytest.mark.sweep
 def test_an_optimizer_may_hand_out_the_weights_when_another_has_stepped(run: Run, name: str) -> None:
     script = "import torch.distributed.optim\n" + DDP.replace("CHANGE", "pass").replace(SGD, AROUND[name])
     outcome = run(script, strategy="AllReduce")

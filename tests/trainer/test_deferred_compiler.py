@@ -64,7 +64,7 @@ assert not errors, errors
 
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.real_start
-@pytest.mark.sweep_except("nothing", "a step")
+@pytest.mark.sweep_except("a step")
 def test_a_script_does_not_see_that_it_was_not_there(use: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"], env={"PYTHONPATH": str(STARTUP)},

@@ -32,7 +32,7 @@ def test_every_strategy_has_an_example() -> None:
         "digits-ringmaster", "digits-delay-adaptive", "digits-local-steps",
     ],
 )  # fmt: skip
-@pytest.mark.sweep_except("digits-allreduce")
+@pytest.mark.sweep
 def test_digits_are_read(tmp_path: Path, name: str) -> None:
     subprocess.run(command(EXAMPLES / f"{name}.yaml", tmp_path / "run"), env=environment(), check=True, timeout=280)
     assert json.loads((tmp_path / "run/result.json").read_text())["reported"]["accuracy"] >= 0.97

@@ -76,7 +76,7 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "AllReduce")
+@pytest.mark.sweep_except("Synchronous")
 def test_what_a_forked_process_does_is_not_the_worker_s_doing(run: Run, strategy: str) -> None:
     server = {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}} if strategy in PATIENT else {}
     outcome = run(FORKS, strategy=strategy, name=strategy, **server)

@@ -136,6 +136,7 @@ def test_who_waits_for_the_values_of_one_that_is_behind_lets_it_step_alone(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(everySteps=5), SCRIPT, LATE="60")
     try:

@@ -64,7 +64,7 @@ def test_a_learner_is_lost_as_a_whole_and_the_others_go_on(tmp_path: Path, victi
 
 
 @pytest.mark.parametrize(("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (1, 4))])
-@pytest.mark.sweep_except("before0-after0")
+@pytest.mark.sweep
 def test_other_processes_go_on_as_learners(tmp_path: Path, before: tuple[int, int], after: tuple[int, int]) -> None:
     """From where each process was in the data: each sample is used once, before the checkpoint or after it."""
     resume, used = list[str](), Counter[str]()
@@ -104,6 +104,7 @@ def test_an_error_of_one_process_ends_the_run(run: Run) -> None:
     assert outcome.result["restarts"] == []
 
 
+@pytest.mark.sweep
 def test_a_learner_goes_on_while_its_change_travels(run: Run) -> None:
     asked = local(steps=10, quorum=1, overlapSteps=4, encoding="Int8")
     outcome = run(shared(2400), workers=2, processes=2, parameterServer=asked)

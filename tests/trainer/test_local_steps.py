@@ -274,6 +274,7 @@ LAST
 
 
 @pytest.mark.parametrize("steps", [5, 7])
+@pytest.mark.sweep_except("7")
 def test_what_a_script_sets_between_two_steps_is_no_change_of_theirs(run: Run, steps: int) -> None:
     outcome = run(SETS.replace("LAST", ""), parameterServer=local(steps=steps))
     found = weights(outcome)

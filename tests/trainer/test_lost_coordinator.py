@@ -127,6 +127,7 @@ IN_CI = {
 
 
 @pytest.mark.parametrize("moment", [it if it in IN_CI else pytest.param(it, marks=pytest.mark.sweep) for it in MOMENTS])
+@pytest.mark.sweep_except("forward", "a worker at the same time", "after the last step")
 def test_the_workers_go_on(tmp_path: Path, sha: str, moment: str) -> None:
     late = {"LATE": str(tmp_path / "late")} if moment == "one has joined" else {}
     outcome = run(tmp_path / "run", KILLS=MOMENTS[moment], **late)

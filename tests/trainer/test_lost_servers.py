@@ -59,7 +59,7 @@ def demand_each_once(folder: Path, lost: int, seen: int) -> int:
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * KILLS)
 @pytest.mark.parametrize("lost", range(SERVERS))
-@pytest.mark.sweep_except("0", "2")
+@pytest.mark.sweep_except("0")
 def test_whichever_server_is_killed_no_update_is_lost(tmp_path: Path, undisturbed: Outcome, lost: int) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")

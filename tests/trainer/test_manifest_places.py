@@ -99,6 +99,7 @@ def test_a_manifest_from_standard_input(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_a_large_template_runs(tmp_path: Path) -> None:
     asked = manifest(["python", "train.py", "x" * 100_000], workers=1)
     template = asked["spec"]["workers"]["template"]

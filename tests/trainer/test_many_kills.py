@@ -154,6 +154,7 @@ def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_p
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
+@pytest.mark.sweep
 def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
     seed, epochs = drawn_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
     manifest = rounds_go_on.asked()

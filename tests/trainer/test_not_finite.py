@@ -46,7 +46,7 @@ QUIETLY = "optimizer.zero_grad(); loss.backward(); model[1].bias.grad.fill_(floa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
+@pytest.mark.sweep_except("Synchronous")
 def test_it_is_said_wherever_the_training_is_shown(run: Run, strategy: str) -> None:
     asked = {"timeoutSeconds": 30, "onNonFinite": "Report"}
     outcome = run(SCRIPT.replace("LINE", DIVERGES), strategy=strategy, servers=2, gradients=asked)
@@ -64,7 +64,7 @@ def test_it_is_said_wherever_the_training_is_shown(run: Run, strategy: str) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "LocalSteps", "AllReduce")
+@pytest.mark.sweep_except("Synchronous")
 def test_fail_ends_the_training_with_worker_and_step(run: Run, strategy: str) -> None:
     asked = {"timeoutSeconds": 30, "onNonFinite": "Fail"}
     outcome = run(SCRIPT.replace("LINE", LOSS), strategy=strategy, gradients=asked)
@@ -96,7 +96,7 @@ GRADIENT = "loss = loss * float('VALUE')"
 @pytest.mark.parametrize(
     ("strategy", "value"), [*((mode, "nan") for mode in MODES), ("Synchronous", "1e30"), ("AllReduce", "1e30")]
 )
-@pytest.mark.sweep_except("Synchronous-nan", "Asynchronous-nan", "LocalSteps-nan", "AllReduce-nan", "Synchronous-1e30")
+@pytest.mark.sweep_except("Synchronous-nan", "LocalSteps-nan", "AllReduce-nan")
 def test_by_default_what_is_not_finite_changes_no_weight_and_its_worker_is_named(
     run: Run, strategy: str, value: str
 ) -> None:
@@ -111,6 +111,7 @@ def test_by_default_what_is_not_finite_changes_no_weight_and_its_worker_is_named
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Asynchronous", "AllReduce"])
+@pytest.mark.sweep_except("AllReduce")
 def test_gradients_that_are_never_finite_again_end_the_training(run: Run, strategy: str) -> None:
     script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", GRADIENT.replace("VALUE", "inf"))
     outcome = run(script, strategy=strategy)
@@ -136,7 +137,7 @@ BOTH = """
 @pytest.mark.slow
 @pytest.mark.parametrize("both", [False, True])  # else of the second alone
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous-True", "AllReduce-False")
+@pytest.mark.sweep_except("AllReduce-False")
 def test_of_two_optimizers_each_that_is_never_finite_again_ends_it_too(run: Run, strategy: str, both: bool) -> None:
     script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", DIVERGES if both else "pass")
     script = script.replace("for step", f"{SECOND}for step").replace("    optimizer.step()\n", BOTH)

@@ -30,9 +30,7 @@ FULL, CLOSED = "No space left on device", "Broken pipe"
         ("{} <&- >&- 2>&-", None),
     ],
 )
-@pytest.mark.sweep_except(
-    "{} >/dev/full 2>err-the output cannot be written: No space left on device; everything is in "
-)
+@pytest.mark.sweep
 def test_a_run_goes_on_whatever_becomes_of_its_output(tmp_path: Path, around: str, told: str | None) -> None:
     shown = script(8, 0) + "    print('\\u2192 step', step)\n"
     file = write(tmp_path, shown, manifest(["python", "train.py"], workers=1))

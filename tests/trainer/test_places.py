@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from paceline.worker.observability.step_metrics import LastStep
 from paceline.worker.own_state import LAST, SCHEDULE, OwnState
+from tests.support.seeds import is_sweep
 
 from .test_sampling import Nothing, Worker, no_counting_for_others, numbers  # noqa: F401 - a fixture
 
@@ -449,6 +450,7 @@ def whole(name: str) -> Whole:
 UNCLEAR = ("it_draws_by_itself", "a_batch_drawn_for_each_step")  # where a value is exchanged
 
 
+@pytest.mark.scalable
 @pytest.mark.parametrize("name", KINDS)
 def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> None:
     run = whole(name)
@@ -456,6 +458,8 @@ def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> No
     for stopped in range(1, run.steps + 1):
         said = {key: value for key, value in run.said.items() if not key.startswith("agree/")}
         for rank, before in enumerate(run.scripts):
+            if not is_sweep() and rank != stopped % len(run.scripts):
+                continue  # The workers take turns.
             script = Script(rank, said, before.states[stopped], ())
             KINDS[name](script)
             assert script.seen == before.seen[stopped:], (rank, stopped)
@@ -594,6 +598,7 @@ def test_going_on_with_another_batch_size_each_sample_comes_once() -> None:
     assert sorted(samples(before) + samples(after)) == list(range(24))
 
 
+@pytest.mark.sweep
 def test_a_data_set_for_each_of_many_rounds_takes_no_more_time_nor_room() -> None:
     script = Script(0, {}, b"", (1500,))
     for _ in range(1000):

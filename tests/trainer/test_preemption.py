@@ -105,6 +105,7 @@ def test_a_process_that_is_told_to_end_costs_no_step(
 
 
 @pytest.mark.slow
+@pytest.mark.sweep_except("Synchronous")
 def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: Path, undisturbed: Outcome) -> None:
     outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
@@ -119,7 +120,7 @@ def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-@pytest.mark.sweep_except("Synchronous")
+@pytest.mark.sweep
 def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: str) -> None:
     asked = saving(strategy)
     container = asked["spec"]["workers"]["template"]["spec"]["containers"][0]

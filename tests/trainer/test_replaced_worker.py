@@ -102,7 +102,7 @@ COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer =
     ("mode", "told"),
     [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
 )
-@pytest.mark.sweep_except("Synchronous-told1", "AllReduce-told2")
+@pytest.mark.sweep_except("AllReduce-told2")
 def test_one_that_is_killed_before_all_have_begun_is_replaced_alone(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, told: dict[str, str]
 ) -> None:
@@ -313,13 +313,7 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
-@pytest.mark.sweep_except(
-    "Synchronous-plain-drawn 7",
-    "AllReduce-plain-backward 6",
-    "AllReduce-plain-drawn 1",
-    "Synchronous-two batches for a step-drawn 1",
-    "Synchronous-two loaders at once-backward 6",
-)
+@pytest.mark.sweep_except("AllReduce-plain-drawn 1", "Synchronous-two batches for a step-drawn 1")
 def test_scripts_whose_worker_is_killed(
     tmp_path: Path, reference: Reference, mode: str, script: str, place: str
 ) -> None:

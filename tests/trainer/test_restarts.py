@@ -201,6 +201,7 @@ def test_an_asynchronous_worker_that_was_killed_is_replaced_alone(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.sweep_except("0")
 def test_with_checkpoints_it_goes_on_where_it_was(tmp_path: Path, victim: int) -> None:
     """It makes each of its steps once, and no epoch again that it had made."""
     asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
@@ -273,6 +274,7 @@ def test_the_newest_checkpoint_of_the_training_itself_is_found_and_damaged_ones_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("Synchronous")
 def test_a_script_that_ends_before_it_came_to_its_place_has_not_succeeded(tmp_path: Path, strategy: str) -> None:
     """As one with early stopping, which counts the epochs that pass."""
     first, second = tmp_path / "first", tmp_path / "second"

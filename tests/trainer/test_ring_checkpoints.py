@@ -187,6 +187,7 @@ def test_all_steps_with_a_batch_are_made_before_a_checkpoint_and_none_after(run:
     assert again.result["weights_sha256"] == whole.result["weights_sha256"], again.output
 
 
+@pytest.mark.sweep
 def test_two_models_saved_by_time_go_on_together_and_with_servers(run: Run) -> None:
     whole = run(TWO, **RING, checkpoint={"everySeconds": 0.05, "keep": 99})
     assert whole.code == 0, whole.output
@@ -245,6 +246,7 @@ OTHER_WAY = TWO.replace("for pair in pairs:", "for pair in reversed(pairs):")
 
 
 @pytest.mark.parametrize("script", [TWO, OTHER_WAY])
+@pytest.mark.sweep_except("script1")
 def test_servers_leave_out_no_step_whichever_optimizer_steps_first(run: Run, script: str) -> None:
     outcome = run(script, checkpoint={"everySteps": 7, "keep": 99})
     assert outcome.code == 0, outcome.output
@@ -252,6 +254,7 @@ def test_servers_leave_out_no_step_whichever_optimizer_steps_first(run: Run, scr
     assert resumed.result["weights_sha256"] == outcome.result["weights_sha256"], resumed.output
 
 
+@pytest.mark.sweep
 def test_where_workers_do_not_wait_servers_say_when_another_optimizer_steps_after_the_last(run: Run) -> None:
     for script, said in ((TWO, True), (OTHER_WAY, False)):
         outcome = run(script, strategy="Asynchronous", checkpoint={"everySteps": 7, "keep": 99})

@@ -87,7 +87,7 @@ def sha(reference: Reference) -> str:
         "2 forward 7,2 forward 6",  # again, while it repeats steps
     ],
 )
-@pytest.mark.sweep_except("1 forward 5,2 forward 5", "0 backward 9,1 stepped 9", "2 forward 7,2 forward 6")
+@pytest.mark.sweep_except("0 backward 9,1 stepped 9", "2 forward 7,2 forward 6")
 def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, sha: str, dies: str) -> None:
     outcome = run(tmp_path / "run", DIES=dies)
     assert outcome.result["weights_sha256"] == sha

@@ -279,6 +279,7 @@ def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Pa
         (1000, False),
     ],
 )
+@pytest.mark.sweep_except("3-True")
 def test_another_coordinator_knows_without_whom_the_ring_is(tmp_path: Path, late: int, waits: bool) -> None:
     """A worker and the coordinator are lost, together or one after the other; another worker comes, or never."""
     runner = started(tmp_path, asked(), SCRIPT, LATE=str(late))
@@ -354,6 +355,7 @@ for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_where_data_cannot_be_read_again_the_others_wait(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=GENERATED)
     assert outcome.code == 0, outcome.output

@@ -118,6 +118,7 @@ def test_whoever_is_killed_at_any_moment_of_a_look_is_replaced_alone(mode: str, 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("mode", ["AllReduce", "Synchronous", "Asynchronous"])
+@pytest.mark.sweep_except("Synchronous")
 def test_a_run_of_which_all_are_killed_at_once_has_not_succeeded(mode: str, tmp_path: Path) -> None:
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), set(names(mode)), moment)
@@ -173,6 +174,7 @@ if __name__ == "__main__": list(torch.utils.data.DataLoader(Items(), num_workers
 @pytest.mark.parametrize(
     ("ends", "is_killed"), [("os.kill(os.getpid(), 9)", True), ("raise ValueError('mine')", False)]
 )
+@pytest.mark.sweep_except("os.kill(os.getpid(), 9)-True")
 def test_a_worker_whose_data_loader_was_killed_was_killed_too(ends: str, is_killed: bool, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADS.format(ends)]
     replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)

@@ -76,6 +76,7 @@ def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
+@pytest.mark.sweep
 def test_only_the_slow_worker_is_rejected(run: Run) -> None:
     server = {"replicas": 2, "strategy": "Asynchronous", "asynchronous": {"maxStaleness": 9, "onStale": "NextBatch"}}
     outcome = run(script(150, 0.02), "--slow", "worker-3=10x", workers=4, parameterServer=server)

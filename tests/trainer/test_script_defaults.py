@@ -70,6 +70,7 @@ def test_a_script_may_set_a_default_device(strategy: str, run: Run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_a_script_may_join_in_inference_mode_with_another_dtype(run: Run) -> None:
     before = "torch.set_default_dtype(torch.float64); torch.use_deterministic_algorithms(True)"
     text = SCRIPT.replace("BEFORE", before).replace("CONTEXT", "torch.inference_mode()").replace("AFTER", "")

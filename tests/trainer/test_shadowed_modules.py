@@ -25,7 +25,7 @@ def test_our_processes_do_not_import_what_lies_beside_the_script(run: Run, tmp_p
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["queue", "paceline"])
 @pytest.mark.real_start
-@pytest.mark.sweep_except("queue")
+@pytest.mark.sweep
 def test_a_file_that_breaks_a_worker_is_named(name: str, run: Run, tmp_path: Path) -> None:
     (tmp_path / f"{name}.py").write_text("")
     outcome = run(script(3, 0), workers=1)

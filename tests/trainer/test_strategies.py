@@ -28,7 +28,7 @@ def ended(outcome: Outcome) -> Outcome:
     return outcome
 
 
-@pytest.mark.sweep_except("Asynchronous", "BackupWorkers")
+@pytest.mark.sweep_except("Asynchronous")
 @pytest.mark.exclusive
 def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(STEPS, 0.02), "--slow", f"worker-{SLOW}=10x", strategy=mode.name, workers=WORKERS))
@@ -77,7 +77,7 @@ def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> 
     assert set(pushes[: len(pushes) // 2]) == {wanted}, "later some have left"
 
 
-@pytest.mark.sweep_except("Asynchronous", "BackupWorkers", "LocalSteps")
+@pytest.mark.sweep_except("Asynchronous")
 def test_a_killed_worker_is_replaced_alone_and_no_step_is_lost(run: Run, mode: Mode) -> None:
     asked = {"strategy": mode.name, "workers": 3, "servers": 1 if mode.ring else 2, "checkpoint": {"everySteps": 1000}}
     outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **asked))

@@ -116,7 +116,7 @@ def test_a_running_run_is_asked_and_a_name_with_gz_compresses(tmp_path: Path, ca
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "AllReduce")
+@pytest.mark.sweep_except("AllReduce")
 def test_a_real_run_is_seen_while_it_goes_on_and_traced_at_its_end(strategy: str, tmp_path: Path, capsys: Any) -> None:
     folder, steps = tmp_path / "run", 150
     asked = manifest(["python", "train.py"], strategy=strategy, workers=3, servers=2)

@@ -42,7 +42,7 @@ from .inprocess import Cutting, Served, Trainee, equal, launch, train
 from .mutations import TRAINING, Frame, Mutator, frames
 from .strangers import counted
 
-SAMPLE, SWEEP = 1_000, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
+SAMPLE, SWEEP = 400, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
 STEPS, WIDTH = 40, 4  # of the honest worker meanwhile; its layer
 MEMORY_BYTES = 64 << 20
 SAID_SECONDS = 5.0
