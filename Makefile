@@ -68,7 +68,7 @@ sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a
 		$(BIN)/pytest -m "(sweep or scalable) and not cluster and exclusive" || failed=1; \
 		tests/cluster/run sweep || failed=1; exit $$failed
 
-bench: $(READY) ## measure against baselines; writes benchmarks/RESULTS.md (needs iperf3 for one of them)
+bench: $(READY) ## measure against baselines; writes build/benchmarks/ (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks
 
 bench-operator: $(READY) ## pods a second beside JobSet, Jobs and Kubeflow, on an API server without nodes (needs root and Go)

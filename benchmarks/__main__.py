@@ -1,4 +1,4 @@
-"""`make bench`: every measurement, printed as it comes and written to benchmarks/RESULTS.md."""
+"""Run benchmarks and write their tables to build/benchmarks/. The current figures belong in docs/benchmarks.md."""
 
 import os
 import platform
@@ -30,7 +30,7 @@ from benchmarks import (
     watching,
 )
 
-RESULTS = Path(__file__).with_name("RESULTS.md")
+RESULTS = Path(__file__).parents[1] / "build/benchmarks"
 PARTS = {
     "memory": memory,
     "steps": steps,
@@ -56,24 +56,21 @@ PARTS = {
 
 
 def main() -> None:
-    """Run the parts that are named, or all; what is written of others stays."""
+    """Run the named benchmarks, or all of them."""
+    names = sys.argv[1:] or list(PARTS)
+    if unknown := [name for name in names if name not in PARTS]:
+        sys.exit(f"unknown benchmark {unknown[0]!r}; choose from: {', '.join(PARTS)}")
     machine = f"{os.cpu_count()} CPUs, Python {platform.python_version()}, torch {version('torch')}"
-    for name in sys.argv[1:] or PARTS:
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    for name in names:
         part = PARTS[name]
         repeats = f" Medians of {part.REPEATS}." if hasattr(part, "REPEATS") else ""
-        text = f"{part.__doc__}{repeats}\n\n{datetime.now(UTC):%Y-%m-%d}, {machine}.\n\n"
+        text = f"# {name}\n\n{part.__doc__}{repeats}\n\n{datetime.now(UTC):%Y-%m-%d}, {machine}.\n\n"
         print(f"\n{name}: {part.__doc__}")
         for row in part.rows():
             print(row, flush=True)
             text += row + "\n"
-        RESULTS.write_text(with_section(RESULTS.read_text(), name, text))
-
-
-def with_section(page: str, name: str, text: str) -> str:
-    """The page with this as its section of that name, in its place or at the end."""
-    before, found, after = page.partition(f"\n## {name}\n")
-    _, following, rest = after.partition("\n## ")
-    return f"{before if found else page}\n## {name}\n\n{text}{following}{rest}"
+        (RESULTS / f"{name.replace(' ', '-')}.md").write_text(text)
 
 
 if __name__ == "__main__":
