@@ -1,11 +1,13 @@
-"""Paceline trains one PyTorch model on many machines. These functions are all that a training script needs.
+"""Train one PyTorch model on many machines.
 
     model, optimizer = paceline.distribute(model, optimizer)
     for x, y in paceline.shard(loader):
-        optimizer.zero_grad(); loss_fn(model(x), y).backward(); optimizer.step()
+        optimizer.zero_grad()
+        loss_fn(model(x), y).backward()
+        optimizer.step()
 
-Which strategy is used is said by the DistributedTraining that starts the script. Started by hand, without Paceline's
-environment, the functions change nothing, and the script trains alone.
+The DistributedTraining that starts the script chooses the strategy. In a standalone run, started without Paceline,
+these functions change nothing and the script trains by itself.
 """
 
 import os
@@ -25,27 +27,50 @@ if TYPE_CHECKING:
     Optimizer = TypeVar("Optimizer", bound=torch.optim.Optimizer)
 
 __all__ = [
-    "all_gather", "completed_steps", "distribute", "epochs", "finished", "last_step", "mean", "no_sync", "rank",
-    "report", "shard", "state", "world_size",
-]  # fmt: skip
+    "all_gather",
+    "completed_steps",
+    "distribute",
+    "epochs",
+    "finished",
+    "last_step",
+    "mean",
+    "no_sync",
+    "rank",
+    "report",
+    "shard",
+    "state",
+    "world_size",
+]
 __version__ = "0.1.0"
 
 
 def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None = None) -> "tuple[Model, Optimizer]":
-    """Let this process take part in its training; call it before the first step, once for each optimizer.
+    """Join the distributed training with a model and its optimizer.
 
-    Returns the objects that it was given. They hold worker 0's parameters and buffers (on a parameter server also its
-    optimizer's state, if it has one), and after each `optimizer.step()` the model holds the parameters for the next
-    forward pass. What the script changes between two steps is carried out for all, from the lowest worker that takes
-    part; `optimizer.state_dict()` has the training's state, and `load_state_dict()` sets it. A script with several
-    optimizers or models calls it once for each, in the same order on every worker.
+    Call this before the first step, once for each optimizer, and in the same order on every worker. After each
+    `optimizer.step()`, the model holds the parameters for the next forward pass. Changes that the script makes between
+    steps apply to all workers, and are taken from the lowest active rank. `optimizer.state_dict()` and
+    `load_state_dict()` read and set the state of the whole training.
 
-    `total_steps`, the optimizer steps that this worker will make, is used only to estimate when the training ends.
+    Args:
+        model: The model to train.
+        optimizer: An optimizer of the model's parameters.
+        total_steps: The number of optimizer steps that this worker will make. It is used to estimate the remaining
+            time, and LocalSteps ends a round at the last of them.
 
-    Raises UsageError (called twice with one optimizer, or an optimizer, a module or a tensor that cannot be
-    distributed), ModelMismatch (this worker's model differs from worker 0's, or from the checkpoint's),
-    CheckpointDamaged (of the checkpoint to go on from) and PeerLost (another process did not come, or went away).
-    `step()` raises PeerLost too, and UsageError for a change that one worker alone has made.
+    Returns:
+        The same model and optimizer, holding worker 0's parameters and buffers. With parameter servers, training also
+        starts from worker 0's optimizer state.
+
+    Raises:
+        UsageError: The optimizer is already distributed, or it, a module or a tensor is not supported.
+            `optimizer.step()` raises it for a change that only one worker made.
+        ModelMismatch: The model differs from worker 0's or from the checkpoint's.
+        CheckpointDamaged: The checkpoint to resume from is corrupt.
+        PeerLost: Another process did not start or was lost. `optimizer.step()` can raise this too.
+
+    Example:
+        model, optimizer = paceline.distribute(model, torch.optim.AdamW(model.parameters()))
     """
     training = _training()
     if training is None:
@@ -54,79 +79,113 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
 
 
 def shard(loader: Iterable[Any]) -> Any:
-    """This worker's part of a loader's batches, to be iterated once for each epoch. Alone, it is the loader itself.
+    """Return this worker's share of a loader's batches, to iterate once per epoch.
 
-    Call it on every worker with the same loaders, whole and in the same order; once for a loader or anew in each
-    epoch. The batch size is that of one worker. The result answers like the loader (`dataset`, `sampler`,
-    `batch_size`, `len`), which stays as it is; iterate it in the thread that trains.
+    Call this on every worker with the same unsharded loaders in the same order, either once or in each epoch. Iterate
+    the result in the training thread. The loader's batch size is the batch size of one worker.
 
-    *A DataLoader over a data set with indices*: every worker runs the loader's own sampler, whichever it is, with
-    random generators in the same state, and takes every `world_size`-th index, or batch of a batch sampler of one's
-    own. An uneven rest is filled up with the first samples of the epoch (with `drop_last` it is left out), so that
-    all workers make equally many steps. The order follows from worker 0's `torch.manual_seed`, or its loader's
-    generator, and from the epoch. A DistributedSampler of the script's own is honoured if it is for this rank.
+    For a map-style dataset, every worker runs the loader's sampler with the same random state and takes every
+    `world_size`-th index, or batch of a custom batch sampler. A remainder is padded with the epoch's first samples, or
+    dropped with `drop_last`, so that all workers make the same number of steps. The order depends on the epoch and on
+    worker 0's `torch.manual_seed` or loader generator. A DistributedSampler for this worker's rank is respected.
 
-    *A stream* (an IterableDataset, or another iterable of batches): every worker reads all of it, and takes every
-    `world_size`-th batch; an uneven rest is left out. It must be the same on all workers; a warning tells if not.
+    For an IterableDataset or another iterable of batches, every worker reads the whole stream and takes every
+    `world_size`-th batch; a remainder is dropped. A warning is logged if the stream differs between workers.
 
-    *An epoch* is an iteration with which optimizer steps were made, to its end or not. One without, to look at a
-    batch or to evaluate, does not count, on whichever worker; `set_epoch(n)` of the result makes the next one epoch n.
+    An iteration counts as an epoch only if it includes an optimizer step, so evaluating or peeking at a batch does not
+    change the order. `set_epoch(n)` on the result sets the number of the next epoch.
 
-    With `onStale: Recompute` all batches since the last optimizer step come again when its gradient was rejected
-    (as long as the loop asks for another batch); until then they are kept in memory.
+    With `onStale: Recompute`, the batches of the current step stay in memory, and are yielded again if its gradient is
+    rejected and the loop requests another batch.
 
-    Raises UsageError for what cannot be divided (a data set without a loader, a data pipe, an iterator read twice, a
-    sampler whose order differs between workers, a DistributedSampler of another rank, epochs without a whole batch)
-    and PeerLost (worker 0 did not shard this data set), some of it when the iteration begins.
+    Args:
+        loader: A DataLoader or another iterable of batches. It is not modified.
+
+    Returns:
+        An iterable with the loader's `dataset`, `sampler`, `batch_size` and `len`. A standalone run gets the loader.
+
+    Raises:
+        UsageError: The input cannot be sharded: a dataset without a loader, a data pipe, an iterator that is read
+            twice, a sampler whose order differs between workers, another rank's DistributedSampler, or an epoch
+            without a full batch. Some of these are detected when iteration starts.
+        PeerLost: Worker 0 did not shard this dataset.
+
+    Example:
+        batches = paceline.shard(DataLoader(dataset, batch_size=32, shuffle=True))
     """
     training = _training()
     return loader if training is None else training.shard(loader)
 
 
 def epochs(batches: Any, count: int) -> range:
-    """`for epoch in paceline.epochs(batches, 10):` is `range(10)`, but begins where the training goes on.
+    """Return `range(count)`, starting at the restored epoch in a resumed run.
 
-    `batches` is what paceline.shard() gave, or is given in each epoch. In a `range` the epochs before pass without a
-    batch, and what the script does once in each (to validate, to count epochs without progress) is done for each of
-    them again.
+    With a plain `range`, completed epochs yield no batches after a resume, but the rest of their loop body, such as
+    validation, runs again.
+
+    Args:
+        batches: The result of `shard`, or the loader that is passed to it in each epoch.
+        count: The total number of epochs.
+
+    Example:
+        for epoch in paceline.epochs(batches, 10):
+            for x, y in batches:
+                ...
     """
     training = _training()
     return range(count) if training is None else training.shard(batches).epochs(count)
 
 
 def completed_steps() -> int:
-    """How many steps the script had made where the training goes on; 0 where it begins, and of a script alone.
+    """Return the step count restored from the checkpoint, or 0 on a fresh or standalone run.
 
-    For a script that counts its steps: `step = paceline.completed_steps()`, after distribute() and before the loop, in
-    place of `step = 0`. Of several optimizers it is the first one's count. Raises UsageError before distribute().
+    With several optimizers, this is the count of the first one.
+
+    Raises:
+        UsageError: `distribute` has not been called yet.
+
+    Example:
+        step = paceline.completed_steps()  # Instead of step = 0.
     """
     training = _training()
     return training.completed_steps() if training else 0
 
 
 def rank() -> int:
-    """This worker's number, from 0, to seed a generator of the script's own: Paceline leaves torch's as it is."""
+    """Return this worker's rank, from 0.
+
+    Paceline does not reseed torch's generator. Use the rank to give each worker different random numbers.
+    """
     launch = _launch()
     return launch.ordinal if launch else 0
 
 
 def world_size() -> int:
-    """How many workers there are."""
+    """Return the number of workers, or 1 in a standalone run."""
     launch = _launch()
     return launch.world_size if launch else 1
 
 
 def all_gather(value: Any) -> list[Any]:
-    """Every worker's value, in rank order, on every worker; of a script that runs alone, its own.
+    """Gather a small value from every worker.
 
-    For small things: numbers, strings, None, tensors (which come back with their dtype and shape, on the CPU), and
-    lists and dicts with string keys of these (a tuple comes back as a list), at most 1 MiB as JSON. Every worker must
-    call `all_gather` and `mean` equally often and in the same order, before `distribute` or after it. Of a worker that
-    was replaced, calls that it makes again are answered as before. A ring that goes on without a lost worker has no
-    value of it.
+    Every worker must make the same `all_gather` and `mean` calls in the same order, before or after `distribute`. A
+    replacement worker gets the original results for the calls that it repeats.
 
-    Raises UsageError (another kind of value, too large, or a worker called `mean` here) and PeerLost (a worker has
-    left, was lost, or did not come within the longer of `startTimeoutSeconds` and `gradients.timeoutSeconds`).
+    Args:
+        value: A number, string, None or tensor, or lists and string-keyed dicts of these; at most 1 MiB as JSON.
+
+    Returns:
+        The values in rank order. Tensors keep their dtype and shape and are on the CPU; tuples become lists. A ring
+        that continues without a lost worker has no value from that worker.
+
+    Raises:
+        UsageError: The value is unsupported or too large, or another worker called `mean` at this point.
+        PeerLost: A worker exited, was lost, or did not call within the longer of `startTimeoutSeconds` and
+            `gradients.timeoutSeconds`.
+
+    Example:
+        samples = sum(paceline.all_gather(len(predictions)))
     """
     from paceline.worker.collectives.all_gather import all_gather
 
@@ -135,11 +194,23 @@ def all_gather(value: Any) -> list[Any]:
 
 
 def mean(value: Any) -> Any:
-    """The mean over all workers of a number, a floating-point tensor, or a dict of these, on every worker.
+    """Average a value over all workers, in float64.
 
-    It is computed in float64 and is the same everywhere; a number comes back as a float, a tensor with its dtype,
-    shape and device. Of a script that runs alone it is the value itself. Called as `all_gather` is, and raises what it
-    raises; UsageError too when the workers' values differ in kind, shape or keys.
+    The rules for calling `all_gather` apply.
+
+    Args:
+        value: A number, a floating-point tensor, or a dict of these.
+
+    Returns:
+        The same mean on every worker: a float for a number, and for a tensor one with its dtype, shape and device.
+        A standalone run gets the value itself.
+
+    Raises:
+        UsageError: The workers' values differ in type, shape or keys, or as in `all_gather`.
+        PeerLost: As in `all_gather`.
+
+    Example:
+        accuracy = paceline.mean(correct / total)
     """
     from paceline.worker.collectives.all_gather import mean
 
@@ -148,21 +219,34 @@ def mean(value: Any) -> Any:
 
 
 def no_sync() -> AbstractContextManager[None]:
-    """Within this context backward accumulates gradients without sending them; the next step sends their sum."""
+    """Return a context in which gradients accumulate locally. The next optimizer step sends their sum.
+
+    Example:
+        with paceline.no_sync():
+            loss_fn(model(x1), y1).backward()
+        loss_fn(model(x2), y2).backward()
+        optimizer.step()
+    """
     training = _training()
     return training.no_sync() if training else nullcontext()
 
 
 def state(**objects: Any) -> None:
-    """Put these objects into the training's checkpoints: a scheduler, a GradScaler, an average of the weights.
+    """Include objects such as a scheduler, a GradScaler or a weight average in checkpoints.
 
-    Each has `state_dict()` and `load_state_dict()`, and the state is of numbers, texts, tensors, and lists, tuples and
-    dicts of these. A training that goes on from a checkpoint sets them where it goes on in the data: call it on every
-    worker, with the same names, before the loop. The model, the optimizer, the place in the data and the states of
-    torch's, numpy's and Python's global random generators are part of every checkpoint. A script that runs alone has
-    none, and nothing happens.
+    Call this on every worker with the same names, before the training loop. A resumed run restores the objects when it
+    reaches the saved data position. Checkpoints always include the model, the optimizer, the data position, and the
+    global random state of torch, NumPy and Python. In a standalone run this does nothing.
 
-    Raises UsageError for what has no state that can be saved.
+    Args:
+        **objects: Objects with `state_dict()` and `load_state_dict()`. A state may hold numbers, strings and tensors,
+            and lists, tuples and dicts of these.
+
+    Raises:
+        UsageError: An object has no state that can be saved.
+
+    Example:
+        paceline.state(scheduler=scheduler, scaler=scaler)
     """
     training = _training()
     if training:
@@ -170,27 +254,35 @@ def state(**objects: Any) -> None:
 
 
 def finished() -> bool:
-    """Whether the training has made the updates that its file asks for (`localSteps.updates`).
+    """Return True once the training has made `localSteps.updates` updates. Without that field, return False.
 
-    paceline.shard() gives no more batches to train with then; a loop of another kind ends when this is true. It may be
-    true on one worker sooner than on another: where workers exchange values, make equally many epochs on each. Always
-    false where the script says how long it trains.
+    From then on, `shard` yields no more training batches; any other loop should check this function. It can become True
+    on one worker before another, so workers that call `all_gather` or `mean` should run the same number of epochs.
+
+    Example:
+        while not paceline.finished():
+            train_step()
     """
     training = _training()
     return training is not None and training.is_over()
 
 
 def last_step() -> "LastStep | None":
-    """What came of this worker's last step: `version`, `staleness`, `accepted` and `reason`. None before the first."""
+    """Return the `version`, `staleness`, `accepted` and `reason` of this worker's last step; None before the first."""
     training = _training()
     return training.last_step() if training else None
 
 
 def report(**values: Any) -> None:
-    """Show numbers (or tensors with one element) of this worker, `loss` above all, in the live table and the run's log.
+    """Show this worker's values, such as `loss`, in the live table and record them in the run folder.
 
-    What is no number is left out, with a warning; so is what is reported in a process that this one has forked, and
-    what comes under more than 100 names.
+    Values that are not numbers, come from a forked process, or exceed 100 distinct names are ignored with a warning.
+
+    Args:
+        **values: Numbers or single-element tensors.
+
+    Example:
+        paceline.report(loss=loss, accuracy=0.93)
     """
     training = _training()
     if training:
@@ -199,8 +291,8 @@ def report(**values: Any) -> None:
 
 @cache
 def _launch() -> "Launch | None":
-    """What this process was told, if it is a worker or was started by one."""
-    from paceline_core.launch import Launch, Role  # not above: `entrypoint` cannot wait for it
+    """Return the launch settings if this process is a worker or was started by one."""
+    from paceline_core.launch import Launch, Role  # Imported late, so that `entrypoint` starts quickly.
 
     launch = Launch.from_environment(os.environ)
     return launch if launch is not None and launch.role is Role.WORKER else None
