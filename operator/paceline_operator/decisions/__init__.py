@@ -1,1 +1,1 @@
-"""What the operator decides and writes, as pure functions of what it has observed."""
+"""The operator's decisions and the status it writes, as pure functions of what it has observed."""

@@ -1,4 +1,4 @@
-"""Decides the condition CheckpointFailing and the events about it. Pure."""
+"""Compute the CheckpointFailing condition and its events. Pure."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -15,7 +15,7 @@ SEE_LOG = "the log of server 0 or the coordinator has the cause"
 def decide(report: CheckpointTold | None, before: Status, volume_warning: str | None) -> tuple[bool, str, str]:
     """Return whether the latest save failed, with a reason and a message.
 
-    `report` is None while the training does not answer; a failure then stays as it was.
+    `report` is None while the training does not respond. An existing failure is then kept unchanged.
     """
     previous = _condition(before)
     was_failing = previous.get("status") == "True"
@@ -31,7 +31,8 @@ def decide(report: CheckpointTold | None, before: Status, volume_warning: str | 
 
 def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
     """Yield the reason and message of each Warning event: one for a series of failed saves, one for the volume."""
-    old, new = _condition(before), _condition(after)
+    old = _condition(before)
+    new = _condition(after)
     if old.get("status") == "True":
         return
     failed = _failed_saves(after)

@@ -1,4 +1,4 @@
-"""Completion of a training: when all scripts have ended well, and what is removed afterwards. Pure."""
+"""Complete a training once all scripts have succeeded, and clean up afterwards. Pure."""
 
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_operator.decisions import failure_policy, training_answer
@@ -6,69 +6,78 @@ from paceline_operator.decisions.decision import REQUEUE_SECONDS, Decision, Obse
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.objects import pod_templates
 
-# After the last worker, for the servers to end: as long as `paceline run` waits, and longer if workers had come to
-# them, for then they have weights to write. So they may where nobody could ask them.
-UNJOINED_SECONDS, SAVING_SECONDS = 60.0, 3600.0
-UNHEARD_SECONDS = 15.0  # for a coordinator in a lost one's place: workers had told that one of their end
+# How long servers get to exit after the last worker. `paceline run` waits equally long.
+UNJOINED_SECONDS = 60.0
+# Servers get longer if they may have weights to write: the workers joined, or the servers could not be polled.
+SAVING_SECONDS = 3600.0
+# Wait for a replacement coordinator, which may never exit: the workers reported their end to its predecessor.
+UNHEARD_SECONDS = 15.0
 
 
-def workers_are_done(it: Observed) -> bool:
-    """Whether every script has ended well."""
-    return len(it.ended_workers) == it.spec.workers.replicas
+def workers_are_done(observed: Observed) -> bool:
+    """Return True if every worker's script has succeeded."""
+    return len(observed.ended_workers) == observed.spec.workers.replicas
 
 
-def complete(it: Observed) -> Decision:
-    """All scripts have ended well: so will the servers, unless one fails in saving, or no worker ever came to them."""
-    late, saves = waited_for(it), pod_templates.saves(it.spec)
-    servers = [p for p in it.current if not p.is_worker and p.phase != "Succeeded" and p not in late]
-    failed = [(p, c) for p, c in failure_policy.unrecorded(it, servers) if c.counted or saves]
-    failed = [
-        (p, c) for p, c in failed if c.said or not it.replaces_alone(p.role, p.ordinal)
-    ]  # it has nothing to write
+def complete(observed: Observed) -> Decision:
+    """Decide the result once all scripts have succeeded.
+
+    The servers are expected to succeed too, unless one fails while saving or no worker ever joined them.
+    """
+    late = waited_for(observed)
+    saves = pod_templates.saves(observed.spec)
+    servers = [p for p in observed.current if not p.is_worker and p.phase != "Succeeded" and p not in late]
+    failed = [(p, c) for p, c in failure_policy.unrecorded(observed, servers) if c.counted or saves]
+    # A lost coordinator that would be replaced has nothing to write, so its loss is ignored.
+    failed = [(p, c) for p, c in failed if c.said or not observed.replaces_alone(p.role, p.ordinal)]
     if failed:
-        return failure_policy.apply(it, failed)
-    if saves and (missing := failure_policy.check_missing(it)) is not None:
+        return failure_policy.apply(observed, failed)
+    if saves and (missing := failure_policy.check_missing(observed)) is not None:
         return missing
-    if not late or (it.is_unheard and seconds_since_the_last(it) >= UNHEARD_SECONDS):
-        odd = training_answer.not_finite(it.current)
-        return finish(it, "Succeeded", "TrainingSucceeded", "; ".join(["all workers have ended their scripts", *odd]))
-    may_save = it.state.joined or it.replaceable is None
+    if not late or (observed.is_unheard and seconds_since_the_last(observed) >= UNHEARD_SECONDS):
+        non_finite = training_answer.not_finite(observed.current)
+        return finish(
+            observed, "Succeeded", "TrainingSucceeded", "; ".join(["all workers have ended their scripts", *non_finite])
+        )
+    may_save = observed.state.joined or observed.replaceable is None
     limit = SAVING_SECONDS if may_save else UNJOINED_SECONDS
-    wait = seconds_since_the_last(it) - limit
+    wait = seconds_since_the_last(observed) - limit
     if wait < 0:
-        return Decision(it.state, requeue_after=min(REQUEUE_SECONDS, -wait))
+        return Decision(observed.state, requeue_after=min(REQUEUE_SECONDS, -wait))
     names = ", ".join(p.replica for p in late)
     if may_save:
         message = f"all scripts ended, but {names} did not within {limit:g} s: the weights may not have been written"
-        return finish(it, "Failed", "ServersNotEnded", message)
+        return finish(observed, "Failed", "ServersNotEnded", message)
     message = f"all scripts ended, but {names} waited in vain: do they call paceline.distribute()?"
-    return finish(it, "Failed", "NeverJoined", message)
+    return finish(observed, "Failed", "NeverJoined", message)
 
 
-def waited_for(it: Observed) -> list[Pod]:
-    """The servers that have not ended; one that is taken away may use its time of grace to write its weights."""
-    running = [p for p in it.current if not p.is_worker and p.phase in ("Pending", "Running")]
-    return [p for p in running if p.terminating is None or it.now < p.terminating]
+def waited_for(observed: Observed) -> list[Pod]:
+    """Return the servers that have not exited. A terminating one may use its grace period to write its weights."""
+    running = [p for p in observed.current if not p.is_worker and p.phase in ("Pending", "Running")]
+    return [p for p in running if p.terminating is None or observed.now < p.terminating]
 
 
-def seconds_since_the_last(it: Observed) -> float:
-    """For how long all scripts have ended."""
-    return it.now - (it.state.ended_time or it.now)
+def seconds_since_the_last(observed: Observed) -> float:
+    """Return the seconds since the last script ended."""
+    return observed.now - (observed.state.ended_time or observed.now)
 
 
-def clean_up(it: Observed) -> Decision:
-    """Remove what the policies say."""
-    policy, state = it.spec.run_policy, it.state
+def clean_up(observed: Observed) -> Decision:
+    """Delete the pods, or the training itself, as the run policy requires."""
+    policy = observed.spec.run_policy
+    state = observed.state
     assert state.completion is not None, "a result has a time"
     ttl = policy.ttl_seconds_after_finished
-    if ttl is not None and it.now >= state.completion + ttl:
+    if ttl is not None and observed.now >= state.completion + ttl:
         return Decision(state, remove=True)
     match policy.clean_pod_policy:
         case CleanPodPolicy.NONE:
             over = []
         case CleanPodPolicy.ALL:
-            over = list(it.pods)
-        case CleanPodPolicy.RUNNING:  # ended workers stay for their logs, and so do failed servers of a failed training
+            over = list(observed.pods)
+        # Keep finished workers for their logs, and also the failed servers of a failed training.
+        case CleanPodPolicy.RUNNING:
             stays = ("Failed",) if state.result == "Failed" else ()
-            over = [p for p in it.pods if p.runs or not (p.is_worker or p.phase in stays)]
-    return soonest(clear(it, over), None if ttl is None else state.completion + ttl - it.now)
+            over = [p for p in observed.pods if p.runs or not (p.is_worker or p.phase in stays)]
+    return soonest(clear(observed, over), None if ttl is None else state.completion + ttl - observed.now)

@@ -1,8 +1,9 @@
-"""The operator's decisions: from a training's specification, its persisted state and the pods there are, to the new
-state and what is to be done. Pure: the clock is an argument, and nothing is read or written here.
+"""Compute the next state and actions from a training's spec, persisted state and pods.
 
-A decision either changes the state, and then does nothing else, or acts upon the state as it is. So a failure
-is counted once, and a restart of the operator between the two is harmless.
+Pure: the time is an argument, and nothing is read or written here.
+
+A decision either changes the state or acts on the unchanged state, never both. A failure is therefore counted once, and
+an operator restart between the two steps is harmless.
 """
 
 from dataclasses import replace
@@ -23,116 +24,120 @@ from paceline_operator.decisions.failure_policy import check_failures
 from paceline_operator.decisions.persisted_state import TRAINING, PersistedState
 
 
-def decide(it: Observed) -> Decision:
-    """What to do next."""
-    state, policy = it.state, it.spec.run_policy
+def decide(observed: Observed) -> Decision:
+    """Return the next state to persist, or the next actions to take."""
+    state = observed.state
+    policy = observed.spec.run_policy
     if state.result is not None:
-        return clean_up(it)
-    has_ended, is_ending = _has_ended(it), _is_ending(it)
+        return clean_up(observed)
+    has_ended = _has_ended(observed)
+    is_ending = _is_ending(observed)
     if policy.suspend and not (has_ended or is_ending):
-        return _suspend(it)
+        return _suspend(observed)
     if state.suspended or state.start is None:
-        return _begin(it)
+        return _begin(observed)
     deadline = None if has_ended or (is_ending and state.joined) else policy.active_deadline_seconds
-    if deadline is not None and it.now >= state.start + deadline:
+    if deadline is not None and observed.now >= state.start + deadline:
         limit = words(Limit(deadline, "spec.runPolicy.activeDeadlineSeconds"))
-        return finish(it, "Failed", "DeadlineExceeded", f"the training ran for longer than {limit}")
-    return soonest(_continue(it), deadline and state.start + deadline - it.now)
+        return finish(observed, "Failed", "DeadlineExceeded", f"the training ran for longer than {limit}")
+    return soonest(_continue(observed), deadline and state.start + deadline - observed.now)
 
 
-def _has_ended(it: Observed) -> bool:
-    """Whether all has come to its end, perhaps while no operator was there to see it."""
-    begun = it.as_begun
-    return not it.state.suspended and begun.servers_ended and workers_are_done(begun)
+def _has_ended(observed: Observed) -> bool:
+    """Return True if all workers and servers have succeeded, possibly while no operator was running."""
+    begun = observed.as_begun
+    return not observed.state.suspended and begun.servers_ended and workers_are_done(begun)
 
 
-def _is_ending(it: Observed) -> bool:
-    """Whether all scripts have ended well, and only servers are left: begun anew, everything would be made again."""
-    return not it.state.suspended and it.state.broken is None and workers_are_done(it.as_begun)
+def _is_ending(observed: Observed) -> bool:
+    """Return True if all scripts have succeeded and only servers remain. A restart now would redo all the work."""
+    return not observed.state.suspended and observed.state.broken is None and workers_are_done(observed.as_begun)
 
 
-def _continue(it: Observed) -> Decision:
-    if it.state.broken is not None:
-        return _restart(it)
-    begun = it.as_begun
+def _continue(observed: Observed) -> Decision:
+    if observed.state.broken is not None:
+        return _restart(observed)
+    begun = observed.as_begun
     updated = _updated_state(begun)
     known = replace(begun, state=updated)
     if workers_are_done(known):
         decision = complete(known)
-    elif it.scales and updated == it.state:
-        return _scale(it)
-    elif it.scales:
+    elif observed.scales and updated == observed.state:
+        return _scale(observed)
+    elif observed.scales:
         return Decision(updated, requeue_after=0)
     else:
         decision = check_failures(known) or _reconcile_pods(known)
-    acts_on_update = updated != it.state and decision.state == updated
+    acts_on_update = updated != observed.state and decision.state == updated
     return Decision(updated, requeue_after=0) if acts_on_update else decision
 
 
-def _updated_state(it: Observed) -> PersistedState:
-    """The state with what must outlive a pod: that all workers have joined, and which have ended well."""
-    workers = it.spec.workers.replicas if it.state.workers is None else it.state.workers
-    state = replace(it.state, joined=it.state.joined or it.joined, workers=workers)
-    if it.ended_workers == state.ended:
+def _updated_state(observed: Observed) -> PersistedState:
+    """Return the state with the facts that must outlive pods: whether all workers joined, and which succeeded."""
+    workers = observed.spec.workers.replicas if observed.state.workers is None else observed.state.workers
+    state = replace(observed.state, joined=observed.state.joined or observed.joined, workers=workers)
+    if observed.ended_workers == state.ended:
         return state
-    times = [p.noticed or it.now for p in it.current if p.is_worker and p.succeeded]
-    return replace(state, ended=it.ended_workers, ended_time=max([*times, state.ended_time or 0.0]) or it.now)
+    times = [p.noticed or observed.now for p in observed.current if p.is_worker and p.succeeded]
+    return replace(
+        state, ended=observed.ended_workers, ended_time=max([*times, state.ended_time or 0.0]) or observed.now
+    )
 
 
-def _begin(it: Observed) -> Decision:
-    """First of all, or again after a suspension, when the pods of before have saved what they can, and ended."""
-    if it.state.suspended and it.pods:
-        return clear(it, it.pods)
-    workers = it.spec.workers.replicas
-    begun = replace(it.state, attempt_start=it.now, workers=workers, suspended=False)
-    state = begun if it.state.start is None else it.state.next_attempt(it.now, workers)
-    return Decision(replace(state, start=it.now), requeue_after=0)
+def _begin(observed: Observed) -> Decision:
+    """Start the first attempt, or resume from suspension once the old pods have saved what they can and exited."""
+    if observed.state.suspended and observed.pods:
+        return clear(observed, observed.pods)
+    workers = observed.spec.workers.replicas
+    begun = replace(observed.state, attempt_start=observed.now, workers=workers, suspended=False)
+    state = begun if observed.state.start is None else observed.state.next_attempt(observed.now, workers)
+    return Decision(replace(state, start=observed.now), requeue_after=0)
 
 
-def _suspend(it: Observed) -> Decision:
-    if not it.state.suspended:
-        return Decision(replace(it.state, suspended=True), requeue_after=0)
-    return clear(it, it.pods)
+def _suspend(observed: Observed) -> Decision:
+    if not observed.state.suspended:
+        return Decision(replace(observed.state, suspended=True), requeue_after=0)
+    return clear(observed, observed.pods)
 
 
-def _restart(it: Observed) -> Decision:
-    """The attempt has failed: away with its pods, wait, and begin the next, unless it came to its end even so."""
-    if workers_are_done(begun := it.as_begun) and begun.servers_ended:
+def _restart(observed: Observed) -> Decision:
+    """Delete a failed attempt's pods, back off and start the next attempt, unless it completed despite the failure."""
+    if workers_are_done(begun := observed.as_begun) and begun.servers_ended:
         return complete(begun)
-    if it.pods:
-        return clear(it, it.pods)
-    wait = it.state.delays[TRAINING].left(it.now)
+    if observed.pods:
+        return clear(observed, observed.pods)
+    wait = observed.state.delays[TRAINING].left(observed.now)
     if wait > 0:
-        return Decision(it.state, requeue_after=wait)
-    return Decision(it.state.next_attempt(it.now, it.spec.workers.replicas), requeue_after=0)
+        return Decision(observed.state, requeue_after=wait)
+    return Decision(observed.state.next_attempt(observed.now, observed.spec.workers.replicas), requeue_after=0)
 
 
-def _scale(it: Observed) -> Decision:
-    """Another number of workers is asked for: all are told to end, which saves a checkpoint; others go on from it."""
-    if it.pods:
-        return clear(it, it.pods)
-    return Decision(it.state.next_attempt(it.now, it.spec.workers.replicas), requeue_after=0)
+def _scale(observed: Observed) -> Decision:
+    """Change the worker count: terminate all pods, which saves a checkpoint, then resume from it with new pods."""
+    if observed.pods:
+        return clear(observed, observed.pods)
+    return Decision(observed.state.next_attempt(observed.now, observed.spec.workers.replicas), requeue_after=0)
 
 
-def _reconcile_pods(it: Observed) -> Decision:
-    """Make the pods that are missing, replace workers that failed alone, and take away what is left of before."""
-    over = [p for p in it.pods if p.attempt != it.state.attempt or it.state.has_failure_of(p)]
-    cleared = clear(it, over)
-    there = {(p.role, p.ordinal) for p in it.pods} | {(Role.WORKER, i) for i in it.state.ended}
-    missing = [r for r in pods_of(it.spec) if r not in there]
-    formed = it.state.formed or (not missing and not over)
-    if formed != it.state.formed:
-        return Decision(replace(it.state, formed=True), requeue_after=0)
-    delays = {r: _delay(it, r) for r in missing}
+def _reconcile_pods(observed: Observed) -> Decision:
+    """Create missing pods, replace individually failed workers, and delete pods left from other attempts."""
+    obsolete = [p for p in observed.pods if p.attempt != observed.state.attempt or observed.state.has_failure_of(p)]
+    cleared = clear(observed, obsolete)
+    present = {(p.role, p.ordinal) for p in observed.pods} | {(Role.WORKER, i) for i in observed.state.ended}
+    missing = [r for r in pods_of(observed.spec) if r not in present]
+    formed = observed.state.formed or (not missing and not obsolete)
+    if formed != observed.state.formed:
+        return Decision(replace(observed.state, formed=True), requeue_after=0)
+    delays = {r: _delay(observed, r) for r in missing}
     create = tuple(r for r in missing if delays[r] <= 0)
     waits = [d for d in delays.values() if d > 0]
-    waits_for = any(p.phase == "Pending" or p.terminating is not None for p in it.pods)
-    late = create or it.servers_ended or waits_for
+    waits_for = any(p.phase == "Pending" or p.terminating is not None for p in observed.pods)
+    late = create or observed.servers_ended or waits_for
     if cleared.requeue_after is not None or late:
         waits.append(REQUEUE_SECONDS)
     return replace(cleared, create=create, requeue_after=min(waits, default=None))
 
 
-def _delay(it: Observed, replica: tuple[Role, int]) -> float:
-    delay = it.state.delays.get(f"{replica[0]}-{replica[1]}")
-    return delay.left(it.now) if delay else 0.0
+def _delay(observed: Observed, replica: tuple[Role, int]) -> float:
+    delay = observed.state.delays.get(f"{replica[0]}-{replica[1]}")
+    return delay.left(observed.now) if delay else 0.0

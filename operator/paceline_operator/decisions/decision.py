@@ -1,4 +1,4 @@
-"""A decision, and what it depends on. Pure."""
+"""A decision and its inputs. Pure."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -10,16 +10,16 @@ from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import PersistedState
 
 COORDINATOR = f"{Role.COORDINATOR}-0"
-SIGNALLED = 128  # an exit code beyond it: a signal ended the program
-NEEDLESS_SECONDS = 60.0  # after the end of the servers, for a worker in another's place to end by itself
-REQUEUE_SECONDS = 5.0  # while pods do not start, do not end, or are being taken away
+SIGNALLED = 128  # A higher exit code means that a signal killed the process.
+NEEDLESS_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
+REQUEUE_SECONDS = 5.0  # Requeue interval while pods are starting, slow to exit or terminating.
 
 
 @dataclass(frozen=True)
 class DecisionSettings:
     """The operator's settings that decisions depend on."""
 
-    force_delete_seconds: float = 60.0  # after its time of grace, for a pod that does not go
+    force_delete_seconds: float = 60.0  # Force-delete a pod this long after its grace period.
 
 
 @dataclass(frozen=True)
@@ -33,22 +33,22 @@ class Observed:
     pods: Sequence[Pod]
     now: float
     settings: DecisionSettings = DecisionSettings()
-    joined: bool = False  # the training says that all workers have joined
-    # worker processes in whose place another can go on, as the training says; None: it has not been asked yet
+    joined: bool = False  # The training reports that all workers have joined.
+    # Ranks that a replacement can resume, as the training reports. None until it has been polled.
     replaceable: frozenset[int] | None = None
-    told_at: float | None = None  # when it said so; None: at an end, after which it says nothing else
-    servers_end: bool = False  # the training says that a server was told to end
-    lost: Mapping[int, int] = field(default_factory=dict)  # worker processes it has lost, and their incarnations
-    done: frozenset[int] = frozenset()  # worker processes that have told that nothing comes after them
+    told_at: float | None = None  # Time of that report. None for a termination message, which is final.
+    servers_end: bool = False  # The training reports that a server is terminating.
+    lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers reported lost
+    done: frozenset[int] = frozenset()  # Ranks that have reported that they have no work left.
 
     @property
     def scales(self) -> bool:
-        """Whether another number of workers is asked for than this attempt began with."""
+        """Return True if the desired worker count differs from the one this attempt started with."""
         return self.state.workers not in (None, self.spec.workers.replicas)
 
-    @property  # not cached: it would refer to itself, and be garbage that only a search finds
+    @property  # Not cached: it would create a reference cycle that only the garbage collector can free.
     def as_begun(self) -> "Observed":
-        """The same with as many workers as this attempt began with."""
+        """Return this observation with the worker count that the attempt started with."""
         if not self.scales:
             return self
         workers = self.spec.workers.model_copy(update={"replicas": self.state.workers})
@@ -56,11 +56,11 @@ class Observed:
 
     @cached_property
     def current(self) -> list[Pod]:
-        """The pods of this attempt."""
+        """Return the pods of the current attempt."""
         return [p for p in self.pods if p.attempt == self.state.attempt]
 
     def replaces_alone(self, role: Role, ordinal: int) -> bool:
-        """Whether this pod is replaced when it is lost while the others go on, or wait for it where it was."""
+        """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
             return self.spec.coordinator_returns and not self.servers_end
         if role is not Role.WORKER or not self.spec.replaces_alone or self.servers_end:
@@ -71,123 +71,124 @@ class Observed:
             others = (p for p in self.current if p.is_worker and p.ordinal != ordinal and not p.stopped)
             if not any(p.phase == "Running" for p in others):
                 return False
-        if self.replaceable is None:  # as when the operator was just started: the training fails if another cannot
+        # Not polled yet, as after an operator restart. If the replacement cannot resume, the training itself fails.
+        if self.replaceable is None:
             return self.state.joined
         processes = self.spec.workers.processes
         return self.replaceable.issuperset(range(ordinal * processes, (ordinal + 1) * processes))
 
     @cached_property
     def ended_workers(self) -> frozenset[int]:
-        """The workers of this attempt whose scripts have ended well; what is persisted outlives its pod.
+        """Return the workers of this attempt whose scripts have succeeded. The persisted set outlives the pods.
 
-        Of one that is done its pod may have been taken away, or killed, since.
+        A worker that reported being done counts even if its pod has since been deleted or killed.
         """
         workers = [p for p in self.current if p.is_worker]
-        run = {p.ordinal for p in workers if p.runs and not (self._is_needless(p) or _is_overdue(self, p))}
-        # of a node whose clock is behind, one that was told to end seems to have ended before
+        running = {p.ordinal for p in workers if p.runs and not (self._is_needless(p) or _is_overdue(self, p))}
+        # If a node's clock is behind, a terminated worker appears to have finished before its termination.
         ended = {p.ordinal for p in workers if p.succeeded and not self.state.has_failure_of(p)}
-        return self.state.ended | ended | (self.done_workers - run)
+        return self.state.ended | ended | (self.done_workers - running)
 
     @cached_property
     def done_workers(self) -> frozenset[int]:
-        """The workers whose scripts have come to their end, as all their processes told: whatever happens to them now.
+        """Return the workers whose processes have all reported the end of the script, whatever happens to them next.
 
-        Another in such a one's place has nothing to do, and may not even find servers. One that then ended itself as
-        failed has failed.
+        A replacement for such a worker has nothing to do and may not even find the servers. A worker that afterwards
+        fails by itself is excluded.
         """
         processes = self.spec.workers.processes
         failed = {p.ordinal for p in self.current if p.is_worker and has_ended_itself_as_failed(p)}
-        begun = {n // processes for n in self.done} - failed
-        return frozenset(w for w in begun if self.done.issuperset(range(w * processes, (w + 1) * processes)))
+        candidates = {n // processes for n in self.done} - failed
+        return frozenset(w for w in candidates if self.done.issuperset(range(w * processes, (w + 1) * processes)))
 
     @property
     def coordinator_was_lost(self) -> bool:
-        """Whether workers of this attempt may know a coordinator that is there no more, and has none in its place."""
+        """Return True if this attempt's workers may know a coordinator that is gone and has not been replaced."""
         return COORDINATOR in self.state.delays
 
     @property
     def is_unheard(self) -> bool:
-        """Whether a coordinator is there to which workers have not come back that had joined one before it."""
+        """Return True if the workers joined an earlier coordinator and have not rejoined its replacement."""
         return self.spec.ring and self.state.joined and self.replaceable is not None and not self.joined
 
     @cached_property
     def servers_ended(self) -> bool:
-        """Whether all servers are there to tell that they ended well, whether they were told to or not."""
+        """Return True if all server pods exist and have succeeded, whether or not they were terminated."""
         servers = [p for p in self.current if not p.is_worker]
         wanted = sum(role is not Role.WORKER for role, _ in pods_of(self.spec))
         return len(servers) == wanted and all(p.phase == "Succeeded" for p in servers)
 
     def _is_needless(self, pod: Pod) -> bool:
-        """Whether it was made in the place of one that had come to its end, and all servers have ended since."""
+        """Return True if the pod is a replacement that still has not exited well after all servers have ended."""
         return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + NEEDLESS_SECONDS
 
-    @cached_property  # it is asked for each pod
+    @cached_property  # Read once for each pod.
     def _end_of_servers(self) -> float:
         return max(p.noticed or self.now for p in self.current if not p.is_worker)
 
 
 @dataclass(frozen=True)
 class Decision:
-    """The state to persist, or what to do; `requeue_after`: decide again in so many seconds."""
+    """A state to persist or a set of actions. `requeue_after` is the delay in seconds until the next reconcile."""
 
     state: PersistedState
     create: tuple[tuple[Role, int], ...] = ()
     delete: tuple[Pod, ...] = ()
-    kill: tuple[Pod, ...] = ()  # without grace: the node that should end them is lost
-    remove: bool = False  # the training itself
+    kill: tuple[Pod, ...] = ()  # Force-deleted, because the node that should stop them is lost.
+    remove: bool = False  # Delete the training itself.
     requeue_after: float | None = None
 
     def cannot_be_undone(self, before: PersistedState) -> bool:
-        """Whether it ends the training or this attempt, or takes a pod for lost because it is not there.
+        """Return True if the decision ends the training or attempt, or declares a missing pod lost.
 
-        Or deletes a pod of a later attempt: what is known of the training may be older than that pod.
+        Deleting a pod of a later attempt also counts, because the cached training may be older than that pod.
         """
         later = any(pod.attempt > before.attempt for pod in self.delete)
-        unseen = any(not it.uid for it in self.state.failures if it not in before.failures)
+        unseen = any(not failure.uid for failure in self.state.failures if failure not in before.failures)
         ends = self.state.result != before.result or (self.state.broken is not None and before.broken is None)
         return self.remove or ends or unseen or later
 
-    def may_be_premature(self, it: Observed) -> bool:
-        """Whether it cannot be undone, and what is not known yet might lead to another: not so when all ended well."""
-        has_succeeded = it.state.result is None and self.state.result == "Succeeded" and it.servers_ended
-        return self.cannot_be_undone(it.state) and not has_succeeded
+    def may_be_premature(self, observed: Observed) -> bool:
+        """Return True if the decision is irreversible and newer information could change it. Full success is safe."""
+        has_succeeded = observed.state.result is None and self.state.result == "Succeeded" and observed.servers_ended
+        return self.cannot_be_undone(observed.state) and not has_succeeded
 
 
 def pods_of(spec: TrainingSpec) -> list[tuple[Role, int]]:
-    """The pods of a training: (role, ordinal)."""
+    """Return the (role, ordinal) of each pod of a training."""
     return [*servers_of(spec), *((Role.WORKER, i) for i in range(spec.workers.replicas))]
 
 
 def servers_of(spec: TrainingSpec) -> list[tuple[Role, int]]:
-    """Those of them to which workers connect."""
+    """Return the (role, ordinal) of each pod that workers connect to."""
     return [(Role.COORDINATOR, 0)] if spec.ring else [(Role.SERVER, i) for i in range(spec.server.replicas)]
 
 
-def finish(it: Observed, result: str, reason: str, message: str) -> Decision:
-    """The training is over."""
-    state = replace(it.state, result=result, reason=reason, message=message, completion=it.now)
-    return Decision(replace(state, generation=it.generation), requeue_after=0)
+def finish(observed: Observed, result: str, reason: str, message: str) -> Decision:
+    """Return a decision that ends the training with this result."""
+    state = replace(observed.state, result=result, reason=reason, message=message, completion=observed.now)
+    return Decision(replace(state, generation=observed.generation), requeue_after=0)
 
 
-def clear(it: Observed, pods: Sequence[Pod]) -> Decision:
-    """Delete these pods; those that are long overdue without grace, unless only a finalizer holds them."""
-    kill = tuple(p for p in pods if _is_overdue(it, p) and not p.finalizers)
+def clear(observed: Observed, pods: Sequence[Pod]) -> Decision:
+    """Return a decision that deletes these pods. Overdue ones are force-deleted, unless only a finalizer holds them."""
+    kill = tuple(p for p in pods if _is_overdue(observed, p) and not p.finalizers)
     delete = tuple(p for p in pods if p.terminating is None)
-    return Decision(it.state, delete=delete, kill=kill, requeue_after=REQUEUE_SECONDS if pods else None)
+    return Decision(observed.state, delete=delete, kill=kill, requeue_after=REQUEUE_SECONDS if pods else None)
 
 
 def soonest(decision: Decision, seconds: float | None) -> Decision:
-    """The decision, requeued after so many seconds at the latest."""
+    """Return the decision with a requeue after at most `seconds`."""
     times = [t for t in (decision.requeue_after, seconds) if t is not None]
     return replace(decision, requeue_after=max(0.0, min(times)) if times else None)
 
 
 def has_ended_itself_as_failed(pod: Pod) -> bool:
-    """Whether its own script or Paceline made it fail, and neither a signal nor another process did."""
+    """Return True if the pod's script or Paceline failed it, rather than a signal or another process."""
     if pod.phase != "Failed" or pod.stopped or pod.end is None:
         return False
     return 0 < pod.end.code <= SIGNALLED and not pod.end.details.get("victim")
 
 
-def _is_overdue(it: Observed, pod: Pod) -> bool:
-    return pod.terminating is not None and it.now > pod.terminating + it.settings.force_delete_seconds
+def _is_overdue(observed: Observed, pod: Pod) -> bool:
+    return pod.terminating is not None and observed.now > pod.terminating + observed.settings.force_delete_seconds

@@ -1,4 +1,7 @@
-"""The failure policy: which failure is recorded, and whether the training restarts or ends because of it. Pure."""
+"""The failure policy: which failure is recorded, and whether it restarts or ends the training. Pure.
+
+A victim is a pod that failed only because another one did.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,157 +16,171 @@ from paceline_operator.decisions.persisted_state import TRAINING, Failure
 from paceline_operator.decisions.pod_failures import FailureCause
 from paceline_operator.objects import labels
 
-SETTLE_SECONDS = 3.0  # after a failure, for what is told or seen of it a little later
-# After a victim's failure, for the one that made it one: a server that fails tells the others first.
+SETTLE_SECONDS = 3.0  # Time after a failure for related reports and events to arrive.
+# Time after a victim's failure for the root cause to appear: a failing server notifies the others before it exits.
 VICTIM_SECONDS = Timeouts.refusal + SETTLE_SECONDS
-NO_ROOM = ("Unschedulable", "SchedulingGated")  # waiting for room is nobody's failure
-UNANSWERED_SECONDS = 60.0  # after it, for server 0 to answer, or for Kubernetes to notice that a node is lost
+NO_ROOM = ("Unschedulable", "SchedulingGated")  # Waiting for capacity is not the training's fault.
+UNANSWERED_SECONDS = 60.0  # Time after a failure for server 0 to respond, or for Kubernetes to notice a lost node.
 
 
-def check_failures(it: Observed) -> Decision | None:
-    """Record a failure that is not recorded yet, or end the training because of it."""
-    found = unrecorded(it, it.current)
-    victims = all(cause.victim for _, cause in found)  # or none has failed
-    missing = check_missing(it) if it.state.formed and (victims or _went_with_a_server(it, found)) else None
-    return missing or (apply(it, found) if found else None)
+def check_failures(observed: Observed) -> Decision | None:
+    """Record a new failure, or end the training because of it. Return None if there is none."""
+    failed = unrecorded(observed, observed.current)
+    victims = all(cause.victim for _, cause in failed)  # Also True if nothing has failed.
+    missing = (
+        check_missing(observed)
+        if observed.state.formed and (victims or _went_with_a_server(observed, failed))
+        else None
+    )
+    return missing or (apply(observed, failed) if failed else None)
 
 
-def _went_with_a_server(it: Observed, found: Sequence[tuple[Pod, FailureCause]]) -> bool:
-    """Whether the cluster took workers that would be replaced one by one, though a server's pod is gone."""
-    is_gone = not it.spec.ring and sum(not p.is_worker for p in it.current) < it.spec.server.replicas
-    return is_gone and all(not cause.counted and it.replaces_alone(p.role, p.ordinal) for p, cause in found)
+def _went_with_a_server(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> bool:
+    """Return True if a server pod is gone and the failures are all disruptions of individually replaceable workers."""
+    is_gone = not observed.spec.ring and sum(not p.is_worker for p in observed.current) < observed.spec.server.replicas
+    return is_gone and all(not cause.counted and observed.replaces_alone(p.role, p.ordinal) for p, cause in failed)
 
 
-def unrecorded(it: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, FailureCause]]:
-    """Those of these pods that have failed, or are being taken away, and are not recorded yet.
+def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, FailureCause]]:
+    """Return the pods that have failed or are terminating and are not yet recorded, each with its cause.
 
-    Not a worker's that was done before: whatever became of it then, there is nothing left to do in its place.
+    Workers that were already done are skipped, because a replacement would have nothing to do.
     """
-    done = it.done_workers
-    trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not it.state.has_failure_of(p)]
-    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _out_of_reach(it, p))]
+    done = observed.done_workers
+    trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
+    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _out_of_reach(observed, p))]
 
 
-def _out_of_reach(it: Observed, pod: Pod) -> FailureCause | None:
-    """Why a worker of which the training hears nothing is to be replaced, though its pod runs."""
-    if not it.lost or not pod.is_worker or pod.incarnation is None:
+def _out_of_reach(observed: Observed, pod: Pod) -> FailureCause | None:
+    """Return a failure cause for a worker that the training has lost although its pod still runs, or None."""
+    if not observed.lost or not pod.is_worker or pod.incarnation is None:
         return None
-    processes = it.spec.workers.processes
+    processes = observed.spec.workers.processes
     numbers = range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
-    if all(it.lost.get(n) != pod.incarnation for n in numbers):
+    if all(observed.lost.get(n) != pod.incarnation for n in numbers):
         return None
     why = "its node, or the network to it, may have gone"
     return FailureCause("WorkerLost", f"{pod.replica}: the training has lost it, though its pod runs: {why}", False)
 
 
-def apply(it: Observed, found: Sequence[tuple[Pod, FailureCause]]) -> Decision:
-    """Record the failure that led to all of these, or, where each is replaced alone, all at once."""
-    counted = _cause_of_victims(it, FailureCause("", "")).counted
-    found = [(p, replace(c, counted=c.counted and counted) if c.victim else c) for p, c in found]
-    pod, cause = pod_failures.root_cause(found)
-    alone = _is_replaced_alone(it, pod, cause)
+def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision:
+    """Record the root cause of these failures, or all of them at once if each pod is replaced individually."""
+    counted = _cause_of_victims(observed, FailureCause("", "")).counted
+    failed = [(p, replace(c, counted=c.counted and counted) if c.victim else c) for p, c in failed]
+    pod, cause = pod_failures.root_cause(failed)
+    alone = _is_replaced_alone(observed, pod, cause)
     if alone is None:
-        return Decision(it.state, requeue_after=1.0)
+        return Decision(observed.state, requeue_after=1.0)
     if not alone:
-        cause = _cause_of_victims(it, cause) if cause.victim else cause
-        return _record(it, [_failure(it, TRAINING, pod, cause)], cause.permanent)
-    others = [(p, c) for p, c in found if p is not pod and not c.permanent and _is_replaced_alone(it, p, c)]
-    each = [(pod, cause), *others]
-    return _record(it, [_failure(it, p.replica, p, c) for p, c in each], cause.permanent)
+        cause = _cause_of_victims(observed, cause) if cause.victim else cause
+        return _record(observed, [_failure(observed, TRAINING, pod, cause)], cause.permanent)
+    others = [(p, c) for p, c in failed if p is not pod and not c.permanent and _is_replaced_alone(observed, p, c)]
+    replaced = [(pod, cause), *others]
+    return _record(observed, [_failure(observed, p.replica, p, c) for p, c in replaced], cause.permanent)
 
 
-def _failure(it: Observed, scope: str, pod: Pod, cause: FailureCause) -> Failure:
-    attempt = it.state.attempt
-    return Failure(scope, pod.replica, pod.uid, attempt, cause.reason, cause.message, it.now, cause.counted)
+def _failure(observed: Observed, scope: str, pod: Pod, cause: FailureCause) -> Failure:
+    attempt = observed.state.attempt
+    return Failure(scope, pod.replica, pod.uid, attempt, cause.reason, cause.message, observed.now, cause.counted)
 
 
-def _is_replaced_alone(it: Observed, pod: Pod, cause: FailureCause) -> bool | None:
-    """Whether this pod begins anew alone, and not everything; None: that is not known yet."""
-    if cause.victim and it.now < (pod.noticed or it.now) + VICTIM_SECONDS:
+def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> bool | None:
+    """Return True if only this pod restarts, False if the whole training does, or None if that is not yet known."""
+    if cause.victim and observed.now < (pod.noticed or observed.now) + VICTIM_SECONDS:
         return None
-    others_wait = it.spec.knobs.replaced_where_it_was and cause.victim  # for another than this one
-    ended_itself = cause.said and not pod.is_worker  # as a coordinator that has found the workers' weights to differ
-    alone = it.replaces_alone(pod.role, pod.ordinal) and not others_wait and not ended_itself
-    if alone and it.spec.knobs.replaced_where_it_was and not it.state.joined and has_ended_itself_as_failed(pod):
-        alone = False  # what fails one that begins mostly fails all, one after the other: that is one failure
+    others_wait = observed.spec.knobs.replaced_where_it_was and cause.victim  # They wait for a different worker.
+    # For example, a coordinator that found that the workers' weights differ.
+    ended_itself = cause.said and not pod.is_worker
+    alone = observed.replaces_alone(pod.role, pod.ordinal) and not others_wait and not ended_itself
+    if (
+        alone
+        and observed.spec.knobs.replaced_where_it_was
+        and not observed.state.joined
+        and has_ended_itself_as_failed(pod)
+    ):
+        alone = False  # A startup failure usually hits every worker in turn, so count it once.
     if not alone:
-        return None if _may_be_told_otherwise(it, pod) else False
-    return _servers_go_on(it, pod.noticed or it.now) if cause.victim else True
+        return None if _may_be_told_otherwise(observed, pod) else False
+    return _servers_go_on(observed, pod.noticed or observed.now) if cause.victim else True
 
 
-def _servers_go_on(it: Observed, since: float) -> bool | None:
-    """Whether the training goes on after a worker has ended because of another; None: that is not known yet."""
-    if any(p.phase != "Running" or p.unreachable for p in it.current if not p.is_worker):
+def _servers_go_on(observed: Observed, since: float) -> bool | None:
+    """Return whether the training continues after a worker failed as a victim, or None if that is not yet known."""
+    if any(p.phase != "Running" or p.unreachable for p in observed.current if not p.is_worker):
         return False
-    # None: by an operator that was just started; and a server that has failed answers for some seconds
-    if it.told_at is None or it.told_at > since + Timeouts.refusal:
+    # `told_at` is None if the operator has just started. A failed server keeps responding for a few seconds.
+    if observed.told_at is None or observed.told_at > since + Timeouts.refusal:
         return True
-    return None if it.now < since + UNANSWERED_SECONDS else False
+    return None if observed.now < since + UNANSWERED_SECONDS else False
 
 
-def _may_be_told_otherwise(it: Observed, pod: Pod) -> bool:
-    """Whether what the training said of a worker's place is older than its end: it kept places until then."""
-    if not pod.is_worker or not it.spec.replaces_alone or it.told_at is None or pod.noticed is None:
+def _may_be_told_otherwise(observed: Observed, pod: Pod) -> bool:
+    """Return True if the last report may predate the worker's exit, so a newer one may show it as replaceable."""
+    if not pod.is_worker or not observed.spec.replaces_alone or observed.told_at is None or pod.noticed is None:
         return False
-    return it.told_at < pod.noticed + 1 and it.now < pod.noticed + SETTLE_SECONDS  # it is known in whole seconds
+    # The exit time has a resolution of one second.
+    return observed.told_at < pod.noticed + 1 and observed.now < pod.noticed + SETTLE_SECONDS
 
 
-def _cause_of_victims(it: Observed, cause: FailureCause) -> FailureCause:
-    """When everyone is a victim: of a lost node, of a pod that never started, or of one that nobody saw fail."""
-    lost = next((p for p in it.current if p.unreachable), None)
+def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:
+    """Return the cause when all failed pods are victims: a lost node, a pod that never started, or a missing pod."""
+    lost = next((p for p in observed.current if p.unreachable), None)
     if lost is not None:
         return FailureCause("NodeLost", f"{lost.replica}: nothing is heard of its node", counted=False)
-    troubled = [p for p in it.current if p.trouble is not None]
+    troubled = [p for p in observed.current if p.trouble is not None]
     stuck = min(troubled, key=lambda p: p.trouble is not None and p.trouble.reason in NO_ROOM, default=None)
     if stuck is not None and stuck.trouble is not None:
         message = f"{stuck.replica} never started: {stuck.trouble.reason}: {stuck.trouble.message}"
         return FailureCause(stuck.trouble.reason, message, counted=stuck.trouble.reason not in NO_ROOM)
-    there = {(p.role, p.ordinal) for p in it.current} | {(Role.WORKER, i) for i in it.state.ended}
-    missing = next((replica for replica in pods_of(it.spec) if replica not in there), None)
+    present = {(p.role, p.ordinal) for p in observed.current} | {(Role.WORKER, i) for i in observed.state.ended}
+    missing = next((replica for replica in pods_of(observed.spec) if replica not in present), None)
     if missing is not None:
         why = f"{labels.replica_name(*missing)} has no pod: the API server refuses it"
         return FailureCause("PodRefused", why, counted=False)
     return cause
 
 
-def check_missing(it: Observed) -> Decision | None:
-    """Record that a pod of the attempt has gone without being seen to fail or to end well."""
-    there = {(p.role, p.ordinal) for p in it.current} | {(Role.WORKER, i) for i in it.ended_workers}
-    for role, ordinal in pods_of(it.spec):
+def check_missing(observed: Observed) -> Decision | None:
+    """Record a pod of this attempt that disappeared without being seen to fail or succeed."""
+    present = {(p.role, p.ordinal) for p in observed.current} | {(Role.WORKER, i) for i in observed.ended_workers}
+    for role, ordinal in pods_of(observed.spec):
         name = labels.replica_name(role, ordinal)
-        if (role, ordinal) in there or name in it.state.delays:
+        if (role, ordinal) in present or name in observed.state.delays:
             continue
-        alone = it.replaces_alone(role, ordinal)
+        alone = observed.replaces_alone(role, ordinal)
         if not (alone and role is Role.WORKER):
-            scope, message = name if alone else TRAINING, f"{name}: its pod is gone"
-            gone = Failure(scope, name, "", it.state.attempt, "PodDeleted", message, it.now, counted=False)
-            return _record(it, [gone], permanent=False)
+            scope = name if alone else TRAINING
+            message = f"{name}: its pod is gone"
+            gone = Failure(scope, name, "", observed.state.attempt, "PodDeleted", message, observed.now, counted=False)
+            return _record(observed, [gone], permanent=False)
     return None
 
 
-def _record(it: Observed, failures: Sequence[Failure], permanent: bool) -> Decision:
-    """Record these, of which the first came first, and end the training if it was `permanent`, or one too many."""
-    state, limit = it.state.failed(failures, it.pods), it.spec.run_policy.backoff_limit
+def _record(observed: Observed, failures: Sequence[Failure], permanent: bool) -> Decision:
+    """Record the failures, root cause first. End the training if it is `permanent` or exceeds the backoff limit."""
+    state = observed.state.failed(failures, observed.pods)
+    limit = observed.spec.run_policy.backoff_limit
     last = next((f for f in failures if f.counted), None) if state.restarts > limit else None
     if permanent:
-        last, why = failures[0], "Another attempt would fail alike"
+        last = failures[0]
+        explanation = "Another attempt would fail alike"
     elif last is not None:
         times = "restarts" if limit != 1 else "restart"
-        why = f"This was after {limit} {times}, as runPolicy.backoffLimit allows"
+        explanation = f"This was after {limit} {times}, as runPolicy.backoffLimit allows"
     else:
         for failure in failures:
             role = "worker" if failure.replica.startswith(Role.WORKER) else "server"
             state = state.restarted(role, pod_failures.kind(failure.reason))
         return Decision(state, requeue_after=0)
-    it = replace(it, state=state)
-    return finish(it, "Failed", last.reason, f"{last.message}. {why}.{_logs(it, last)}")
+    observed = replace(observed, state=state)
+    return finish(observed, "Failed", last.reason, f"{last.message}. {explanation}.{_logs(observed, last)}")
 
 
-def _logs(it: Observed, failure: Failure) -> str:
-    """Where the failed pod's logs are, if it stays when the training has failed."""
-    pod = next((p for p in it.pods if p.uid == failure.uid), None)
-    policy = it.spec.run_policy.clean_pod_policy
+def _logs(observed: Observed, failure: Failure) -> str:
+    """Return a hint on reading the failed pod's logs, or "" if the pod is not kept after the training fails."""
+    pod = next((p for p in observed.pods if p.uid == failure.uid), None)
+    policy = observed.spec.run_policy.clean_pod_policy
     if pod is None or policy is CleanPodPolicy.ALL or (policy is CleanPodPolicy.RUNNING and pod.runs):
         return ""
     container = f" -c {pod.end.container}" if pod.end is not None and pod.end.container else ""
-    return f" See: kubectl logs -n {it.namespace} {pod.name}{container}"
+    return f" See: kubectl logs -n {observed.namespace} {pod.name}{container}"

@@ -1,11 +1,12 @@
-"""Goodput: a training's time, productive or lost for a reason; all of it adds up to the wall time. Pure.
+"""Goodput: split a training's wall time into productive time and time lost, by reason. Pure.
 
-The clock runs from `startTime` to `completionTime`, and stands still while the training is suspended. Before and
-between attempts the operator itself sees what the time is: pending, startup, restart. Such time is accounted when it is
-over, so that a training that waits for hours writes nothing. While the workers train, only the training knows: each
-answer tells how its process has spent its time so far, and what is new in it is stretched over the wall time since the
-last one. So an answer that does not come loses nothing, and neither does a restart of the operator: the ledger is in
-the resource's status.
+The clock runs from `startTime` to `completionTime` and stops while the training is suspended. Before and between
+attempts the operator classifies the time itself: pending, startup or restart. Such a stage is booked only when it ends,
+so a training that waits for hours causes no writes.
+
+While the workers train, only the training knows how the time is spent. Each report holds the cumulative times of its
+process, and the increase is scaled to the wall time since the previous report. A missed report therefore loses nothing.
+Neither does an operator restart, because the ledger is stored in the resource's status.
 """
 
 from collections.abc import Mapping
@@ -23,11 +24,11 @@ PRODUCTIVE = "productive"
 class Stage(StrEnum):
     """What a training's time is spent on, as the operator sees it."""
 
-    PENDING = Loss.PENDING  # not all pods of the first attempt run, or of the first after a suspension
-    STARTUP = Loss.STARTUP  # not all workers train
-    RESTART = Loss.RESTART  # from a failure until the next attempt trains
+    PENDING = Loss.PENDING  # Not all pods run yet, in the first attempt or the first after a suspension.
+    STARTUP = Loss.STARTUP  # Not all workers are training yet.
+    RESTART = Loss.RESTART  # From a failure until the next attempt trains.
     TRAINING = "training"
-    STOPPED = "stopped"  # suspended or finished: the clock stands still
+    STOPPED = "stopped"  # Suspended or finished: the clock is stopped.
 
 
 UNTIL_IT_TRAINS = (Stage.PENDING, Stage.STARTUP, Stage.RESTART)
@@ -35,46 +36,46 @@ UNTIL_IT_TRAINS = (Stage.PENDING, Stage.STARTUP, Stage.RESTART)
 
 @dataclass(frozen=True)
 class TimeSpent:
-    """How a training has spent its time, by its own account, since all workers train in this attempt."""
+    """A training's own report of its time since all workers of this attempt began training."""
 
-    seconds: Mapping[str, float] | None  # by reason; None: it trains, and does not say how it spends its time
+    seconds: Mapping[str, float] | None  # By reason. None if it is training but reports no breakdown.
     step: int
-    at: float | None  # Unix time; None for a termination message, which was written at some time before now
+    at: float | None  # Unix time. None for a termination message, which was written at an unknown earlier time.
 
     @property
     def begun(self) -> bool:
-        """Whether all workers train, as far as it says."""
+        """Return True if the report shows that all workers are training."""
         return self.seconds is None or sum(self.seconds.values()) > 0
 
 
 @dataclass(frozen=True)
 class Ledger:
-    """The time until `until`, in seconds by reason and productive, and what the time since then is."""
+    """A training's productive and lost seconds up to `until`, and the stage it has been in since."""
 
     until: float
     stage: Stage = Stage.PENDING
     seconds: Mapping[str, float] = field(default_factory=dict)
-    told: Mapping[str, float] = field(default_factory=dict)  # in this attempt
-    step: int = 0  # of this attempt
-    repeated: int = 0  # steps of earlier attempts, which have to be made again
+    told: Mapping[str, float] = field(default_factory=dict)  # Cumulative seconds last reported in this attempt.
+    step: int = 0  # Step reached in this attempt.
+    repeated: int = 0  # Step reached by earlier attempts. Steps up to it are replayed.
 
     @property
     def total(self) -> float:
-        """All accounted seconds."""
+        """Return all accounted seconds."""
         return sum(self.seconds.values())
 
     @property
     def productive(self) -> float:
-        """Seconds in which the training went on."""
+        """Return the seconds in which the training made progress."""
         return self.seconds.get(PRODUCTIVE, 0.0)
 
     @property
     def ratio(self) -> float | None:
-        """The productive share; None before any time has passed."""
+        """Return the productive share of the time, or None before any time has passed."""
         return self.productive / self.total if self.total > 0 else None
 
     def to_status(self) -> dict[str, Any]:
-        """For the status."""
+        """Serialize the ledger for the status."""
         lost = {str(reason): self.seconds[reason] for reason in Loss if self.seconds.get(reason)}
         shares = {} if self.ratio is None else {"ratio": round(self.ratio, 4), "summary": f"{self.ratio:.0%}"}
         times = {"productiveSeconds": self.productive, "lostSeconds": lost, "accountedTime": exact(self.until)}
@@ -95,23 +96,24 @@ class Ledger:
 
 
 def account(ledger: Ledger, stage: Stage, now: float, time_spent: TimeSpent | None = None) -> Ledger:
-    """The ledger when the training is found in this stage, and has told this of its time."""
-    now = round(now, 3)  # times are kept in milliseconds
-    trains = Stage.TRAINING in (ledger.stage, stage) or stage is Stage.STOPPED  # at the end: the termination message
+    """Return the ledger updated with the current stage and the training's latest report."""
+    now = round(now, 3)  # Times are stored with millisecond precision.
+    # When the training stops, the report is its termination message.
+    trains = Stage.TRAINING in (ledger.stage, stage) or stage is Stage.STOPPED
     if time_spent is not None and trains and ledger.stage is not Stage.STOPPED:
         ledger = _account_told(ledger, time_spent, now)
     return _enter_stage(ledger, stage, now)
 
 
 def settled(ledger: Ledger, now: float) -> Ledger:
-    """The ledger with the time up to now, where it is clear what that was spent on."""
+    """Return the ledger booked up to `now`, if its stage alone determines how that time was spent."""
     if ledger.stage not in UNTIL_IT_TRAINS:
         return ledger
     return _add(ledger, {str(ledger.stage): now - ledger.until}, now)
 
 
 def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
-    """Account the time that the training tells of."""
+    """Book the time that the training reports."""
     at = now if time_spent.at is None else round(min(time_spent.at, now), 3)
     length = max(0.0, at - ledger.until)
     gain = _gain(ledger, time_spent, length)
@@ -120,7 +122,7 @@ def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
     if known <= 0 or length <= 0:
         return ledger if begins else replace(ledger, told=time_spent.seconds or {})
     before = round(max(0.0, length - known), 3) if begins else 0.0
-    if time_spent.at is None and not begins:  # what comes after the termination message is not in it
+    if time_spent.at is None and not begins:  # A termination message does not cover the time after it.
         length = round(min(length, known), 3)
     split = _spread(gain, length - before, _repeated_share(ledger, time_spent.step))
     if before:
@@ -130,7 +132,7 @@ def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
 
 
 def _gain(ledger: Ledger, time_spent: TimeSpent, length: float) -> Mapping[str, float]:
-    """Seconds by reason since the last answer; all of them if the process is another one, which began at 0."""
+    """Return the seconds by reason since the last report, or all of them if a new process has restarted from 0."""
     if time_spent.seconds is None:
         return {PRODUCTIVE: length} if ledger.stage is Stage.TRAINING else {}
     if sum(time_spent.seconds.values()) < sum(ledger.told.values()):
@@ -139,7 +141,7 @@ def _gain(ledger: Ledger, time_spent: TimeSpent, length: float) -> Mapping[str, 
 
 
 def _repeated_share(ledger: Ledger, step: int) -> float:
-    """The share of the steps since the last answer that an earlier attempt had made already."""
+    """Return the share of the steps since the last report that replay an earlier attempt's steps."""
     if ledger.step >= ledger.repeated:
         return 0.0
     if step <= ledger.repeated:
@@ -148,7 +150,7 @@ def _repeated_share(ledger: Ledger, step: int) -> float:
 
 
 def _spread(gain: Mapping[str, float], length: float, repeated: float) -> dict[str, float]:
-    """Seconds split as they were gained, in milliseconds that add up; repeated steps are rework, whatever else."""
+    """Split `length` in proportion to `gain`, in milliseconds that sum exactly. Replayed steps count as rework."""
     known = sum(gain.values())
     split = {reason: round((1 - repeated) * length * part / known, 3) for reason, part in gain.items()}
     split[Loss.REWORK] = split.get(Loss.REWORK, 0.0) + round(repeated * length, 3)
@@ -158,23 +160,23 @@ def _spread(gain: Mapping[str, float], length: float, repeated: float) -> dict[s
 
 
 def _enter_stage(ledger: Ledger, stage: Stage, now: float) -> Ledger:
-    """The ledger in another stage; the time since `until` is what the stage before made of it."""
+    """Return the ledger in a new stage, with the time since `until` booked according to the previous stage."""
     if stage in (Stage.PENDING, Stage.STARTUP) and ledger.stage in (Stage.RESTART, Stage.TRAINING):
-        return ledger  # a restart lasts until it trains; a worker replaced alone does not stop the others
+        return ledger  # A restart lasts until training resumes. Replacing one worker does not stop the others.
     if stage is ledger.stage:
         return ledger
     if ledger.stage is Stage.STOPPED:
         return replace(ledger, stage=stage, until=max(ledger.until, now))
     if ledger.stage is not Stage.TRAINING:
         return replace(settled(ledger, now), stage=stage)
-    # What nobody told of is gone with the attempt, or came after the last step.
+    # Unreported time was either lost with the attempt or spent after the last step.
     reason = Loss.RESTART if stage is Stage.RESTART else Loss.SHUTDOWN
     ledger = _add(ledger, {reason: now - ledger.until}, now)
     return replace(ledger, stage=stage, told={}, step=0, repeated=max(ledger.repeated, ledger.step))
 
 
 def _add(ledger: Ledger, split: Mapping[str, float], until: float) -> Ledger:
-    """The ledger with these seconds more; a clock that went back changes nothing."""
+    """Return the ledger with these seconds added. A clock that went backwards changes nothing."""
     total = {**ledger.seconds}
     for reason, length in split.items():
         total[reason] = round(total.get(reason, 0.0) + max(0.0, length), 3)

@@ -1,6 +1,6 @@
-"""Observed pods: a training's pods as the API server describes them, reduced to what decisions need. Pure.
+"""Reduce a training's pods, as the API server describes them, to what decisions need. Pure.
 
-A pod has ended when its main container has, whatever runs beside it.
+A pod has ended when its main container has, even if sidecars still run.
 """
 
 import json
@@ -19,7 +19,7 @@ Object = Mapping[str, Any]
 ENDED = ("Succeeded", "Failed")
 EVICTED = "Evicted"
 STARTING = ("ContainerCreating", "PodInitializing")
-BY_KUBELET = "TerminationByKubelet"  # of which its condition tells when all containers have ended
+BY_KUBELET = "TerminationByKubelet"  # This condition appears only after all containers have ended.
 LOST_REASONS = {
     BY_KUBELET: "NodeShutdown",
     "PreemptionByScheduler": "Preempted",
@@ -27,14 +27,14 @@ LOST_REASONS = {
     "DeletionByTaintManager": "NodeLost",
     "DeletionByPodGC": "NodeLost",
 }
-GRACE = "deletionGracePeriodSeconds"  # 0 once the kubelet has said that all has ended
+GRACE = "deletionGracePeriodSeconds"  # 0 once the kubelet has reported that all containers have ended.
 LONGEST_NUMBER = 18  # digits
-TRUSTED_SECONDS = 2.0  # by which a node's clock may be apart from the operator's, with the time until it is told
+TRUSTED_SECONDS = 2.0  # Tolerated skew between a node's clock and the operator's, including reporting delay.
 
 
 @dataclass(frozen=True)
 class Trouble:
-    """Why a pod does not start, in the scheduler's or kubelet's own words."""
+    """A reason and message from the scheduler or kubelet, such as why a pod cannot start."""
 
     reason: str
     message: str
@@ -42,13 +42,13 @@ class Trouble:
 
 @dataclass(frozen=True)
 class End:
-    """How a pod's main container ended, or the init container without which it never began."""
+    """The exit of a pod's main container, or of the init container that kept it from starting."""
 
     code: int
     reason: str = ""
     message: str = ""
-    details: Mapping[str, Any] = field(default_factory=dict)  # the JSON object in its termination message
-    container: str = ""  # the init container
+    details: Mapping[str, Any] = field(default_factory=dict)  # The JSON object in the termination message.
+    container: str = ""  # Name of the failed init container, if any.
 
 
 @dataclass(frozen=True)
@@ -63,91 +63,96 @@ class Pod:
     phase: str
     created: float
     ready: bool = False
-    unreachable: bool = False  # nothing is heard of its node, where it was ready
-    lingers: bool = False  # it has ended, but other containers run on
+    unreachable: bool = False  # The pod was ready, but its node has stopped reporting.
+    lingers: bool = False  # The main container has ended, but others still run.
     scheduled: float | None = None
-    creating: bool = False  # its containers are being made: volumes mounted, images pulled
+    creating: bool = False  # Containers are being created: volumes mounted, images pulled.
     ip: str | None = None
-    terminating: float | None = None  # when its time of grace is over
-    finalizers: tuple[str, ...] = ()  # that alone keep it from being deleted
-    disruption: Trouble | None = None  # taken away by the cluster
-    taken: float | None = None  # when the cluster or a user began to take it away
+    terminating: float | None = None  # End of the grace period.
+    finalizers: tuple[str, ...] = ()  # Set only when nothing else blocks the deletion.
+    disruption: Trouble | None = None  # Why the cluster evicted or stopped the pod.
+    taken: float | None = None  # When the deletion or disruption began.
     trouble: Trouble | None = None
     end: End | None = None
-    finished: float | None = None  # never in the future
-    noticed: float | None = None  # the same, or when the operator first saw it, where the node's clock is wrong
-    taken_before: bool | None = None  # it was being taken away when it ended; None: both were seen at once
-    incarnation: int | None = None  # of the processes in it
-    failures: int = 0  # in a row, of the pods before it
+    finished: float | None = None  # When the pod ended. Never in the future.
+    noticed: float | None = None  # `finished`, or when the operator first saw the end if the node's clock is wrong.
+    taken_before: bool | None = None  # It was already terminating when it ended. None if both were seen at once.
+    incarnation: int | None = None  # Incarnation of the pod's processes.
+    failures: int = 0  # Consecutive failures of this replica's earlier pods.
 
     @property
     def replica(self) -> str:
-        """For example worker-3."""
+        """Return the replica name, for example worker-3."""
         return labels.replica_name(self.role, self.ordinal)
 
     @property
     def is_worker(self) -> bool:
-        """Whether it trains."""
+        """Return True if this is a worker pod."""
         return self.role is Role.WORKER
 
     @property
     def runs(self) -> bool:
-        """Whether a container of it runs, or may yet."""
+        """Return True if one of the pod's containers is running or may still start."""
         return self.lingers or self.phase in ("Pending", "Running")
 
     @property
     def stopped(self) -> bool:
-        """Whether it is being taken away, or ended because of that: even in order, as programs do that are told to."""
+        """Return True if the pod is being deleted or disrupted, or ended because of that, even with a clean exit."""
         if self.terminating is None and self.disruption is None:
             return False
         if self.finished is None or self.taken is None:
             return self.finished is None
         if self.taken and (self.taken_before is False or (self.taken_before and self.noticed != self.finished)):
-            return self.taken_before  # the order in which they were seen; a node's clock may tell of another
+            return self.taken_before  # Trust the observed order, because the node's clock may be wrong.
         return self.finished >= self.taken
 
     @property
     def succeeded(self) -> bool:
-        """Whether its program ended well by itself."""
+        """Return True if the pod's program succeeded without being terminated."""
         return self.phase == "Succeeded" and not self.stopped
 
 
 def seconds(text: str | None) -> float | None:
-    """A Kubernetes time as seconds since the epoch."""
+    """Convert a Kubernetes timestamp to seconds since the epoch."""
     return None if text is None else datetime.fromisoformat(text).timestamp()
 
 
 def pods(items: Iterable[Object], owner: str) -> list[Pod]:
-    """The pods that belong to the training with the uid `owner`; servers first, whichever was heard of first."""
-    found = ((item["pod"] if "pod" in item else own_pod(item)) for item in items if is_owned(item, owner))
-    return sorted((it for it in found if it is not None), key=lambda it: (it.is_worker, it.ordinal))
+    """Return the pods owned by the training with UID `owner`, servers first, regardless of arrival order."""
+    parsed = ((item["pod"] if "pod" in item else own_pod(item)) for item in items if is_owned(item, owner))
+    return sorted((entry for entry in parsed if entry is not None), key=lambda entry: (entry.is_worker, entry.ordinal))
 
 
 def own_pod(item: Object) -> Pod | None:
-    """A pod from its JSON; None when its labels are not those that it was made with."""
+    """Parse a pod's JSON. Return None if its labels differ from those it was created with."""
     return pod(item) if has_its_labels(item) else None
 
 
 def has_its_labels(item: Object) -> bool:
-    """Whether a pod's labels are those that it was made with; people can change them."""
-    given = item["metadata"].get("labels", {})
+    """Return True if a pod still has the labels it was created with. Users can edit them."""
+    pod_labels = item["metadata"].get("labels", {})
     try:
-        name = labels.pod_name(given[labels.TRAINING], Role(given[labels.ROLE]), int(given[labels.ORDINAL]))
-        return bool(name == item["metadata"]["name"] and int(given[labels.ATTEMPT]) >= 0)
+        name = labels.pod_name(
+            pod_labels[labels.TRAINING], Role(pod_labels[labels.ROLE]), int(pod_labels[labels.ORDINAL])
+        )
+        return bool(name == item["metadata"]["name"] and int(pod_labels[labels.ATTEMPT]) >= 0)
     except (KeyError, ValueError):
         return False
 
 
 def pod(item: Object) -> Pod:
-    """A pod from its JSON."""
-    metadata, status = item["metadata"], item.get("status", {})
+    """Parse a pod's JSON."""
+    metadata = item["metadata"]
+    status = item.get("status", {})
     conditions = {c["type"]: c for c in status.get("conditions", ())}
     holding = {name for name, condition in conditions.items() if condition.get("status") == "True"}
     containers = {c["name"]: c for c in status.get("containerStatuses", ())}
     role = Role(metadata["labels"][labels.ROLE])
     main: Object = containers.get(TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER, {})
-    terminated, ended = main.get("state", {}).get("terminated"), item.get("ended") or {}
-    phase, scheduled = _phase(metadata, status, terminated), conditions.get("PodScheduled", {})
+    terminated = main.get("state", {}).get("terminated")
+    ended = item.get("ended") or {}
+    phase = _phase(metadata, status, terminated)
+    scheduled = conditions.get("PodScheduled", {})
     disruption = _disruption(conditions.get("DisruptionTarget"), status)
     return Pod(
         name=metadata["name"],
@@ -177,16 +182,17 @@ def pod(item: Object) -> Pod:
 
 
 def _end_of_grace(item: Object) -> float | None:
-    """When a pod's time of grace is over by the API server's clock and, if that saw it begin, by the operator's."""
-    seen, metadata = item.get("leaving"), item["metadata"]
-    told = seconds(metadata.get("deletionTimestamp"))
-    return told if told is None or seen is None else max(told, seen + (metadata.get(GRACE) or 0))
+    """Return when the grace period has ended on the API server's clock and, if it saw the start, on the operator's."""
+    seen = item.get("leaving")
+    metadata = item["metadata"]
+    deadline = seconds(metadata.get("deletionTimestamp"))
+    return deadline if deadline is None or seen is None else max(deadline, seen + (metadata.get(GRACE) or 0))
 
 
 def ends(finished: float | None, seen: float | None, watched: bool = True) -> dict[str, float | None]:
-    """When a pod ended, `finished` and `noticed`, by its node's clock and the time at which that was first seen.
+    """Return a pod's `finished` and `noticed` times, given its node's end time and when the end was first seen.
 
-    `watched`: the operator had seen it run, and did not come to it long after.
+    `watched` means that the operator saw the pod running, rather than finding it long after it ended.
     """
     if finished is None or seen is None:
         return {"finished": finished, "noticed": finished}
@@ -195,8 +201,9 @@ def ends(finished: float | None, seen: float | None, watched: bool = True) -> di
 
 
 def _number(metadata: Object, annotation: str) -> int | None:
-    told = metadata.get("annotations", {}).get(annotation, "")
-    return int(told) if told.isdecimal() and len(told) <= LONGEST_NUMBER else None  # people can write anything there
+    value = metadata.get("annotations", {}).get(annotation, "")
+    # Users can write anything into an annotation.
+    return int(value) if value.isdecimal() and len(value) <= LONGEST_NUMBER else None
 
 
 def _goes_on(container: Object) -> bool:
@@ -204,9 +211,10 @@ def _goes_on(container: Object) -> bool:
 
 
 def _phase(metadata: Object, status: Object, terminated: Object | None) -> str:
-    """Pending, Running, Succeeded or Failed, as the main container has it, unless the whole pod was ended.
+    """Return the phase of the main container (Pending, Running, Succeeded or Failed), unless the whole pod was stopped.
 
-    A kubelet that ends a pod may tell first that all containers have ended, and then, with the phase, that it did it.
+    A kubelet that stops a pod may first report that all containers have ended, and only later, with the phase, that it
+    stopped them.
     """
     phase = str(status.get("phase", "Pending"))
     if terminated is None or (phase == "Failed" and status.get("reason")):
@@ -227,15 +235,15 @@ def _end(terminated: Object | None, status: Object) -> End | None:
             return End(-1, status.get("reason", ""), status.get("message", ""))
     message = terminated.get("message", "")
     try:
-        details = json.loads(message, cls=json.JSONDecoder)  # which spends no time on what is too deep
-    except (ValueError, RecursionError):  # pods are not trusted
+        details = json.loads(message, cls=json.JSONDecoder)  # The plain decoder fails fast on deep nesting.
+    except (ValueError, RecursionError):  # Pods are not trusted.
         details = {}
     details = details if isinstance(details, dict) else {}
     return End(terminated["exitCode"], terminated.get("reason", ""), message, details, name)
 
 
 def _eviction(status: Object) -> End | None:
-    """The end of a pod that was evicted for what it used itself: one for its node's sake has a condition."""
+    """Return the end of a pod evicted for its own resource use. An eviction for the node's sake has a condition."""
     evicted = status.get("phase") == "Failed" and status.get("reason") == EVICTED
     return End(-1, EVICTED, status.get("message", "")) if evicted else None
 
@@ -253,13 +261,14 @@ def _disruption(condition: Object | None, status: Object) -> Trouble | None:
         reason = condition.get("reason", "")
         return Trouble(LOST_REASONS.get(reason, reason or "Disrupted"), condition.get("message", ""))
     if _is_ended_by_kubelet(status):
-        reason, message = status["reason"], status.get("message", "")
+        reason = status["reason"]
+        message = status.get("message", "")
         return Trouble(reason, message) if _has_run(status) else Trouble("NodeRefused", f"{reason}: {message}")
     return None
 
 
 def _is_ended_by_kubelet(status: Object) -> bool:
-    """Whether its node ended it, or refused it before any container ran."""
+    """Return True if the node stopped the pod, or rejected it before any container ran."""
     if status.get("phase") != "Failed" or not status.get("reason"):
         return False
     return status["reason"] in ("NodeLost", "Shutdown", "Terminated") or not _has_run(status)
@@ -271,7 +280,7 @@ def _has_run(status: Object) -> bool:
 
 
 def _taken(metadata: Object, condition: Object | None, status: Object) -> float | None:
-    """When somebody asked for its deletion, or the cluster announced it."""
+    """Return when the pod's deletion was requested or its disruption was announced, or None."""
     times = []
     if "deletionTimestamp" in metadata:
         grace = metadata.get("deletionGracePeriodSeconds") or 0

@@ -1,4 +1,4 @@
-"""The operator's state of a training, persisted in the resource's status: a restart loses none of it. Pure."""
+"""The operator's state for a training, persisted in the resource's status to survive operator restarts. Pure."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,95 +12,99 @@ from paceline_core.spec import MOST_WORKERS
 from paceline_operator.decisions.observe import ENDED, LONGEST_NUMBER, Pod, seconds
 
 KEPT_FAILURES = 10
-MOST_INCARNATION = 10 ** (LONGEST_NUMBER - 1)  # people can write any: the next must be one that is read from a pod
-CALM_SECONDS = 600.0  # without a failure, after which delays begin anew
-# In a row, the first failure delays nothing, nor do the first few that are not the training's fault.
-FREE, FREE_OF_FAULT = 1, 3
-FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 1.0, 300.0
-TRAINING = "training"  # the scope of a failure after which everything begins anew
+# Users can write any number into the status, but the next incarnation must still be readable from a pod.
+MOST_INCARNATION = 10 ** (LONGEST_NUMBER - 1)
+CALM_SECONDS = 600.0  # Backoff resets after this long without a failure.
+# Consecutive failures that cause no backoff: the first one, or the first few that are not the training's fault.
+FREE = 1
+FREE_OF_FAULT = 3
+FIRST_DELAY_SECONDS = 1.0
+LONGEST_DELAY_SECONDS = 300.0
+TRAINING = "training"  # The scope of a failure that restarts the whole training.
 
 
 @dataclass(frozen=True)
 class Failure:
-    """A pod that failed or was lost, or a training that did."""
+    """One recorded failure or loss of a pod, or of the whole training."""
 
-    scope: str  # TRAINING, or the replica that is replaced alone
+    scope: str  # TRAINING, or the replica that is replaced individually.
     replica: str
-    uid: str  # of the pod; empty when it was gone before it was seen
+    uid: str  # The pod's UID. Empty if the pod disappeared before its failure was seen.
     attempt: int
     reason: str
     message: str
     time: float
-    counted: bool  # against backoffLimit; what the cluster does to pods is not
+    counted: bool  # Counts against backoffLimit. Disruptions by the cluster do not.
 
     def delay(self, in_a_row: int) -> float:
-        """Seconds until its scope is tried again."""
+        """Return the backoff in seconds before this failure's scope is retried."""
         delayed = in_a_row - (FREE if self.counted else FREE_OF_FAULT)
         return backoff(delayed, FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS) if delayed > 0 else 0.0
 
     def to_json(self) -> dict[str, Any]:
-        """For the status."""
+        """Serialize the failure for the status."""
         return {**self.__dict__, "time": text(self.time)}
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> "Failure":
-        """From the status."""
+        """Parse a failure from the status."""
         return cls(**{**value, "time": seconds(value["time"]) or 0.0})
 
 
 @dataclass(frozen=True)
 class Delay:
-    """Failures in a row of one scope, and when it may be tried again."""
+    """The backoff of one scope: its consecutive failures and the earliest retry time."""
 
     count: int
     until: float
-    incarnation: int = 0  # the greatest of pods of this scope that have failed
+    incarnation: int = 0  # The highest incarnation among this scope's failed pods.
 
     def left(self, now: float) -> float:
-        """Seconds to wait; none until a time so far away that a clock must have been ahead when it was written."""
+        """Return the seconds left to wait, or 0 if `until` is so far off that a fast clock must have written it."""
         left = self.until - now
-        return left if left <= LONGEST_DELAY_SECONDS + 1 else 0.0  # it is kept in whole seconds
+        return left if left <= LONGEST_DELAY_SECONDS + 1 else 0.0  # `until` is rounded up to whole seconds.
 
 
 @dataclass(frozen=True)
 class PersistedState:
-    """Written before it is acted upon. Times are seconds since the epoch."""
+    """A training's state, always written before it is acted on. Times are seconds since the epoch."""
 
-    start: float | None = None  # first pods, or the resumption; activeDeadlineSeconds counts from it
+    start: float | None = None  # First start, or the last resume from suspension. activeDeadlineSeconds counts from it.
     attempt: int = 0
     attempt_start: float = 0.0
-    formed: bool = False  # all pods of this attempt have existed
-    joined: bool = False  # all workers of this attempt have joined
-    trained: bool = False  # those of an earlier attempt have
-    ended: frozenset[int] = frozenset()  # workers of this attempt whose scripts have ended well
-    ended_time: float | None = None  # of the last of them
+    formed: bool = False  # All pods of this attempt have existed.
+    joined: bool = False  # All workers of this attempt have joined.
+    trained: bool = False  # All workers of an earlier attempt joined.
+    ended: frozenset[int] = frozenset()  # Workers of this attempt whose scripts have succeeded.
+    ended_time: float | None = None  # When the last of them ended.
     suspended: bool = False
-    workers: int | None = None  # pods of workers in this attempt
-    scalings: int = 0  # how often an attempt had another number of them than the one before
-    restarts: int = 0  # that count
-    restarts_by_reason: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # role -> reason; all of them
+    workers: int | None = None  # Number of worker pods in this attempt.
+    scalings: int = 0  # How often the worker count changed between attempts.
+    restarts: int = 0  # Failures that count against backoffLimit.
+    # role -> reason -> restarts, including those that do not count against backoffLimit
+    restarts_by_reason: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     failures: tuple[Failure, ...] = ()
     delays: Mapping[str, Delay] = field(default_factory=dict)
     result: str | None = None  # Succeeded or Failed
-    reason: str = ""  # of the result
+    reason: str = ""  # Reason for the result.
     message: str = ""
     completion: float | None = None
-    generation: int = 0  # of the resource, when it finished
+    generation: int = 0  # The resource's generation when the training finished.
 
     @property
     def lost_pods(self) -> int:
-        """How many were to be replaced, for whatever reason."""
+        """Return the total number of pods that needed replacing, for any reason."""
         return sum(sum(counts.values()) for counts in self.restarts_by_reason.values())
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> "PersistedState":
         """Read what `to_status` wrote."""
-        each = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
+        scoped = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
         delays = {
             scope: Delay(d["count"], seconds(d["until"]) or 0.0, min(d.get("incarnation", 0), MOST_INCARNATION))
-            for scope, d in islice(each, 2 * MOST_WORKERS)  # servers are far fewer
+            for scope, d in islice(scoped, 2 * MOST_WORKERS)  # There are far fewer servers than workers.
         }
-        ended = status.get("phase") in ENDED  # people can write a time into the status of one that runs
+        ended = status.get("phase") in ENDED  # Users can write a completionTime into a running training.
         result = status["phase"] if ended and status.get("completionTime") else None
         return cls(
             start=seconds(status.get("startTime")),
@@ -126,7 +130,7 @@ class PersistedState:
         )
 
     def to_status(self) -> dict[str, Any]:
-        """The part of the status that is this state; phase, reason and message are set from the decision."""
+        """Serialize the state for the status. Phase, reason and message are set from the decision."""
         out: dict[str, Any] = {
             "attempt": self.attempt,
             "formed": self.formed,
@@ -153,42 +157,48 @@ class PersistedState:
         return out | {name: text(value) for name, value in times.items() if value is not None}
 
     def failed(self, failures: Sequence[Failure], pods: Sequence[Pod]) -> "PersistedState":
-        """Record failures, and when their scopes may be tried again; `pods`: all that there are.
+        """Return the state with these failures and their backoffs recorded. `pods` must be all existing pods.
 
-        How often a replica has failed in a row is kept until there is another pod in its place, which has it then.
+        A replica's count of consecutive failures is kept until its replacement pod exists, which then carries it.
         """
-        by_uid, newest = {p.uid: p for p in pods}, {p.replica: p.incarnation or 0 for p in pods}
-        delays = {scope: it for scope, it in self.delays.items() if newest.get(scope, -1) <= it.incarnation}
+        pods_by_uid = {p.uid: p for p in pods}
+        newest = {p.replica: p.incarnation or 0 for p in pods}
+        delays = {scope: delay for scope, delay in self.delays.items() if newest.get(scope, -1) <= delay.incarnation}
         for failure in failures:
-            pod, before = by_uid.get(failure.uid), delays.get(failure.scope)
+            pod = pods_by_uid.get(failure.uid)
+            before = delays.get(failure.scope)
             count = 1 + _in_a_row(failure, before, pod)
             incarnation = max(before.incarnation if before else 0, (pod and pod.incarnation) or 0)
-            wait = failure.delay(count) or -1.0  # it is kept in whole seconds, and no wait is none
+            wait = failure.delay(count) or -1.0  # -1 keeps "no wait" from being rounded up to the next second.
             delays[failure.scope] = Delay(count, failure.time + wait, incarnation)
         return replace(
             self,
-            failures=(*self.failures, *failures[:KEPT_FAILURES])[-KEPT_FAILURES:],  # the first led to the others
-            restarts=self.restarts + sum(it.counted for it in failures),
+            # Of a large batch, keep the first failures: the first one is the root cause.
+            failures=(*self.failures, *failures[:KEPT_FAILURES])[-KEPT_FAILURES:],
+            restarts=self.restarts + sum(failure.counted for failure in failures),
             delays=delays,
         )
 
     def incarnation(self, replica: str, now: float) -> int:
-        """Of its next pod: greater than of those before, whatever the operator knows of them, or its clock says."""
+        """Return the incarnation for a replica's next pod.
+
+        It exceeds those of earlier pods, even if the operator has no record of them or its clock is wrong.
+        """
         last = self.delays.get(replica)
         return max(0 if last is None else last.incarnation + 1, int(now - self.attempt_start))
 
     def in_a_row(self, replica: str) -> int:
-        """How many pods of a replica have failed in a row, before its next."""
+        """Return the number of consecutive failures before a replica's next pod."""
         return self.delays[replica].count if replica in self.delays else 0
 
     def restarted(self, role: str, reason: str) -> "PersistedState":
-        """Count what begins anew because of a failure of a worker or server; `failures` keeps the newest alone."""
+        """Count a restart caused by a worker or server failure. `failures` keeps only the newest ones."""
         counts = self.restarts_by_reason.get(role, {})
         counts = {**counts, reason: counts.get(reason, 0) + 1}
         return replace(self, restarts_by_reason={**self.restarts_by_reason, role: counts})
 
     def has_failure_of(self, pod: Pod) -> bool:
-        """Whether the failure of this pod is recorded."""
+        """Return True if this pod's failure is recorded."""
         of_replica = self.delays.get(pod.replica)
         if of_replica is not None and pod.attempt == self.attempt and (pod.incarnation or 0) <= of_replica.incarnation:
             return True
@@ -196,28 +206,28 @@ class PersistedState:
 
     @property
     def broken(self) -> Failure | None:
-        """The failure that ended this attempt."""
+        """Return the failure that ended this attempt, if any."""
         return next((f for f in self.failures if f.scope == TRAINING and f.attempt == self.attempt), None)
 
     def mended(self, workers: int) -> "PersistedState":
-        """As if nothing had been, but that the certificates there are may be of another number of workers."""
+        """Return a fresh state that keeps only `scalings`: existing certificates may be for another worker count."""
         return PersistedState(scalings=self._scalings_with(workers))
 
     def _scalings_with(self, workers: int) -> int:
         return self.scalings + (self.workers not in (None, workers))
 
     def next_attempt(self, now: float, workers: int) -> "PersistedState":
-        """Begin anew, with so many pods of workers."""
-        anew = replace(self, attempt=self.attempt + 1, attempt_start=now, suspended=False, workers=workers)
-        anew = replace(anew, scalings=self._scalings_with(workers))
-        anew = replace(anew, delays={scope: it for scope, it in self.delays.items() if scope == TRAINING})
+        """Return the state for a new attempt with `workers` worker pods."""
+        state = replace(self, attempt=self.attempt + 1, attempt_start=now, suspended=False, workers=workers)
+        state = replace(state, scalings=self._scalings_with(workers))
+        state = replace(state, delays={scope: delay for scope, delay in self.delays.items() if scope == TRAINING})
         return replace(
-            anew, trained=self.trained or self.joined, formed=False, joined=False, ended=frozenset(), ended_time=None
+            state, trained=self.trained or self.joined, formed=False, joined=False, ended=frozenset(), ended_time=None
         )
 
 
 def _in_a_row(failure: Failure, before: Delay | None, pod: Pod | None) -> int:
-    """How many failures of its scope were before this one, with no calm between them."""
+    """Return how many failures of the same scope preceded this one without a calm period in between."""
     if before is not None:
         return before.count if failure.time - before.until <= CALM_SECONDS else 0
     alone = pod is not None and failure.scope == pod.replica
@@ -225,7 +235,7 @@ def _in_a_row(failure: Failure, before: Delay | None, pod: Pod | None) -> int:
 
 
 def _in_few(delays: Mapping[str, Delay]) -> Iterable[tuple[str, Delay]]:
-    """Replicas of one role that have failed alike together, as worker-3-302: many fail at once when a node does."""
+    """Group a role's replicas with equal delays into ranges, such as worker-3-302. A node failure hits many at once."""
     alike: dict[tuple[str, Delay], list[int]] = {}
     for scope, delay in delays.items():
         if scope == TRAINING:
@@ -245,7 +255,7 @@ def _scopes(written: str) -> Iterable[str]:
 
 
 def _ordinals(written: str) -> frozenset[int]:
-    """None of what the operator cannot have written: people can write a million in eight letters."""
+    """Parse ordinal ranges. Return an empty set if they are invalid: eight characters can name a million replicas."""
     try:
         return numbers(written, MOST_WORKERS)
     except ValueError:
@@ -253,21 +263,21 @@ def _ordinals(written: str) -> frozenset[int]:
 
 
 def backoff(times: int, first: float, longest: float) -> float:
-    """Exponential backoff: seconds to wait after so many failures in a row, however many."""
-    doublings = min(times - 1, math.ceil(math.log2(longest / first)))  # no float holds 2 ** 1024
+    """Return the exponential backoff in seconds after `times` consecutive failures, for any `times`."""
+    doublings = min(times - 1, math.ceil(math.log2(longest / first)))  # 2 ** 1024 overflows a float.
     return min(longest, first * 2.0**doublings)
 
 
 def whole(time: float) -> int:
-    """A time as the status keeps it: whole seconds, rounded up so that waits are never cut short."""
+    """Round a time up to whole seconds, as the status stores it, so that waits are never cut short."""
     return math.ceil(time)
 
 
 def text(time: float) -> str:
-    """A time as Kubernetes writes it, in whole seconds."""
+    """Format a time as a Kubernetes timestamp in whole seconds."""
     return datetime.fromtimestamp(whole(time), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def exact(time: float) -> str:
-    """A time with its milliseconds."""
+    """Format a time as a timestamp with milliseconds."""
     return datetime.fromtimestamp(time, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

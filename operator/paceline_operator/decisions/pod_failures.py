@@ -1,4 +1,4 @@
-"""Why a pod failed: one row for each kind, in the order in which they are tried. Pure."""
+"""Classify why a pod failed. The cases are tried in the order in which they appear. Pure."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,20 +7,21 @@ from paceline_core.launch import Role
 from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
+# Paceline errors that recur in every attempt. StoreRefused is not one, because credentials may become valid again.
 PERMANENT = (
     "ModelMismatch",
     "UsageError",
     "LaunchError",
     "WeightsDiffer",
     "NotFinite",
-)  # Paceline's errors that come again with every attempt; not StoreRefused, for credentials may come back
-QUARANTINED = "WorkerQuarantined"  # Paceline's error that says that this worker alone was at fault
-BATCH_NEEDED = "BatchNeeded"  # Paceline's error of a script that does without no batch in epochs that pass
-PLACE_TAKEN = "PlaceTaken"  # Paceline's error that says that the others have gone on without this worker
-STOPPED = "ProcessStopped"  # what the first process of a pod says of one that it has ended
-FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # why containerd and the kubelet say it ended, after a reboot
-ABORTED = 134  # by SIGABRT, as NCCL ends a worker when another is lost
-# Kinds of failures, for counting; every other reason is a crash.
+)
+QUARANTINED = "WorkerQuarantined"  # Paceline error: only this worker was at fault.
+BATCH_NEEDED = "BatchNeeded"  # Paceline error: the script needs a batch even in the epochs that a resume skips.
+PLACE_TAKEN = "PlaceTaken"  # Paceline error: the others have continued without this worker.
+STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
+FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
+ABORTED = 134  # SIGABRT, with which NCCL ends a worker when another is lost.
+# Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
     "OutOfMemory": "oom",
     **dict.fromkeys((EVICTED, "OutOfStorage"), "evicted"),
@@ -36,18 +37,18 @@ KINDS = {
 
 @dataclass(frozen=True)
 class FailureCause:
-    """Why one pod failed. `victim`: it failed because another did."""
+    """The cause of one pod's failure. A `victim` failed only because another pod did."""
 
     reason: str
     message: str
     counted: bool = True
     victim: bool = False
     permanent: bool = False
-    said: bool = False  # its program ended by itself, and said why
+    said: bool = False  # The program exited by itself and reported why.
 
 
 def cause(pod: Pod) -> FailureCause | None:
-    """Why this pod failed or is being taken away; None while it is well."""
+    """Return why this pod failed or is terminating, or None if it is healthy."""
     if pod.stopped and pod.disruption is not None:
         return FailureCause(pod.disruption.reason, f"{pod.replica}: {pod.disruption.message}", counted=False)
     if pod.phase != "Failed":
@@ -62,27 +63,28 @@ def cause(pod: Pod) -> FailureCause | None:
 
 
 def _exited(pod: Pod, end: End) -> FailureCause:
-    who = f"{pod.replica}'s init container {end.container}" if end.container else pod.replica
+    source = f"{pod.replica}'s init container {end.container}" if end.container else pod.replica
     if end.reason == "OOMKilled":
         return FailureCause(
             "OutOfMemory",
-            f"{who} used more memory than the limit of its container and was killed: raise "
+            f"{source} used more memory than the limit of its container and was killed: raise "
             "resources.limits.memory, or make the batch smaller",
         )
     if end.reason in ("StartError", "ContainerCannotRun"):
-        return FailureCause("StartError", f"{who} could not be started: {end.message[-SHOWN:]}")
+        return FailureCause("StartError", f"{source} could not be started: {end.message[-SHOWN:]}")
     if pod.stopped:
         return _deleted(pod)
     if end.reason in FORGOTTEN:
-        return FailureCause("NodeLost", f"{who}: its node was started anew, or lost sight of it", counted=False)
+        return FailureCause("NodeLost", f"{source}: its node was started anew, or lost sight of it", counted=False)
     if end.container:
-        said = f": {end.message[-SHOWN:].strip()}" if end.message else ""
-        return FailureCause("InitContainerFailed", f"{who} ended with exit code {end.code}{said}")
+        detail = f": {end.message[-SHOWN:].strip()}" if end.message else ""
+        return FailureCause("InitContainerFailed", f"{source} ended with exit code {end.code}{detail}")
     if "kind" in end.details:
-        kind, message = str(end.details["kind"]), " ".join(str(end.details.get("message", "")).split())[:SHOWN]
+        kind = str(end.details["kind"])
+        message = " ".join(str(end.details.get("message", "")).split())[:SHOWN]
         if kind in (QUARANTINED, BATCH_NEEDED):
-            said = message if kind == QUARANTINED else f"{pod.replica}: {message}"
-            return FailureCause(kind, said, counted=kind == QUARANTINED)
+            detail = message if kind == QUARANTINED else f"{pod.replica}: {message}"
+            return FailureCause(kind, detail, counted=kind == QUARANTINED)
         if kind == PLACE_TAKEN:
             why = "it was cut off for so long that the others have gone on without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted=False)
@@ -101,16 +103,16 @@ def _deleted(pod: Pod) -> FailureCause:
 
 
 def kind(reason: str) -> str:
-    """oom, evicted, preempted, deleted, node, image, quarantine, batch or crash."""
+    """Return the failure kind: oom, evicted, preempted, deleted, node, image, quarantine, batch or crash."""
     return KINDS.get(reason, "crash")
 
 
 def root_cause(causes: Sequence[tuple[Pod, FailureCause]]) -> tuple[Pod, FailureCause]:
-    """The first that is nobody's victim: what the cluster did, to a server above all, then what ended earliest."""
+    """Return the root cause. Prefer non-victims, then disruptions (a server's first), then the earliest exit."""
 
-    def order(found: tuple[Pod, FailureCause]) -> tuple[bool, bool, bool, float, str]:
-        pod, why = found
-        server_taken = pod.role is Role.SERVER and not why.counted
-        return why.victim, why.counted, not server_taken, pod.noticed or float("inf"), pod.name
+    def order(failure: tuple[Pod, FailureCause]) -> tuple[bool, bool, bool, float, str]:
+        pod, pod_cause = failure
+        server_taken = pod.role is Role.SERVER and not pod_cause.counted
+        return pod_cause.victim, pod_cause.counted, not server_taken, pod.noticed or float("inf"), pod.name
 
     return min(causes, key=order)

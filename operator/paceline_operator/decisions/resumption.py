@@ -1,4 +1,4 @@
-"""Going on from checkpoints: which attempts do, what is known of the newest one, and what is said about it. Pure."""
+"""Resuming from checkpoints: which attempts resume, and what the status says about the newest checkpoint. Pure."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,45 +15,45 @@ Object = dict[str, Any]
 ANEW = "Everything begins anew"
 
 
-def resumes(it: Observed) -> bool:
-    """Whether the pods of this attempt go on from the newest checkpoint in the training's folder, if there is one.
+def resumes(observed: Observed) -> bool:
+    """Return True if this attempt resumes from the newest checkpoint in the training's folder, if there is one.
 
-    With `resume: Never` servers refuse to begin beside checkpoints of others. So once all workers have joined, what is
-    in the folder is the training's own, and before that it may not be.
+    With `resume: Never`, servers refuse to start beside another training's checkpoints. The folder's contents are
+    therefore known to be this training's own only after all workers have joined once.
     """
-    asked = it.spec.checkpoint
-    return asked is not None and (asked.resume is Resume.AUTO or it.state.trained)
+    policy = observed.spec.checkpoint
+    return policy is not None and (policy.resume is Resume.AUTO or observed.state.trained)
 
 
-def rehearses(it: Observed) -> bool:
-    """Whether the script has shown that it needs a batch of each epoch, also of those that pass."""
-    return pod_failures.kind(pod_failures.BATCH_NEEDED) in it.state.restarts_by_reason.get(Role.WORKER, {})
+def rehearses(observed: Observed) -> bool:
+    """Return True if the script has shown that it needs a batch in every epoch, even those that a resume skips."""
+    return pod_failures.kind(pod_failures.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})
 
 
-def report(it: Observed, progress: TrainingProgress | None) -> CheckpointTold | None:
+def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointTold | None:
     """Return what the training reports about its checkpoints, or left in its termination message."""
-    return progress.checkpoint if progress else training_answer.checkpoint_at_failure(it.current)
+    return progress.checkpoint if progress else training_answer.checkpoint_at_failure(observed.current)
 
 
-def figures(it: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> Object:
-    """The part of the status about checkpoints; what is not known now stays as it was, also in a new attempt."""
-    if it.spec.checkpoint is None:
+def figures(observed: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> Object:
+    """Return the checkpoint part of the status. Without a report it keeps its values, even across attempts."""
+    if observed.spec.checkpoint is None:
         return {}
-    told = report(it, progress)
-    if told is None:
+    reported = report(observed, progress)
+    if reported is None:
         return {"checkpoint": before["checkpoint"]} if "checkpoint" in before else {}
-    found = {
-        "step": told.step,
-        "time": None if told.time is None else text(told.time),
-        "updatesSince": told.updates_since,
-        "failedSaves": told.failed,
-        "resumedFrom": told.resumed_from,
+    fields = {
+        "step": reported.step,
+        "time": None if reported.time is None else text(reported.time),
+        "updatesSince": reported.updates_since,
+        "failedSaves": reported.failed,
+        "resumedFrom": reported.resumed_from,
     }
-    return {"checkpoint": {name: value for name, value in found.items() if value is not None}}
+    return {"checkpoint": {name: value for name, value in fields.items() if value is not None}}
 
 
 def next_attempt(spec: TrainingSpec, status: Mapping[str, Any]) -> str:
-    """Where the next attempt begins, as a sentence without its end."""
+    """Describe where the next attempt starts, as a sentence without a full stop."""
     if spec.checkpoint is None:
         return ANEW
     known = status.get("checkpoint")
@@ -65,13 +65,13 @@ def next_attempt(spec: TrainingSpec, status: Mapping[str, Any]) -> str:
 
 
 def after_suspension(status: Mapping[str, Any]) -> str:
-    """What is added to the words about a suspension."""
+    """Return the note on the checkpoint to append to a suspended training's message."""
     step = status.get("checkpoint", {}).get("step")
     return "" if step is None else f", which goes on from the checkpoint of step {step}"
 
 
 def this_attempt(status: Mapping[str, Any]) -> str:
-    """What is added to the words about a training that trains."""
+    """Return the note on the checkpoint to append to a running training's message."""
     step = status.get("checkpoint", {}).get("resumedFrom")
     return "" if step is None else f"; this attempt went on from the checkpoint of step {step}"
 

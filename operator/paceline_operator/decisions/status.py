@@ -1,4 +1,4 @@
-"""The status that people read: phase, conditions and figures. Pure."""
+"""Build the user-facing status: phase, conditions and figures. Pure."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,8 +16,10 @@ from paceline_operator.decisions.persisted_state import PersistedState, text, wh
 from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
 
 Object = dict[str, Any]
-Fact = tuple[bool, str, str]  # whether a condition holds, reason, message
-STRAGGLING, ADVICE, QUARANTINED = "Straggling", "Advice", "Quarantined"
+Fact = tuple[bool, str, str]  # (condition is true, reason, message)
+STRAGGLING = "Straggling"
+ADVICE = "Advice"
+QUARANTINED = "Quarantined"
 CONDITIONS = (
     "Ready",
     "Progressing",
@@ -38,7 +40,7 @@ BECAUSE = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "send
 
 
 def status(
-    it: Observed,
+    observed: Observed,
     decision: Decision,
     progress: TrainingProgress | None,
     warnings: Mapping[str, Trouble],
@@ -46,10 +48,11 @@ def status(
     refusal: Trouble | None = None,
     volume_warning: str | None = None,
 ) -> Object:
-    """The whole new status; `refusal`: why a pod that is missing is not made."""
-    saved = resumption.figures(it, progress, before)
-    asked, it = it.spec.workers.replicas, it.as_begun
-    current = current_phase(it, decision, asked, progress, warnings, {**before, **saved})
+    """Return the complete new status. `refusal` is why a missing pod could not be created."""
+    saved = resumption.figures(observed, progress, before)
+    desired_workers = observed.spec.workers.replicas
+    observed = observed.as_begun
+    current = current_phase(observed, decision, desired_workers, progress, warnings, {**before, **saved})
     if refusal is not None:
         current = replace(current, reason=refusal.reason, message=refusal.message)
     facts = {
@@ -58,29 +61,30 @@ def status(
         ADVICE: _advice(decision.state, progress, before),
         QUARANTINED: _quarantined(decision.state),
     }
-    if it.spec.checkpoint is not None:
-        report = resumption.report(it, progress)
+    if observed.spec.checkpoint is not None:
+        report = resumption.report(observed, progress)
         facts[checkpoint_condition.TYPE] = checkpoint_condition.decide(report, before, volume_warning)
     return {
-        "observedGeneration": it.generation,
+        "observedGeneration": observed.generation,
         "phase": current.phase,
         "reason": current.reason,
         "message": current.message,
-        "device": "gpu" if it.spec.workers.has_devices else "cpu",
-        "observability": {"level": str(metric_series.level(it.spec)), "reason": metric_series.why(it.spec)},
+        "device": "gpu" if observed.spec.workers.has_devices else "cpu",
+        "observability": {"level": str(metric_series.level(observed.spec)), "reason": metric_series.why(observed.spec)},
         **decision.state.to_status(),
-        **_figures(it, progress, before),
+        **_figures(observed, progress, before),
         **saved,
-        **_goodput(it, decision.state, asked, progress, before),
-        "conditions": _conditions(facts, before.get("conditions", ()), it.generation, it.now),
+        **_goodput(observed, decision.state, desired_workers, progress, before),
+        "conditions": _conditions(facts, before.get("conditions", ()), observed.generation, observed.now),
     }
 
 
 def refused(
     generation: int, now: float, before: Object, reason: str, problems: Sequence[str], phase: str = "Failed"
 ) -> Object:
-    """The status of a training that cannot be run as it is written; one that has begun stays in its phase."""
-    message, ends = "; ".join(problems), phase == "Failed"
+    """Return the status of a training whose spec cannot be run. One that has already started keeps its phase."""
+    message = "; ".join(problems)
+    ends = phase == "Failed"
     others: dict[str, Fact] = {STRAGGLING: NOBODY_WAITS, ADVICE: NO_ADVICE, QUARANTINED: NOBODY_QUARANTINED}
     known = {c["type"]: (c["status"] == "True", c["reason"], c["message"]) for c in before.get("conditions", ())}
     if not ends:
@@ -100,21 +104,21 @@ def refused(
     }
 
 
-def _of_phase(it: CurrentPhase) -> dict[str, Fact]:
-    """The conditions that follow from it."""
+def _of_phase(current: CurrentPhase) -> dict[str, Fact]:
+    """Return the conditions that follow from the phase."""
     holds = {
-        "Ready": it.phase == "Running",
-        "Progressing": it.phase in ("Pending", "Running", "Restarting"),
-        "Suspended": it.phase == "Suspended",
-        "Succeeded": it.phase == "Succeeded",
-        "Failed": it.phase == "Failed",
-        "Finished": it.phase in ("Succeeded", "Failed"),
+        "Ready": current.phase == "Running",
+        "Progressing": current.phase in ("Pending", "Running", "Restarting"),
+        "Suspended": current.phase == "Suspended",
+        "Succeeded": current.phase == "Succeeded",
+        "Failed": current.phase == "Failed",
+        "Finished": current.phase in ("Succeeded", "Failed"),
     }
-    return {name: (value, it.reason, it.message) for name, value in holds.items()}
+    return {name: (value, current.reason, current.message) for name, value in holds.items()}
 
 
 def _straggling(state: PersistedState, progress: TrainingProgress | None, before: Object) -> Fact:
-    """Who makes the others wait."""
+    """Return the Straggling condition, which names the worker that the others wait for."""
     if state.result is not None or state.suspended or state.broken is not None:
         return NOBODY_WAITS
     if progress is None:
@@ -127,17 +131,17 @@ def _straggling(state: PersistedState, progress: TrainingProgress | None, before
 
 
 def _advice(state: PersistedState, progress: TrainingProgress | None, before: Object) -> Fact:
-    """Whether another strategy would be faster: still of use when the training is over."""
+    """Return the Advice condition, which names a faster strategy. It is kept after the training ends."""
     if progress is None or state.result is not None:
         return _as_before(ADVICE, state, before) or NO_ADVICE
-    it = progress.advice
-    if it is None:
+    advice = progress.advice
+    if advice is None:
         return NO_ADVICE
-    return True, "FasterStrategy", f"{it.strategy} would bring {it.times:.1f} times the batches a second"
+    return True, "FasterStrategy", f"{advice.strategy} would bring {advice.times:.1f} times the batches a second"
 
 
 def _as_before(name: str, state: PersistedState, before: Object) -> Fact | None:
-    """What is not known now stays as it was in the same attempt."""
+    """Return the previous value of a condition, or None if it is absent or from another attempt."""
     old = next((c for c in before.get("conditions", ()) if c["type"] == name), None)
     if old is None or state.attempt != before.get("attempt", 0):
         return None
@@ -145,78 +149,82 @@ def _as_before(name: str, state: PersistedState, before: Object) -> Fact | None:
 
 
 def _quarantined(state: PersistedState) -> Fact:
-    """The newest worker that was put in quarantine, as long as its failure is kept."""
+    """Return the Quarantined condition, which names the latest quarantined worker while its failure is on record."""
     newest = next((f for f in reversed(state.failures) if f.reason == pod_failures.QUARANTINED), None)
     return NOBODY_QUARANTINED if newest is None else (True, newest.reason, f"{text(newest.time)}: {newest.message}")
 
 
-def _waiting(it: Straggler) -> str:
-    since = f" since {datetime.fromtimestamp(it.since, UTC):%H:%M:%S} UTC" if it.since else ""
-    of_round = f" of {it.round * 1e3:.0f} ms" if it.round else ""
-    cost = f"; it costs {it.cost:.0%} of the throughput" if it.cost is not None else ""
-    lag = f"{it.share:.0%} of all waiting, {it.lag * 1e3:.0f} ms in each round{of_round}"
-    return f"{it.worker} makes the others wait{since}: {lag}{cost}{_because(it.cause)}"
+def _waiting(straggler: Straggler) -> str:
+    since = f" since {datetime.fromtimestamp(straggler.since, UTC):%H:%M:%S} UTC" if straggler.since else ""
+    of_round = f" of {straggler.round * 1e3:.0f} ms" if straggler.round else ""
+    cost = f"; it costs {straggler.cost:.0%} of the throughput" if straggler.cost is not None else ""
+    lag = f"{straggler.share:.0%} of all waiting, {straggler.lag * 1e3:.0f} ms in each round{of_round}"
+    return f"{straggler.worker} makes the others wait{since}: {lag}{cost}{_because(straggler.cause)}"
 
 
-def _alone(it: SlowWorker) -> str:
-    how = "slow and stale" if it.stale else "slow"
-    return f"{it.worker} is {how}, but nobody waits for it{_because(it.cause)}"
+def _alone(worker: SlowWorker) -> str:
+    adjective = "slow and stale" if worker.stale else "slow"
+    return f"{worker.worker} is {adjective}, but nobody waits for it{_because(worker.cause)}"
 
 
 def _because(cause: Cause | None) -> str:
     return f"; cause: {BECAUSE[cause]}" if cause else ""
 
 
-def _stage(it: Observed, state: PersistedState, asked: int, progress: TrainingProgress | None) -> Stage:
-    """What the training's time is spent on."""
+def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:
+    """Return the goodput stage that the training is in."""
     if state.result is not None or state.suspended:
         return Stage.STOPPED
-    if state.broken is not None or is_scaled(it, asked):
+    if state.broken is not None or is_scaled(observed, desired_workers):
         return Stage.RESTART
     if progress is not None and progress.training and (progress.time_spent is None or progress.time_spent.begun):
         return Stage.TRAINING
-    return Stage.STARTUP if started(it) == len(pods_of(it.spec)) else Stage.PENDING
+    return Stage.STARTUP if started(observed) == len(pods_of(observed.spec)) else Stage.PENDING
 
 
 def _goodput(
-    it: Observed, state: PersistedState, asked: int, progress: TrainingProgress | None, before: Object
+    observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None, before: Object
 ) -> Object:
-    """The ledger of productive and lost time, from the first pods until the end."""
+    """Return the goodput part of the status, which covers the time from the first pods to the end."""
     if state.start is None or (state.result is not None and "goodput" not in before):
         return {}
-    start, now = whole(state.start), it.now if state.completion is None else whole(state.completion)
+    start = whole(state.start)
+    now = observed.now if state.completion is None else whole(state.completion)
     ledger = Ledger.from_status(before["goodput"]) if "goodput" in before else Ledger(start)
-    if ledger.stage is Stage.STOPPED:  # only a resumption, with a new start, ends it
+    if ledger.stage is Stage.STOPPED:  # Only a resume, which sets a new start time, leaves this stage.
         now = max(now, start)
-    ledger = goodput.account(ledger, _stage(it, state, asked, progress), now, progress.time_spent if progress else None)
+    ledger = goodput.account(
+        ledger, _stage(observed, state, desired_workers, progress), now, progress.time_spent if progress else None
+    )
     return {"goodput": ledger.to_status()}
 
 
-def _figures(it: Observed, progress: TrainingProgress | None, before: Object) -> Object:
-    """How many there are, and how far they have come; what is not known now stays as it was."""
-    pods, workers = it.current, it.spec.workers.replicas
+def _figures(observed: Observed, progress: TrainingProgress | None, before: Object) -> Object:
+    """Return the replica counts and progress. Without a report, progress keeps its values within the attempt."""
+    pods = observed.current
+    workers = observed.spec.workers.replicas
     out: Object = {
-        "strategy": it.spec.mode,
-        "workers": _count([p for p in pods if p.is_worker], workers, it.ended_workers),
-        "servers": _count([p for p in pods if not p.is_worker], len(pods_of(it.spec)) - workers),
+        "strategy": observed.spec.mode,
+        "workers": _count([p for p in pods if p.is_worker], workers, observed.ended_workers),
+        "servers": _count([p for p in pods if not p.is_worker], len(pods_of(observed.spec)) - workers),
     }
     kept = ("step", "totalSteps", "progress", "loss", "reported", "slowestWorker", "lastStepTime")
-    fresh = it.state.attempt == before.get("attempt", 0)
+    fresh = observed.state.attempt == before.get("attempt", 0)
     if progress is None or progress.step is None:
         return out | {k: before[k] for k in kept if k in before and fresh}
     slowest = progress.straggler or progress.slow_worker
     same = fresh and progress.step == before.get("step") and "lastStepTime" in before
     total = progress.total_steps or (before.get("totalSteps") if fresh else None)
-    found: Object = {
+    reported: Object = {
         "step": progress.step,
         "totalSteps": total,
         "progress": f"{progress.step / total:.0%}" if total else None,
         "loss": progress.loss,
         "reported": dict(progress.reported or {}) or None,
         "slowestWorker": slowest.worker if slowest else None,
-        "lastStepTime": before["lastStepTime"] if same else text(it.now) if progress.training else None,
+        "lastStepTime": before["lastStepTime"] if same else text(observed.now) if progress.training else None,
     }
-    return out | {k: v for k, v in found.items() if v is not None}
+    return out | {k: v for k, v in reported.items() if v is not None}
 
 
 def _count(pods: Sequence[Pod], desired: int, ended: frozenset[int] = frozenset()) -> Object:
@@ -232,7 +240,7 @@ def _count(pods: Sequence[Pod], desired: int, ended: frozenset[int] = frozenset(
 
 
 def _conditions(facts: Mapping[str, Fact], before: Sequence[Object], generation: int, now: float) -> list[Object]:
-    """The conditions, with the time at which each last changed its status."""
+    """Return the conditions, each with the time at which its status last changed."""
     old = {c["type"]: c for c in before}
     out = []
     for name in sorted(facts, key=CONDITIONS.index):

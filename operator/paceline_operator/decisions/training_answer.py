@@ -1,7 +1,7 @@
-"""A training's answers: /status while it runs, the termination message after that. Pods are not trusted. Pure.
+"""Parse a training's reports: /status while it runs, the termination message afterwards. Pure.
 
-What is needed and wrong raises KeyError, TypeError, ValueError, AttributeError or ArithmeticError (`WRONG`), and the
-answer is not used; what is merely useful and wrong or missing is left out.
+Pods are not trusted. An invalid required field raises one of `WRONG` (KeyError, TypeError, ValueError, AttributeError
+or ArithmeticError), and the report is discarded. An invalid or missing optional field is left out.
 """
 
 import math
@@ -18,23 +18,24 @@ from paceline_core.number_ranges import numbers
 from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
 from paceline_operator.decisions.observe import Pod
 
-LOST_SECONDS = 5.0  # after which a pod that runs is not about to be seen to fail
+LOST_SECONDS = 5.0  # Once a worker has been lost this long, its running pod is not about to be reported as failed.
 WRONG = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
-REPORTED, NAME_LENGTH = 20, 100  # values that the script reported
-ERROR_LENGTH = 600  # characters of why a save failed
-MOST_DONE = 65_536  # workers that last words may name in a few letters, however many the specification claims
-NOT_FINITE = ("nan", "inf", "-inf")  # as texts: JSON has no such numbers
-GREATEST_COUNT = 2**53  # greater whole numbers are not exact in JSON
-GREATEST_SECONDS = 1e11  # of a time, or of a sum of times; the year 5138
+REPORTED = 20  # Maximum number of script-reported values.
+NAME_LENGTH = 100  # characters
+ERROR_LENGTH = 600  # characters of a save error
+MOST_DONE = 65_536  # Limit on the ranks that a termination message may name, whatever the spec claims.
+NOT_FINITE = ("nan", "inf", "-inf")  # Strings, because JSON has no such numbers.
+GREATEST_COUNT = 2**53  # Larger integers are not exact in JSON.
+GREATEST_SECONDS = 1e11  # Limit for a timestamp (the year 5138) or a sum of durations.
 
 
 @dataclass(frozen=True)
 class Straggler:
-    """The worker that makes the others wait; None: not told."""
+    """The worker that the others wait for. A field is None if it was not reported."""
 
     worker: str
-    share: float  # of all waiting
-    lag: float  # seconds in each round
+    share: float  # share of all waiting time
+    lag: float  # seconds per round
     round: float | None = None  # seconds
     cost: float | None = None  # share of the throughput
     cause: Cause | None = None
@@ -43,7 +44,7 @@ class Straggler:
 
 @dataclass(frozen=True)
 class SlowWorker:
-    """A worker that is slower than the others, which do not wait for it."""
+    """A worker that is slower than the others but does not hold them up."""
 
     worker: str
     stale: bool
@@ -52,19 +53,19 @@ class SlowWorker:
 
 @dataclass(frozen=True)
 class CheckpointTold:
-    """What is saved of a training; None: nothing is, or it is not told."""
+    """A training's report on its checkpoints. A field is None if nothing is saved or it was not reported."""
 
-    step: int | None = None  # of the newest checkpoint: updates made
+    step: int | None = None  # Number of updates in the newest checkpoint.
     time: float | None = None  # Unix time
-    updates_since: int | None = field(default=None, compare=False)  # change all the time, and alone are no news
-    failed: int = 0  # checkpoints that could not be saved, in this attempt
-    resumed_from: int | None = None  # step of the checkpoint with which the attempt began
-    error: str | None = None  # why the latest save failed; older trainers do not report it
+    updates_since: int | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
+    failed: int = 0  # Failed saves in this attempt.
+    resumed_from: int | None = None  # Step of the checkpoint that this attempt resumed from.
+    error: str | None = None  # Why the latest save failed. Older trainers do not report it.
 
 
 @dataclass(frozen=True)
 class TrainingProgress:
-    """How far a training is, and who is slow."""
+    """A training's report on its progress and slow workers."""
 
     step: int | None = None
     total_steps: int | None = None
@@ -73,21 +74,21 @@ class TrainingProgress:
     straggler: Straggler | None = None
     slow_worker: SlowWorker | None = None
     advice: Advice | None = None
-    training: bool = False  # all workers have joined
+    training: bool = False  # All workers have joined.
     checkpoint: CheckpointTold | None = None
-    time_spent: TimeSpent | None = field(default=None, compare=False)  # changes all the time, and alone is no news
-    replaceable: frozenset[int] = frozenset()  # workers in whose place another can go on where they were
-    servers_end: bool = False  # one was told to, with which everything begins anew
-    done: frozenset[int] = frozenset()  # workers whose scripts have come to their end, and all of their pods with them
-    lost: Mapping[int, int] = field(default_factory=dict)  # incarnations of workers that have been lost for some time
+    time_spent: TimeSpent | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
+    replaceable: frozenset[int] = frozenset()  # Ranks that a replacement can resume where they stopped.
+    servers_end: bool = False  # A server is terminating, which restarts the whole training.
+    done: frozenset[int] = frozenset()  # Ranks whose scripts have ended, along with the rest of their pod.
+    lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers lost for LOST_SECONDS
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any], at: float) -> "TrainingProgress":
-        """From what /status answered at some time."""
+        """Parse a /status response received at Unix time `at`."""
         workers = status["workers"]
-        # where the others go on without a lost worker, one in its place may begin anew
-        of_all = max if modes.mode(str(status.get("strategy"))).knobs.goes_on_without else min
-        step = of_all((_count(w["step"]) for w in workers if w["state"] != "lost"), default=0)
+        # If the others continue without a lost worker, its replacement may restart from step 0.
+        combine = max if modes.mode(str(status.get("strategy"))).knobs.goes_on_without else min
+        step = combine((_count(w["step"]) for w in workers if w["state"] != "lost"), default=0)
         return cls(
             step=step,
             total_steps=max((_count(w["total_steps"]) for w in workers if w["total_steps"]), default=None),
@@ -107,7 +108,7 @@ class TrainingProgress:
 
     @classmethod
     def from_summary(cls, summary: Mapping[str, Any], world_size: int) -> "TrainingProgress":
-        """From the termination message of shard 0 or the coordinator of so many worker processes."""
+        """Parse the summary in the termination message of shard 0 or the coordinator."""
         step = _count(summary["step"])
         return cls(
             step=step,
@@ -123,9 +124,9 @@ class TrainingProgress:
 
 
 def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
-    told = worker.get("lost")
-    if isinstance(told, dict) and _needed(told["seconds"], GREATEST_SECONDS) >= LOST_SECONDS:
-        yield _count(worker["worker"]), _count(told["incarnation"])
+    lost = worker.get("lost")
+    if isinstance(lost, dict) and _needed(lost["seconds"], GREATEST_SECONDS) >= LOST_SECONDS:
+        yield _count(worker["worker"]), _count(lost["incarnation"])
 
 
 def _done(written: Any, world_size: int) -> frozenset[int]:
@@ -136,39 +137,41 @@ def _done(written: Any, world_size: int) -> frozenset[int]:
 
 
 def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | None:
-    """The progress in the termination message of the shard 0 or coordinator among these pods; None without one."""
+    """Return the progress in the termination message of shard 0 or the coordinator, or None if there is none."""
     for pod in pods:
         if not pod.is_worker and pod.ordinal == 0 and pod.end and "summary" in pod.end.details:
             try:
-                found = TrainingProgress.from_summary(pod.end.details["summary"], world_size)
-                return replace(found, total_steps=None) if pod.stopped else found  # it was told to end in the middle
+                progress = TrainingProgress.from_summary(pod.end.details["summary"], world_size)
+                # A terminated training stopped midway, so its last step is not the total.
+                return replace(progress, total_steps=None) if pod.stopped else progress
             except WRONG:
                 return None
     return None
 
 
 def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointTold | None:
-    """What the shard 0 or coordinator among these pods left of checkpoints when it failed, or was told to end."""
+    """Return the checkpoint report that shard 0 or the coordinator left when it failed or was terminated."""
     details = next((p.end.details for p in pods if p.end and not p.is_worker and p.ordinal == 0), {})
     summary = details.get("summary")
     return _checkpoint((summary if isinstance(summary, Mapping) else details).get("checkpoint"))
 
 
 def not_finite(pods: Sequence[Pod]) -> list[str]:
-    """What the shard 0 or coordinator among these pods told of a loss, or of weights, that were not finite."""
+    """Return messages about a non-finite loss or weights that shard 0 or the coordinator reported."""
     summary = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     if not isinstance(summary, Mapping):
         return []
-    loss, weights = summary.get("loss_not_finite"), summary.get("weights_not_finite")
-    said = []
+    loss = summary.get("loss_not_finite")
+    weights = summary.get("weights_not_finite")
+    messages = []
     try:
         if loss is not None and loss["value"] in NOT_FINITE:
-            said.append(finiteness.of_loss(_count(loss["worker"]), _count(loss["step"]), loss["value"]))
+            messages.append(finiteness.of_loss(_count(loss["worker"]), _count(loss["step"]), loss["value"]))
     except WRONG:
-        pass  # not what Paceline writes
+        pass  # Paceline did not write this.
     if isinstance(weights, str):
-        said.append(finiteness.of_weights("".join(c for c in weights[:NAME_LENGTH] if c.isprintable())))
-    return said
+        messages.append(finiteness.of_weights("".join(c for c in weights[:NAME_LENGTH] if c.isprintable())))
+    return messages
 
 
 def _count(value: Any) -> int:
@@ -178,28 +181,28 @@ def _count(value: Any) -> int:
 
 
 def _figure(value: Any, greatest: float) -> float | None:
-    """A number from 0 on; None for anything else."""
+    """Return the value if it is a number from 0 to `greatest`, otherwise None."""
     number = isinstance(value, int | float) and not isinstance(value, bool)
     return float(value) if number and 0 <= value <= greatest else None
 
 
 def _needed(value: Any, greatest: float) -> float:
-    found = _figure(value, greatest)
-    if found is None:
+    number = _figure(value, greatest)
+    if number is None:
         raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is no number from 0 to {greatest:g}")
-    return found
+    return number
 
 
 def _mean(values: Sequence[Any]) -> float | None:
-    """The mean; None without values, or when it is not finite: JSON has no NaN."""
+    """Return the mean, or None if there are no values or it is not finite. JSON has no NaN."""
     mean = statistics.fmean(float(v) for v in values) if values else math.nan
     return mean if math.isfinite(mean) else None
 
 
 def _reported(items: Iterable[tuple[str, Any]]) -> dict[str, float]:
-    """Reported values that can be shown (None is one that is not finite); the loss has a place of its own."""
-    found = {k: float(v) for k, v in items if k != "loss" and len(k) <= NAME_LENGTH and v is not None}
-    return dict([(k, v) for k, v in found.items() if math.isfinite(v)][:REPORTED])
+    """Return the script-reported values that can be shown, except the loss. None stands for a non-finite value."""
+    values = {k: float(v) for k, v in items if k != "loss" and len(k) <= NAME_LENGTH and v is not None}
+    return dict([(k, v) for k, v in values.items() if math.isfinite(v)][:REPORTED])
 
 
 def _straggler(verdict: Mapping[str, Any] | None) -> Straggler | None:
@@ -216,27 +219,28 @@ def _straggler(verdict: Mapping[str, Any] | None) -> Straggler | None:
     )
 
 
-def _advice(told: Any) -> Advice | None:
-    """What is told of a strategy that would be faster, if it is one."""
-    if not isinstance(told, Mapping):
+def _advice(report: Any) -> Advice | None:
+    """Parse the report of a faster strategy. Return None unless it is valid and names a known strategy."""
+    if not isinstance(report, Mapping):
         return None
-    name, times = told.get("strategy"), _figure(told.get("times"), GREATEST_COUNT)
+    name = report.get("strategy")
+    times = _figure(report.get("times"), GREATEST_COUNT)
     if not isinstance(name, str) or not name.isprintable() or len(name) > NAME_LENGTH or times is None:
         return None
     return Advice(name, times) if name.partition(",")[0] in modes.MODES else None
 
 
-def _checkpoint(told: Any) -> CheckpointTold | None:
-    if not isinstance(told, Mapping):
+def _checkpoint(report: Any) -> CheckpointTold | None:
+    if not isinstance(report, Mapping):
         return None
     try:
         return CheckpointTold(
-            step=_count_or_none(told.get("step")),
-            time=_figure(told.get("time"), GREATEST_SECONDS),
-            updates_since=_count_or_none(told.get("updates_since")),
-            failed=_count(told.get("failed", 0)),
-            resumed_from=_count_or_none(told.get("resumed_from")),
-            error=_error(told.get("error")),
+            step=_count_or_none(report.get("step")),
+            time=_figure(report.get("time"), GREATEST_SECONDS),
+            updates_since=_count_or_none(report.get("updates_since")),
+            failed=_count(report.get("failed", 0)),
+            resumed_from=_count_or_none(report.get("resumed_from")),
+            error=_error(report.get("error")),
         )
     except WRONG:
         return None
@@ -251,12 +255,12 @@ def _count_or_none(value: Any) -> int | None:
 
 
 def _slow_worker(workers: Sequence[Mapping[str, Any]]) -> SlowWorker | None:
-    """The slowest of those that are called slow."""
-    named = [w for w in workers if isinstance(w.get("verdicts"), list) and "slow" in w["verdicts"]]
-    if not named:
+    """Return the slowest of the workers that are marked as slow."""
+    slow = [w for w in workers if isinstance(w.get("verdicts"), list) and "slow" in w["verdicts"]]
+    if not slow:
         return None
-    found = max(named, key=lambda w: _figure(w.get("step_seconds"), GREATEST_SECONDS) or 0.0)
-    return SlowWorker(_name(found["worker"]), "stale" in found["verdicts"], _cause(found.get("cause")))
+    slowest = max(slow, key=lambda w: _figure(w.get("step_seconds"), GREATEST_SECONDS) or 0.0)
+    return SlowWorker(_name(slowest["worker"]), "stale" in slowest["verdicts"], _cause(slowest.get("cause")))
 
 
 def _name(worker: Any) -> str:
@@ -268,12 +272,12 @@ def _cause(cause: Any) -> Cause | None:
 
 
 def _spent(goodput: Any) -> dict[str, float] | None:
-    """Seconds by reason since all workers train; what was before, the operator sees for itself."""
+    """Return the seconds by reason since all workers began training. The operator measures earlier time itself."""
     if not isinstance(goodput, dict) or not isinstance(goodput.get("lost"), dict):
         return None
-    told: dict[str, Any] = {str(reason): goodput["lost"].get(reason, 0.0) for reason in Loss}
-    told[PRODUCTIVE] = goodput.get("productive")
-    found = {reason: _figure(value, GREATEST_SECONDS) for reason, value in told.items()}
-    if None in found.values():
+    reported: dict[str, Any] = {str(reason): goodput["lost"].get(reason, 0.0) for reason in Loss}
+    reported[PRODUCTIVE] = goodput.get("productive")
+    seconds = {reason: _figure(value, GREATEST_SECONDS) for reason, value in reported.items()}
+    if None in seconds.values():
         return None
-    return {r: round(v, 3) for r, v in found.items() if v and r not in (Loss.PENDING, Loss.STARTUP)}
+    return {r: round(v, 3) for r, v in seconds.items() if v and r not in (Loss.PENDING, Loss.STARTUP)}
