@@ -1,1 +1,1 @@
-"""The CustomResourceDefinition, generated from the specification."""
+"""The CRD, generated from the training spec's models."""

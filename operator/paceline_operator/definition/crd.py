@@ -1,4 +1,4 @@
-"""Writes the CustomResourceDefinition from the models, so that `kubectl apply` refuses what `paceline run` refuses."""
+"""Generate the CRD from the models, so that `kubectl apply` rejects what `paceline run` rejects."""
 
 import argparse
 import sys
@@ -34,7 +34,7 @@ COLUMNS = [
 
 
 def crd() -> dict[str, Any]:
-    """The definition as plain data."""
+    """Return the CRD as plain data."""
     version = {
         "name": labels.VERSION,
         "served": True,
@@ -70,7 +70,7 @@ def crd() -> dict[str, Any]:
 
 
 def schema() -> Schema:
-    """The structural schema of the resource."""
+    """Return the resource's structural schema."""
     raw = TrainingSpec.model_json_schema(by_alias=True, mode="validation")
     spec = _structural(raw, raw["$defs"])
     spec["description"] = "What to train, and how."
@@ -91,7 +91,7 @@ def schema() -> Schema:
 
 
 def _structural(node: Schema, definitions: Schema) -> Schema:
-    """A JSON schema of pydantic as Kubernetes takes it: references inlined, no null, enums for constants."""
+    """Convert a pydantic JSON schema to a structural one: inline references, drop null, turn constants into enums."""
     if "$ref" in node:
         name = node["$ref"].rpartition("/")[2]
         inlined = _structural(definitions[name], definitions)
@@ -105,7 +105,8 @@ def _structural(node: Schema, definitions: Schema) -> Schema:
         out["enum"] = [out.pop("const")]
     for old, new in (("exclusiveMinimum", "minimum"), ("exclusiveMaximum", "maximum")):
         if old in out:
-            out[new], out[old] = out[old], True
+            out[new] = out[old]
+            out[old] = True
     if "properties" in node:
         out["properties"] = {k: _structural(v, definitions) for k, v in node["properties"].items()}
     elif node.get("type") == "object":
@@ -118,10 +119,12 @@ def _structural(node: Schema, definitions: Schema) -> Schema:
 def _union(kinds: list[Schema], node: Schema, definitions: Schema) -> Schema:
     if len(kinds) == 1:
         return _structural(kinds[0], definitions) | _described(node)
-    # the one union there is: a number, or Auto
+    # The only such union is an integer or Auto.
     number = next(k for k in kinds if k["type"] == "integer")
     words = [str(k.get("const")) for k in kinds if "const" in k]
-    low, high, named = number["minimum"], number["maximum"], ", ".join(words)
+    low = number["minimum"]
+    high = number["maximum"]
+    named = ", ".join(words)
     fits = f"int(self) >= {low} && int(self) <= {high}"
     is_word = " || ".join(f"string(self) == '{w}'" for w in words)
     return {
@@ -141,12 +144,12 @@ def _described(node: Schema) -> Schema:
 
 
 def text() -> str:
-    """The definition as YAML."""
+    """Return the CRD as YAML."""
     return HEADER + yaml.safe_dump(crd(), sort_keys=False, width=120)
 
 
 def chart_text() -> str:
-    """The chart's copy: a template, so that it is upgraded and can be kept."""
+    """Return the Helm chart's copy of the CRD. As a template, it is upgraded and can be kept on uninstall."""
     body = text().replace(
         f"  name: {labels.PLURAL}.{labels.GROUP}\n",
         f"  name: {labels.PLURAL}.{labels.GROUP}\n"
@@ -157,7 +160,7 @@ def chart_text() -> str:
 
 
 def main() -> int:
-    """Write both files, or with --check say which is out of date."""
+    """Write both CRD files or, with --check, report which are out of date."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing; 1 if a file is out of date")
     check = parser.parse_args().check

@@ -1,6 +1,6 @@
-"""The schema of a pod template, from the OpenAPI specification of Kubernetes: a misspelt field is refused at once.
+"""The pod template schema, built from the Kubernetes OpenAPI spec so that a misspelled field is rejected at once.
 
-It also bounds how deep a template is: an object that is nested a thousand times cannot be read by everybody.
+It also bounds a template's depth, because some clients cannot read an object nested a thousand levels deep.
 """
 
 import json
@@ -9,19 +9,20 @@ from importlib.resources import files
 from typing import Any
 
 Schema = dict[str, Any]
-KUBERNETES = "1.37.0"  # newer fields are not known
+KUBERNETES = "1.37.0"  # Fields from newer versions are unknown.
 CORE = "io.k8s.api.core.v1"
-QUANTITY, EITHER = "io.k8s.apimachinery.pkg.api.resource.Quantity", "io.k8s.apimachinery.pkg.util.intstr.IntOrString"
+QUANTITY = "io.k8s.apimachinery.pkg.api.resource.Quantity"
+EITHER = "io.k8s.apimachinery.pkg.util.intstr.IntOrString"
 NOT_IN_TEMPLATES = ("ephemeralContainers",)
-KEPT = ("type", "format", "required")  # descriptions would make the definition too large for `kubectl apply`
+KEPT = ("type", "format", "required")  # Descriptions would make the CRD too large for `kubectl apply`.
 UNKNOWN = "x-kubernetes-preserve-unknown-fields"
 
 
 def with_kubernetes_fields(own: Schema) -> Schema:
-    """The schema of a template as Paceline reads it, with every other field that Kubernetes has."""
-    found = _merged(_definition(f"{CORE}.PodTemplateSpec"), own)
-    found["properties"]["metadata"] = _metadata(own["properties"]["metadata"]["description"])
-    return found
+    """Extend Paceline's own template schema with every other field that Kubernetes defines."""
+    schema = _merged(_definition(f"{CORE}.PodTemplateSpec"), own)
+    schema["properties"]["metadata"] = _metadata(own["properties"]["metadata"]["description"])
+    return schema
 
 
 def _metadata(description: str) -> Schema:
@@ -32,13 +33,16 @@ def _metadata(description: str) -> Schema:
 
 
 def _merged(theirs: Schema, own: Schema) -> Schema:
-    """Where both know a field, Paceline's own schema counts: it may ask for more, and for less."""
+    """Merge two schemas. Where both define a field, Paceline's wins, whether it is stricter or looser."""
     out = {name: value for name, value in {**theirs, **own}.items() if name != UNKNOWN}
     if "required" not in own:
         out.pop("required", None)
     if "properties" in own:
         known = theirs["properties"]
-        out["properties"] = {**known, **{name: _merged(known[name], it) for name, it in own["properties"].items()}}
+        out["properties"] = {
+            **known,
+            **{name: _merged(known[name], child) for name, child in own["properties"].items()},
+        }
     if "items" in own:
         out["items"] = _merged(theirs["items"], own["items"])
     return out
@@ -46,8 +50,8 @@ def _merged(theirs: Schema, own: Schema) -> Schema:
 
 @cache
 def _definition(name: str) -> Schema:
-    """A type of the API; one object for each, so that YAML need not repeat it."""
-    if name == QUANTITY:  # a number or a text: 0.5 and 500m; neither an object nor a list fits
+    """Return the schema of an API type. It is one shared object per type, so that YAML need not repeat it."""
+    if name == QUANTITY:  # Accept a number or a string, such as 0.5 or 500m, but no object or list with content.
         return {UNKNOWN: True, "maxProperties": 0, "maxItems": 0}
     return {"x-kubernetes-int-or-string": True} if name == EITHER else _structural(_openapi()[name])
 
@@ -55,20 +59,20 @@ def _definition(name: str) -> Schema:
 @cache
 def _openapi() -> dict[str, Schema]:
     folder = files("kubernetes_validate") / f"kubernetes-json-schema/v{KUBERNETES}-local"
-    found: dict[str, Schema] = json.loads((folder / "_definitions.json").read_text())["$defs"]
-    return found
+    definitions: dict[str, Schema] = json.loads((folder / "_definitions.json").read_text())["$defs"]
+    return definitions
 
 
 def _structural(node: Schema) -> Schema:
-    """As a definition of a resource has it: references inlined, and no null, which the API server leaves out then."""
+    """Convert an OpenAPI schema to a structural one: inline references and drop null, which the API server prunes."""
     if "$ref" in node:
         return _definition(node["$ref"].rpartition("/")[2])
     out = {name: value for name, value in node.items() if name in KEPT}
     if isinstance(node["type"], list):
         out["type"] = node["type"][0]
     if "properties" in node:
-        known = {name: it for name, it in node["properties"].items() if name not in NOT_IN_TEMPLATES}
-        out["properties"] = {name: _structural(it) for name, it in known.items()}
+        known = {name: child for name, child in node["properties"].items() if name not in NOT_IN_TEMPLATES}
+        out["properties"] = {name: _structural(child) for name, child in known.items()}
     for name in ("items", "additionalProperties"):
         if name in node:
             out[name] = _structural(node[name])

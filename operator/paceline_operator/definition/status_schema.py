@@ -1,4 +1,4 @@
-"""The schema of a training's status, for its definition."""
+"""The schema of a training's status, for the CRD."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ RANGES = "[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*"
 
 
 def status() -> Schema:
-    """The schema of what the operator writes."""
+    """Return the schema of the status that the operator writes."""
     return _object(
         "Written by the operator.",
         **_state(),
@@ -148,9 +148,9 @@ def _persisted_state() -> dict[str, Schema]:
     }
 
 
-def _count(what: str) -> Schema:
+def _count(description: str) -> Schema:
     return _object(
-        what,
+        description,
         desired=_of("integer", "How many there should be."),
         ready=_of("integer", "How many run and are ready."),
         succeeded=_of("integer", "How many have ended well."),
@@ -159,8 +159,8 @@ def _count(what: str) -> Schema:
     )
 
 
-def _time(what: str) -> Schema:
-    return _of("string", what, format="date-time")
+def _time(description: str) -> Schema:
+    return _of("string", description, format="date-time")
 
 
 def _object(description: str, **properties: Schema) -> Schema:
@@ -168,7 +168,7 @@ def _object(description: str, **properties: Schema) -> Schema:
 
 
 def _whole(description: str, **properties: Schema) -> Schema:
-    """An object that has all of these: people can edit a status, and the operator reads it again."""
+    """Return an object schema with all properties required: users can edit a status, and the operator reads it back."""
     return {**_object(description, **properties), "required": [*properties]}
 
 

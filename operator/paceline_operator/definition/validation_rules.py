@@ -1,4 +1,4 @@
-"""The validation rules of the CustomResourceDefinition, in CEL: what concerns more than one field, or a change."""
+"""The CRD's CEL validation rules: constraints that span several fields or restrict updates."""
 
 from collections.abc import Sequence
 
@@ -32,7 +32,7 @@ SPEC_RULES = [
     ),
 ]
 FIXED = ("topology", *MEMBERS.values(), "gradients", "checkpoint", "observability", "security")
-FIXED_OF_WORKERS = [it.alias or name for name, it in Workers.model_fields.items() if name != "replicas"]
+FIXED_OF_WORKERS = [field.alias or name for name, field in Workers.model_fields.items() if name != "replicas"]
 CHECKPOINT_RULES = [
     {"rule": "has(self.everySteps) || has(self.everySeconds)", "message": SAYS_NOT_WHEN},
     {
@@ -45,32 +45,34 @@ CHECKPOINT_RULES = [
 STRATEGY = f"(has(self.strategy) ? self.strategy : '{DEFAULT.name}')"
 SERVER_RULES = [
     {
-        "rule": f"!has(self.{it.field}) || {STRATEGY} == '{it.name}'",
-        "message": f"`{it.field}` is set but strategy is another: remove it, or set strategy: {it.name}",
-        "messageExpression": f"'`{it.field}` is set but strategy is ' + {STRATEGY} + "
-        f"': remove it, or set strategy: {it.name}'",
+        "rule": f"!has(self.{strategy.field}) || {STRATEGY} == '{strategy.name}'",
+        "message": f"`{strategy.field}` is set but strategy is another: remove it, or set strategy: {strategy.name}",
+        "messageExpression": f"'`{strategy.field}` is set but strategy is ' + {STRATEGY} + "
+        f"': remove it, or set strategy: {strategy.name}'",
     }
-    for it in STRATEGIES.values()
-    if it.settings is not None
+    for strategy in STRATEGIES.values()
+    if strategy.settings is not None
 ]
 OF_SERVERS = f"has(self.{SERVERS_FIELD}) && has(self.{SERVERS_FIELD}.strategy) ? self.{SERVERS_FIELD}.strategy"
-REPLACING = modes.names(lambda it: it.knobs.replaced_where_it_was)  # these may be told to go on without a worker
-HOLDING = modes.names(lambda it: it.knobs.replaced_where_it_was and not it.ring)  # of these servers hold the weights
+# Modes that can be configured to continue without a worker.
+REPLACING = modes.names(lambda mode: mode.knobs.replaced_where_it_was)
+# Those of the modes above in which servers hold the weights.
+HOLDING = modes.names(lambda mode: mode.knobs.replaced_where_it_was and not mode.ring)
 BACKUPS = f"self.{SERVERS_FIELD}.{BACKUP_WORKERS.field}"
 REPLICAS = "(has({0}.replicas) ? {0}.replicas : 1)"
 
 
 def _mode_is_in(names: Sequence[str]) -> str:
-    """Whether the way to update is one of these, as an expression of CEL about the specification."""
+    """Return a CEL expression on the spec that is true if the training's mode is one of `names`."""
     chosen = f"({OF_SERVERS} : '{DEFAULT.name}') in {list(names)}"
-    each = {it: str(it in names).lower() if is_ring(it) else chosen for it in Topology}
-    return " || ".join(f"self.topology == '{it}' && {holds}" for it, holds in each.items())
+    conditions = {topology: str(topology in names).lower() if is_ring(topology) else chosen for topology in Topology}
+    return " || ".join(f"self.topology == '{topology}' && {condition}" for topology, condition in conditions.items())
 
 
 MANAGED_BY = (
     f"(has({{0}}.runPolicy) && has({{0}}.runPolicy.managedBy) ? {{0}}.runPolicy.managedBy : '{labels.MANAGER}')"
 )
-MANAGER_RULE = {  # as of a Job: pods that run would have nobody to look after them, or two
+MANAGER_RULE = {  # Immutable as in a Job: running pods would otherwise have no controller, or two.
     "rule": f"{MANAGED_BY.format('self')} == {MANAGED_BY.format('oldSelf')}",
     "message": "`runPolicy.managedBy` cannot be changed: delete the training and create it anew",
 }
@@ -89,7 +91,7 @@ SCALING_RULES = [
     },
     {
         "rule": f"!has(self.workers.minReplicas) || (has(self.checkpoint) && ({_mode_is_in(REPLACING)}))",
-        "message": f"`workers.minReplicas` has a meaning in {modes.either(lambda it: it.name in REPLACING)} with "
+        "message": f"`workers.minReplicas` has a meaning in {modes.either(lambda mode: mode.name in REPLACING)} with "
         "`checkpoint` alone: leave it out",
     },
 ]
@@ -99,7 +101,7 @@ REPLICATION_RULES = [
     {
         "rule": f"{NOT_REPLICATED} || (has(self.checkpoint) && {REPLICAS.format(SERVERS)} >= {LEAST_REPLICATED} && "
         f"!has(self.workers.minReplicas) && ({_mode_is_in(HOLDING)}))",
-        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda it: it.name in HOLDING)}, `checkpoint`, "
+        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, `checkpoint`, "
         f"{LEAST_REPLICATED} servers at least and no `workers.minReplicas`: change these, or leave it out",
     },
     {
@@ -136,7 +138,7 @@ TEMPLATE_RULES = [
 
 
 def add_to(spec: Schema) -> None:
-    """Write them into the schema of the specification."""
+    """Add the rules to the spec's schema."""
     fixed = map(_unchanged, (*FIXED, *(f"workers.{name}" for name in FIXED_OF_WORKERS)))
     spec["x-kubernetes-validations"] = [*SPEC_RULES, *fixed, *SCALING_RULES, *REPLICATION_RULES, MANAGER_RULE]
     properties = spec["properties"]
