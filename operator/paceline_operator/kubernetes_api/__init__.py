@@ -1,1 +1,1 @@
-"""The calls to the API server and to pods: lists, watches, writes, the Lease."""
+"""Calls to the API server and to pods: lists, watches, writes and the Lease."""

@@ -1,75 +1,77 @@
-"""What the API server answers when it does not do what it was asked, and what that means for a training."""
+"""API server errors and what they mean for a training."""
 
 import json
 
 import aiohttp
 
-BAD_REQUEST, NOT_FOUND, CONFLICT, GONE, INVALID, TOO_MANY, INTERNAL, UNAVAILABLE = (
-    400,
-    404,
-    409,
-    410,
-    422,
-    429,
-    500,
-    503,
-)
-BUSY, SERVER_BUSY = (TOO_MANY, UNAVAILABLE), "ApiServerBusy"  # the latter for programs
-DENIED = (" denied the request", " denied request: ")  # by an admission webhook; by an admission policy
+BAD_REQUEST = 400
+NOT_FOUND = 404
+CONFLICT = 409
+GONE = 410
+INVALID = 422
+TOO_MANY = 429
+INTERNAL = 500
+UNAVAILABLE = 503
+BUSY = (TOO_MANY, UNAVAILABLE)
+SERVER_BUSY = "ApiServerBusy"  # A status reason.
+DENIED = (" denied the request", " denied request: ")  # (admission webhook, admission policy)
 
 
 class CallFailed(Exception):
-    """The API server answered with an error; `code` is that of HTTP, `reason` that of Kubernetes."""
+    """An error response from the API server, with its HTTP `code` and Kubernetes `reason`."""
 
     def __init__(self, code: int, message: str, reason: str = "") -> None:
         super().__init__(f"{code}: {message}")
-        self.code, self.message, self.reason = code, message, reason
+        self.code = code
+        self.message = message
+        self.reason = reason
 
     @property
     def denied(self) -> bool:
-        """Whether somebody's admission policy or webhook did it, with whatever code they chose."""
+        """Return True if an admission policy or webhook denied the request, whatever code it chose."""
         return any(words in self.message for words in DENIED)
 
     @property
     def is_the_servers(self) -> bool:
-        """Whether the API server is busy or not well, and nothing is wrong with what it was asked."""
+        """Return True if the API server is busy or unhealthy and the request itself is fine."""
         return (self.code == TOO_MANY or self.code >= INTERNAL) and "webhook" not in self.message and not self.denied
 
 
-# Of an API server that restarts, is busy, or cannot be reached.
+# Errors from an API server that is restarting, busy or unreachable.
 TEMPORARY_ERRORS = (CallFailed, aiohttp.ClientError, OSError)
 
 
 class Conflict(Exception):
-    """The resource changed meanwhile: reconcile again."""
+    """A concurrent change to the resource, after which it must be reconciled again."""
 
 
 class ObjectRefused(Exception):
-    """An object cannot be made: `reason` for programs, the text for people; `permanent` when it never can."""
+    """A refused write, with a machine-readable `reason` and a message. It is `permanent` if no retry can succeed."""
 
     def __init__(self, reason: str, message: str, permanent: bool = False) -> None:
         super().__init__(message)
-        self.reason, self.permanent = reason, permanent
+        self.reason = reason
+        self.permanent = permanent
 
     @classmethod
-    def from_error(cls, error: CallFailed, what: str) -> "ObjectRefused":
-        """From an API server's answer. Only an object that it cannot read or that is invalid will never be taken."""
+    def from_error(cls, error: CallFailed, kind: str) -> "ObjectRefused":
+        """Convert a failed create call. Only a malformed or invalid object is a permanent refusal."""
         if error.is_the_servers:
-            return cls(SERVER_BUSY, f"the API server cannot make a {what} now, and is asked again: {error.message}")
+            return cls(SERVER_BUSY, f"the API server cannot make a {kind} now, and is asked again: {error.message}")
         permanent = error.code in (BAD_REQUEST, INVALID) and not error.denied
         again = "" if permanent else ", and is asked again"
         reason = "InvalidSpec" if permanent else "PodRefused"
-        return cls(reason, f"the API server refuses a {what}{again}: {error.message}", permanent)
+        return cls(reason, f"the API server refuses a {kind}{again}: {error.message}", permanent)
 
     @classmethod
-    def for_now(cls, error: CallFailed, what: str) -> "ObjectRefused":
-        """Something that is there cannot be changed, which is tried again; `what`: for example delete a pod."""
+    def for_now(cls, error: CallFailed, action: str) -> "ObjectRefused":
+        """Convert a failed change to an existing object, which is retried. `action` is, for example, "delete a pod"."""
         reason = SERVER_BUSY if error.is_the_servers else "PodRefused"
-        return cls(reason, f"the API server does not {what}, and is asked again: {error.message}")
+        return cls(reason, f"the API server does not {action}, and is asked again: {error.message}")
 
 
 def failure(code: int, body: bytes) -> CallFailed:
-    """What a Status object says; a proxy in front of the API server may answer with anything."""
+    """Parse a Status response into an error. A proxy in front of the API server may return any body."""
     try:
         status = json.loads(body)
         return CallFailed(code, str(status["message"]), str(status.get("reason", "")))

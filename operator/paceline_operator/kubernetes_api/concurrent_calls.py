@@ -1,4 +1,4 @@
-"""Many calls for one training, a few at a time: others have their turn meanwhile."""
+"""Run many calls for one training with limited concurrency, so that other trainings are not starved."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
 
-AT_ONCE = 16  # more only wait in the API server, and each call of another training waits behind them
+AT_ONCE = 16  # More would only queue in the API server, ahead of other trainings' calls.
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -14,11 +14,13 @@ R = TypeVar("R")
 async def for_each(
     items: Sequence[T], call: Callable[[T], Awaitable[R]], stops: bool = False
 ) -> tuple[list[R], Exception | None]:
-    """Give the answers, in any order, and what went wrong with the first item of which something did.
+    """Run `call` on each item. Return the results in any order, and the error of the first item that failed.
 
-    So a message does not change with who was answered first. `stops`: begin no further call then.
+    "First" is by item order, so that messages do not depend on timing. With `stops`, no new call starts after an error.
     """
-    waiting, answers, problems = iter(enumerate(items)), list[R](), dict[int, Exception]()
+    waiting = iter(enumerate(items))
+    answers = list[R]()
+    problems = dict[int, Exception]()
 
     async def call_some() -> None:
         for number, item in waiting:

@@ -1,7 +1,8 @@
-"""Reads JSON that is nested too deep for Python: without that, whoever may write one object could blind the operator.
+"""Parse JSON that is nested too deeply for Python. Otherwise anyone who can write one object could blind the operator.
 
-No schema bounds `metadata.managedFields`. The API server keeps 10,000 levels of it, and puts them into every list and
-watch of that kind, of which Python's decoder then reads nothing (RecursionError). Nothing that deep is ever looked at.
+No schema bounds `metadata.managedFields`. The API server stores up to 10,000 levels of it and includes them in every
+list and watch of that kind, which Python's decoder then fails to read (RecursionError). The operator never uses
+anything that deep.
 """
 
 import json
@@ -9,19 +10,19 @@ import re
 from typing import Any
 
 KEPT_LEVELS = 100
-NEXT_BRACKET = re.compile(r'(?:[^"{}\[\]]++|"(?:[^"\\]++|\\.)*+")*+([{}\[\]])')  # that is in no string
+NEXT_BRACKET = re.compile(r'(?:[^"{}\[\]]++|"(?:[^"\\]++|\\.)*+")*+([{}\[\]])')  # Skips brackets inside strings.
 
 
 def read_everywhere() -> None:
-    """From now on, by `json.loads` in this process: kopf calls it, and takes no other decoder."""
+    """Make `json.loads` use this decoder in the whole process. kopf calls it and accepts no other decoder."""
     json._default_decoder = Decoder()  # type: ignore[attr-defined]
 
 
 class Decoder(json.JSONDecoder):
-    """Of a text that is too deep, what is beyond KEPT_LEVELS is read as null."""
+    """A JSON decoder that, if a document is too deep, reads everything below KEPT_LEVELS as null."""
 
     def decode(self, s: str, *_: Any) -> Any:
-        """What the text says. Raises ValueError."""
+        """Return the decoded document. Raises ValueError."""
         try:
             return super().decode(s)
         except RecursionError:
@@ -29,10 +30,14 @@ class Decoder(json.JSONDecoder):
 
 
 def cut(text: str, levels: int) -> str:
-    """JSON with null for each object and array that is within so many others."""
-    parts, kept_from, at, depth = list[str](), 0, 0, 0
-    while found := NEXT_BRACKET.match(text, at):
-        at, opens = found.end(), found[1] in "{["
+    """Return the JSON text with null in place of each object or array nested inside `levels` others."""
+    parts = list[str]()
+    kept_from = 0
+    at = 0
+    depth = 0
+    while match := NEXT_BRACKET.match(text, at):
+        at = match.end()
+        opens = match[1] in "{["
         if opens and depth == levels:
             parts += text[kept_from : at - 1], "null"
         depth += 1 if opens else -1

@@ -1,7 +1,7 @@
-"""HTTP with the API server: a call, a list in pages, a watch.
+"""HTTP access to the API server: single calls, paginated lists and watches.
 
-They go through the Kubernetes client's lowest layer. Its typed methods check bodies against models of their own, which
-refuse what the API server takes: a limit written as a number, or a field of a newer Kubernetes in a pod template.
+Requests use the Kubernetes client's lowest layer. Its typed methods validate bodies against their own models, which
+reject input that the API server accepts: a limit written as a number, or a pod template field from a newer Kubernetes.
 """
 
 import asyncio
@@ -22,22 +22,26 @@ from paceline_operator.observability.metrics import Metrics
 Object = dict[str, Any]
 JSON = "application/json"
 NO_QUERY: Mapping[str, str] = MappingProxyType({})
-PAGE_BYTES = 4 << 20  # of more than one object: a pod takes some 10 kB, and may take a thousand times that
-WATCH_SECONDS, CONNECT_SECONDS = 300, 10  # after the former a watch is begun anew
-SILENT_SECONDS = 70.0  # in which a bookmark comes through a watch that lives: kube-apiserver sends one each minute
+PAGE_BYTES = 4 << 20  # Limit for a page of several objects. A pod is about 10 kB, but can be 1,000 times that.
+WATCH_SECONDS = 300  # A watch is reopened after this long.
+CONNECT_SECONDS = 10
+SILENT_SECONDS = 70.0  # A live watch gets a bookmark within this time: kube-apiserver sends one each minute.
 CALL_SECONDS = 30.0
-TRIES, LONGEST_PAUSE_SECONDS = 4, 10.0  # of a call that the API server has no time for
+TRIES = 4  # Attempts per call while the API server is busy.
+LONGEST_PAUSE_SECONDS = 10.0
 
 
 class _TooLong(Exception):
-    """An answer was not read to its end."""
+    """A response that exceeded the size limit and was not read to its end."""
 
 
 class HttpClient:
-    """Plain objects in and out. Raises CallFailed, and what aiohttp does."""
+    """An HTTP client that takes and returns plain dicts. Methods raise CallFailed and aiohttp's errors."""
 
     def __init__(self, api: client.ApiClient, metrics: Metrics, may_write: Callable[[], bool]) -> None:
-        self._api, self._metrics, self._may_write = api, metrics, may_write
+        self._api = api
+        self._metrics = metrics
+        self._may_write = may_write
 
     async def call(
         self,
@@ -47,14 +51,15 @@ class HttpClient:
         body: Object | None = None,
         read: Read = json.loads,
     ) -> Object:
-        """One call; it is made again where the API server says when (Retry-After)."""
+        """Make one call, retrying it if the API server sends Retry-After."""
         return _object(await self._answer(method, *await self._request(method, path, query), body), read)
 
     async def pages(
         self, path: str, query: Mapping[str, str], most: int, accept: str = JSON, read: Read = partial_objects.page
     ) -> AsyncGenerator[tuple[list[Object], str]]:
-        """A list, so many objects at a time, and fewer where they are large; with each page the list's version."""
-        limit, more = most, dict[str, str]()
+        """Yield a list in pages of up to `most` objects (fewer if they are large), each with the list's version."""
+        limit = most
+        more = dict[str, str]()
         while True:
             request = await self._request("GET", path, {**query, **more, "limit": str(limit)}, accept)
             try:
@@ -70,12 +75,12 @@ class HttpClient:
             limit = min(most, max(1, limit * PAGE_BYTES // (2 * len(answer))))
 
     async def watch(self, path: str, query: Mapping[str, str], version: str) -> AsyncIterator[Object]:
-        """The events after this version, with partial objects, until the API server has said enough."""
-        how = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH_SECONDS)}
+        """Yield the events after `version`, with partial objects, until the API server closes the watch."""
+        options = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH_SECONDS)}
         limit = aiohttp.ClientTimeout(
             total=WATCH_SECONDS + CALL_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=SILENT_SECONDS
         )
-        url, headers = await self._request("GET", path, {**query, **how, "resourceVersion": version})
+        url, headers = await self._request("GET", path, {**query, **options, "resourceVersion": version})
         response: Any = (await self._api.call_api("GET", url, headers, _request_timeout=limit)).response
         async with response:
             if response.status >= BAD_REQUEST:
@@ -89,11 +94,14 @@ class HttpClient:
     async def _request(
         self, method: str, path: str, query: Mapping[str, str], accept: str = JSON
     ) -> tuple[str, dict[str, str]]:
-        """The URL of a call, and its headers with who asks. Without a body: the client would copy it."""
+        """Return a call's URL and headers, with credentials. The body is left out because the client would copy it."""
         _, url, headers, _, _ = await self._api.param_serialize(
-            method, path, query_params=list(query.items()), header_params={"Accept": accept},
+            method,
+            path,
+            query_params=list(query.items()),
+            header_params={"Accept": accept},
             auth_settings=["BearerToken"],
-        )  # fmt: skip
+        )
         return url, headers
 
     async def _answer(
@@ -106,7 +114,7 @@ class HttpClient:
                 response: Any = (await self._api.call_api(method, url, headers, body, None, CALL_SECONDS)).response
                 async with response:
                     answer = await _whole(response.content, most_bytes)
-            except (aiohttp.ClientError, OSError):  # also when it takes too long
+            except (aiohttp.ClientError, OSError):  # This includes timeouts.
                 self._metrics.api_error("none")
                 raise
             if response.status < BAD_REQUEST:
@@ -127,7 +135,8 @@ def _object(answer: bytes, read: Read) -> Object:
 
 
 async def _whole(content: aiohttp.StreamReader, most_bytes: float) -> bytes:
-    parts, size = list[bytes](), 0
+    parts = list[bytes]()
+    size = 0
     while part := await content.readany():
         parts.append(part)
         if (size := size + len(part)) > most_bytes:
@@ -136,17 +145,19 @@ async def _whole(content: aiohttp.StreamReader, most_bytes: float) -> bytes:
 
 
 async def _lines(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
-    """However long: aiohttp gives up on one of 4 MiB, which a single pod can fill."""
-    begun = bytearray()
+    """Yield lines of any length. aiohttp's own reader fails at 4 MiB, which a single pod can reach."""
+    pending = bytearray()
     async for part in content.iter_any():
         *ends, rest = part.split(b"\n")
         for end in ends:
-            yield bytes(begun + end)
-            begun.clear()
-        begun += rest
+            yield bytes(pending + end)
+            pending.clear()
+        pending += rest
 
 
 def _pause(response: Any) -> float | None:
-    """Seconds for which an API server that has no time wants to be left alone (Retry-After); None: it did not say."""
-    said = response.headers.get("Retry-After", "")
-    return min(float(said), LONGEST_PAUSE_SECONDS) if response.status in BUSY and said.isdecimal() else None
+    """Return the seconds that a busy API server asks to wait (Retry-After), or None if it does not say."""
+    retry_after = response.headers.get("Retry-After", "")
+    return (
+        min(float(retry_after), LONGEST_PAUSE_SECONDS) if response.status in BUSY and retry_after.isdecimal() else None
+    )

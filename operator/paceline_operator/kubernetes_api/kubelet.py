@@ -1,4 +1,4 @@
-"""Warnings of the kubelets about pods whose containers they cannot make: a volume that cannot be mounted, say."""
+"""Kubelet warnings about pods whose containers cannot be created, for example because a volume does not mount."""
 
 import asyncio
 import logging
@@ -9,43 +9,45 @@ from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
 
 log = logging.getLogger("paceline.operator")
-CREATING_SECONDS = 10.0  # that containers may take to be made before the kubelet's warnings are read
-ASKED_ABOUT = 3  # late pods at each look, in turns: an image may take long on one node, and a volume fail on another
+CREATING_SECONDS = 10.0  # Time allowed for container creation before the kubelet's warnings are read.
+# Late pods checked per reconcile, in rotation: one node may be slow to pull an image while a volume fails on another.
+ASKED_ABOUT = 3
 
 
 class KubeletWarnings:
-    """Asks the API server about a few pods at a time, and remembers what was said about the others."""
+    """A cache of kubelet warnings that is refreshed for a few pods at a time."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._said: dict[Key, dict[str, Trouble | None]] = {}  # by uid, the longest ago asked about first
+        self._said: dict[Key, dict[str, Trouble | None]] = {}  # By UID, least recently checked first.
 
     async def warnings(self, key: Key, pods: Sequence[Pod], now: float) -> Mapping[str, Trouble]:
-        """The newest warning by uid of those pods that are late and have one."""
-        made = {p.uid: p for p in pods if p.creating and p.trouble is None}
-        late = {uid: p for uid, p in made.items() if now - (p.scheduled or p.created) > CREATING_SECONDS}
-        said = {uid: trouble for uid, trouble in self._said.get(key, {}).items() if uid in late}
-        next_ones = [late[uid] for uid in (*(u for u in late if u not in said), *said)][:ASKED_ABOUT]
+        """Return the newest warning, by UID, for each pod that is slow to start and has one."""
+        creating = {p.uid: p for p in pods if p.creating and p.trouble is None}
+        late = {uid: p for uid, p in creating.items() if now - (p.scheduled or p.created) > CREATING_SECONDS}
+        known = {uid: trouble for uid, trouble in self._said.get(key, {}).items() if uid in late}
+        to_poll = [late[uid] for uid in (*(u for u in late if u not in known), *known)][:ASKED_ABOUT]
         try:
-            answers = await asyncio.gather(*(self._cluster.events(key.namespace, p.uid) for p in next_ones))
-        except TEMPORARY_ERRORS as error:  # they are words for people, and nothing waits for them
+            answers = await asyncio.gather(*(self._cluster.events(key.namespace, p.uid) for p in to_poll))
+        except TEMPORARY_ERRORS as error:  # Warnings are informational, and no decision depends on them.
             log.warning("%s: events about its pods cannot be read: %s", key, error)
-            next_ones, answers = [], []
-        for pod, events in zip(next_ones, answers, strict=True):
-            said.pop(pod.uid, None)
-            said[pod.uid] = newest_warning(pod, events)
-        self._said[key] = said
-        return {uid: trouble for uid, trouble in said.items() if trouble is not None}
+            to_poll = []
+            answers = []
+        for pod, events in zip(to_poll, answers, strict=True):
+            known.pop(pod.uid, None)
+            known[pod.uid] = newest_warning(pod, events)
+        self._said[key] = known
+        return {uid: trouble for uid, trouble in known.items() if trouble is not None}
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._said.pop(key, None)
 
 
 def newest_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
-    """The newest warning about a pod whose containers are not made: a volume that cannot be mounted, say.
+    """Return the newest warning about a pod whose containers are not yet created, or None.
 
-    What was said before it was scheduled, or before its images were pulled, is over.
+    Warnings from before it was scheduled, or before its latest image pull, are obsolete.
     """
     about = [(_said(e), e) for e in events if e["involvedObject"].get("uid") == pod.uid]
     since = max([pod.scheduled or 0.0, *(time for time, e in about if e.get("reason") == "Pulling")])
@@ -53,11 +55,11 @@ def newest_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
     warnings = [(t, e) for t, e in warnings if e.get("reason") != "FailedScheduling"]
     if not warnings:
         return None
-    _, newest = max(warnings, key=lambda each: each[0])
+    _, newest = max(warnings, key=lambda entry: entry[0])
     return Trouble(newest.get("reason", "Warning"), newest.get("message", ""))
 
 
 def _said(event: Object) -> float:
-    """When an event was last said; the scheduler's have no `lastTimestamp`."""
+    """Return when an event last occurred. The scheduler's events have no `lastTimestamp`."""
     again = (event.get("series") or {}).get("lastObservedTime")
     return seconds(again or event.get("lastTimestamp") or event.get("eventTime")) or 0.0

@@ -1,9 +1,9 @@
-"""Leader election: of several operators only the holder of a Lease works.
+"""Leader election: of several operator replicas, only the holder of a Lease reconciles.
 
-The holder renews it every PERIOD_SECONDS, and stops when that has failed for RENEW_SECONDS: at the latest
-PERIOD + RENEW + TRY seconds after it was last renewed, when no other process may have taken it yet. A process that
-stood still for longer finds out before its next write (`Leadership.holds`). Who ends in order gives the lease back, so
-that another begins at its next try.
+The holder renews the lease every PERIOD_SECONDS and stops once renewal has failed for RENEW_SECONDS. That is at most
+PERIOD + RENEW + TRY seconds after the last renewal, before any other process may take the lease. A process that was
+paused for longer finds out before its next write (`Leadership.holds`). On a clean shutdown the holder releases the
+lease, so that a standby takes over at its next try.
 """
 
 import asyncio
@@ -22,31 +22,34 @@ from kubernetes.aio.leaderelection.resourcelock.leaselock import LeaseLock
 from paceline_operator import clock
 from paceline_operator.settings import Settings
 
-LEASE_SECONDS, PERIOD_SECONDS, RENEW_SECONDS = 15, 4, 8
-RETRY_SECONDS, TRY_SECONDS = 1, 3  # between two tries; that one may take
+LEASE_SECONDS = 15
+PERIOD_SECONDS = 4
+RENEW_SECONDS = 8
+RETRY_SECONDS = 1  # Interval between tries.
+TRY_SECONDS = 3  # Timeout of one try.
 log = logging.getLogger("paceline.operator")
 
 
 class Leadership:
-    """Whether this process may write; without an election it always may."""
+    """This process's permission to write. Without leader election it always has it."""
 
     def __init__(self) -> None:
         self._renewed: float | None = None
 
-    def renewed(self, asked: float) -> None:
-        """The lease was given for what was asked for at this time."""
-        self._renewed = asked
+    def renewed(self, requested_at: float) -> None:
+        """Record that the lease request sent at `requested_at` succeeded."""
+        self._renewed = requested_at
 
     def holds(self) -> bool:
-        """Whether no other process can have taken the lease yet."""
+        """Return True if no other process can have taken the lease yet."""
         return self._renewed is None or clock.elapsed() < self._renewed + LEASE_SECONDS
 
 
 class Lock(LeaseLock):
-    """The library's lock, but for a `create` that passes its own client's validation (kubernetes 37.0)."""
+    """The library's lock, with a `create` that passes the client's own validation (kubernetes 37.0)."""
 
     async def create(self, name: str, namespace: str, election_record: LeaderElectionRecord) -> bool:
-        """Create the Lease; False when another was first."""
+        """Create the Lease. Return False if that fails, as when another process was first."""
         body = client.V1Lease(metadata=client.V1ObjectMeta(name=name), spec=self.update_lease(election_record))
         try:
             await self.api_instance.create_namespaced_lease(namespace, body)
@@ -56,7 +59,7 @@ class Lock(LeaseLock):
         return True
 
     async def release(self) -> None:
-        """Give the lease back, if it is ours."""
+        """Release the lease if this process holds it."""
         try:
             async with asyncio.timeout(TRY_SECONDS):
                 lease = await self.api_instance.read_namespaced_lease(self.name, self.namespace)
@@ -68,29 +71,32 @@ class Lock(LeaseLock):
 
 
 class Election(LeaderElection):
-    """The library's election, which ends when the API server does not answer; this one tries again then too."""
+    """The library's election, changed to retry instead of exiting when the API server does not respond."""
 
     def __init__(self, config: Config, leadership: Leadership) -> None:
         super().__init__(config)
-        self._leadership, self._observed = leadership, clock.elapsed()  # the latter: when the lease last changed
+        self._leadership = leadership
+        self._observed = clock.elapsed()  # When the lease last changed.
 
     async def renew_loop(self) -> None:
-        """Renew the lease until that fails: less often than others ask for it, who are to begin soon."""
+        """Renew the lease until that fails. Standbys poll more often than this, so that they take over quickly."""
         self.election_config.retry_period = PERIOD_SECONDS
         await super().renew_loop()
 
     async def try_acquire_or_renew(self) -> bool:
-        """Whether the lease is held now; False also when the API server does not answer."""
-        asked, known = clock.elapsed(), self.observed_record
-        # The library lets another's lease end by the wall clock, which may be set: it is told how long ago that was.
-        self.observed_time_milliseconds = int(1000 * (time.time() - (asked - self._observed)))
+        """Return True if this process now holds the lease. Return False if the API server does not respond."""
+        requested_at = clock.elapsed()
+        known = self.observed_record
+        # The library expires another holder's lease by the wall clock, which can jump, so rebase it on the elapsed
+        # time.
+        self.observed_time_milliseconds = int(1000 * (time.time() - (requested_at - self._observed)))
         try:
             async with asyncio.timeout(TRY_SECONDS):
                 holds = bool(await super().try_acquire_or_renew())
             if holds:
-                self._leadership.renewed(asked)
+                self._leadership.renewed(requested_at)
             return holds
-        except (aiohttp.ClientError, OSError) as error:  # TimeoutError is one of them
+        except (aiohttp.ClientError, OSError) as error:  # This includes TimeoutError.
             log.warning("the lease could not be asked for or renewed: %s: %s", type(error).__name__, error)
             return False
         finally:
@@ -101,9 +107,9 @@ class Election(LeaderElection):
 async def run_as_leader(
     api: client.ApiClient, settings: Settings, leadership: Leadership, work: Callable[[], Awaitable[None]]
 ) -> None:
-    """Work while this process holds the lease; returns when it was lost, and raises what ends the work.
+    """Run `work` while this process holds the lease. Return when the lease is lost, and propagate errors from `work`.
 
-    Cancelled, it ends the work first, and then gives the lease back.
+    If cancelled, stop the work first and then release the lease.
     """
     lock = Lock(settings.lease, settings.namespace, settings.identity, api)
     leads = asyncio.Event()
@@ -120,7 +126,8 @@ async def run_as_leader(
 
     log.info("%s waits for the lease %s/%s", settings.identity, settings.namespace, settings.lease)
     config = Config(lock, LEASE_SECONDS, RENEW_SECONDS, RETRY_SECONDS, begin, end)
-    election, leading = asyncio.create_task(Election(config, leadership).run()), asyncio.create_task(lead())
+    election = asyncio.create_task(Election(config, leadership).run())
+    leading = asyncio.create_task(lead())
     try:
         await asyncio.wait({election, leading}, return_when=asyncio.FIRST_COMPLETED)
     finally:

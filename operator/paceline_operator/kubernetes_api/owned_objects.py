@@ -1,4 +1,4 @@
-"""The objects that a training owns beside its pods: Service, NetworkPolicy, Secret. Nothing is taken from others."""
+"""Manage a training's Service, NetworkPolicy and Secret. Objects owned by others are never adopted."""
 
 import asyncio
 from collections.abc import Mapping
@@ -18,20 +18,23 @@ NOT_TRUSTED = (
 
 
 class OwnedObjects:
-    """Made before the pods, and again when somebody takes them away or changes them."""
+    """The manager of owned objects. It creates them before the pods and restores them after a deletion or edit."""
 
     def __init__(self, cluster: Cluster, settings: Settings) -> None:
-        self._cluster, self._settings = cluster, settings
-        # by training: its uid; and by kind the version that is known to be as it should
+        self._cluster = cluster
+        self._settings = settings
+        # training -> (uid, {kind: resource version known to be correct})
         self._settled: dict[Key, tuple[str, dict[str, str]]] = {}
 
     async def create(
         self, subject: Subject, secret: Object | None = None, runs: bool = False, trusted: bool = False
     ) -> None:
-        """Create what is missing; `secret`: the training's, as it was last; `runs`: a pod is only to be replaced.
+        """Create the missing objects.
 
-        `trusted`: pods are there that trust the authority of its Secret, and no other.
-        Raises ObjectRefused, also when an object of that name is somebody else's; Conflict.
+        `secret` is the training's last known Secret. `runs` means that a pod is only being replaced. `trusted` means
+        that running pods trust that Secret's CA and no other.
+
+        Raises Conflict or ObjectRefused, the latter also if an object of the same name belongs to someone else.
         """
         again = runs or trusted or self._is_settled(subject)
         await (self.update(subject) if runs else self._create_wanted(subject))
@@ -39,36 +42,37 @@ class OwnedObjects:
             await self._create_secret(subject, secret, again, trusted)
 
     async def update(self, subject: Subject) -> None:
-        """Bring those of a training that runs to what they should be; those of others stay.
+        """Restore a running training's objects to their desired state. Objects owned by others are left alone.
 
-        Raises ObjectRefused, Conflict.
+        Raises ObjectRefused or Conflict.
         """
         if self._is_settled(subject):
             return
-        key, versions = Key(subject.namespace, subject.name), dict[str, str]()
+        key = Key(subject.namespace, subject.name)
+        versions = dict[str, str]()
         for wanted in self._wanted(subject):
-            there = await self._cluster.owned(wanted["kind"], key) or await self._cluster.create_owned(wanted)
-            if there is None:
-                raise Conflict  # it came between the two
-            if owner_references.is_owned(there, subject.uid):
-                there = await self._mend(there, wanted)
-            versions[wanted["kind"]] = there["metadata"]["resourceVersion"]
+            stored = await self._cluster.owned(wanted["kind"], key) or await self._cluster.create_owned(wanted)
+            if stored is None:
+                raise Conflict  # It was created between the read and the create call.
+            if owner_references.is_owned(stored, subject.uid):
+                stored = await self._mend(stored, wanted)
+            versions[wanted["kind"]] = stored["metadata"]["resourceVersion"]
         self._settled[key] = subject.uid, versions
 
     def missed(self, listed: Mapping[tuple[str, Key], str]) -> set[Key]:
-        """The trainings of which an object is gone or has changed; `listed`: the versions there are."""
-        each = ((kind, key) for key in list(self._settled) for kind in LISTED)
-        return {key for kind, key in each if self.differs(kind, key, listed.get((kind, key)))}
+        """Return the trainings with a deleted or changed object, given the current versions in `listed`."""
+        candidates = ((kind, key) for key in list(self._settled) for kind in LISTED)
+        return {key for kind, key in candidates if self.differs(kind, key, listed.get((kind, key)))}
 
     def differs(self, kind: str, key: Key, version: str | None) -> bool:
-        """Whether it is news that an object has this version, or is gone (None); `update` then looks at it."""
+        """Return True if this version (None if deleted) is unexpected, and make the next `update` check the object."""
         if key not in self._settled or self._settled[key][1][kind] == version:
             return False
         del self._settled[key]
         return True
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._settled.pop(key, None)
 
     def _is_settled(self, subject: Subject) -> bool:
@@ -79,28 +83,30 @@ class OwnedObjects:
         return owned.service(subject), policy
 
     async def _create_wanted(self, subject: Subject) -> None:
-        key, versions = Key(subject.namespace, subject.name), dict[str, str]()
+        key = Key(subject.namespace, subject.name)
+        versions = dict[str, str]()
         for wanted in self._wanted(subject):
-            there = await self._cluster.create_owned(wanted)
-            if there is None:
-                found = await self._cluster.owned(wanted["kind"], key)
-                there = await self._mend(check_owner(found, subject, wanted["kind"], subject.name), wanted)
-            versions[wanted["kind"]] = there["metadata"]["resourceVersion"]
+            stored = await self._cluster.create_owned(wanted)
+            if stored is None:
+                existing = await self._cluster.owned(wanted["kind"], key)
+                stored = await self._mend(check_owner(existing, subject, wanted["kind"], subject.name), wanted)
+            versions[wanted["kind"]] = stored["metadata"]["resourceVersion"]
         self._settled[key] = subject.uid, versions
 
-    async def _mend(self, found: Object, wanted: Object) -> Object:
-        """Give it its labels and what is specified, as the API server keeps that; nothing is written that is right."""
-        names = {**found["metadata"].get("labels", {}), **wanted["metadata"]["labels"]}
-        right = {
-            **found,
-            "metadata": {**found["metadata"], "labels": names},
-            "spec": {**found["spec"], **wanted["spec"]},
+    async def _mend(self, existing: Object, wanted: Object) -> Object:
+        """Restore an object's labels and desired spec fields. Write nothing if they are already correct."""
+        merged_labels = {**existing["metadata"].get("labels", {}), **wanted["metadata"]["labels"]}
+        repaired = {
+            **existing,
+            "metadata": {**existing["metadata"], "labels": merged_labels},
+            "spec": {**existing["spec"], **wanted["spec"]},
         }
-        return found if right == found else await self._cluster.replace_owned(right)
+        return existing if repaired == existing else await self._cluster.replace_owned(repaired)
 
     async def _create_secret(self, subject: Subject, before: Object | None, again: bool, trusted: bool) -> None:
-        """Certificates are made, and sent, only where they are missing: of many workers they are a megabyte."""
-        old, name = None, labels.secret_name(subject.name, subject.uid)
+        """Issue and upload certificates only if they are missing: for many workers they take a megabyte."""
+        old = None
+        name = labels.secret_name(subject.name, subject.uid)
         if subject.scalings:
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
             if old is not None and is_of_now(old, subject):
@@ -110,27 +116,31 @@ class OwnedObjects:
         if before is None and old is None and trusted:
             raise ObjectRefused("SecretLost", f"the Secret {name} is gone, {NOT_TRUSTED}")
         if before is None:
-            servers, workers = credentials.servers(subject.spec), credentials.workers(subject.spec)
+            servers = credentials.servers(subject.spec)
+            workers = credentials.workers(subject.spec)
             seconds = subject.spec.security.certificate_seconds
             issued = await asyncio.to_thread(paceline_credentials.issue, subject.name, servers, workers, seconds)
             before = owned.secret(subject, issued)
         if old is None:
             await self._cluster.create_owned(before)
-        else:  # that of another number of workers, whose pods are gone
+        else:  # The old Secret is for another worker count, and its pods are gone.
             version = {"resourceVersion": old["metadata"]["resourceVersion"]}
             await self._cluster.replace_owned({**before, "metadata": {**before["metadata"], **version}})
 
 
 def is_of_now(secret: Object, subject: Subject) -> bool:
-    """Whether a Secret is this training's, and has certificates for as many workers as there are now."""
-    made = secret["metadata"].get("annotations", {}).get(labels.SCALINGS)
-    return owner_references.is_owned(secret, subject.uid) and made == str(subject.scalings)
+    """Return True if a Secret belongs to this training and has certificates for the current worker count."""
+    scalings = secret["metadata"].get("annotations", {}).get(labels.SCALINGS)
+    return owner_references.is_owned(secret, subject.uid) and scalings == str(subject.scalings)
 
 
-def check_owner(found: Object | None, subject: Subject, kind: str, name: str) -> Object:
-    """An object that was there, if it is the training's. Raises ObjectRefused; Conflict when it goes away by itself."""
-    if found is None or owner_references.earlier([found], subject.uid):
+def check_owner(existing: Object | None, subject: Subject, kind: str, name: str) -> Object:
+    """Return an existing object if this training owns it.
+
+    Raises Conflict if it is gone or about to be garbage-collected, and ObjectRefused if it belongs to someone else.
+    """
+    if existing is None or owner_references.earlier([existing], subject.uid):
         raise Conflict
-    if not owner_references.is_owned(found, subject.uid):
+    if not owner_references.is_owned(existing, subject.uid):
         raise ObjectRefused("NameTaken", f"a {kind} {name} exists that is not this training's: rename one of them")
-    return found
+    return existing

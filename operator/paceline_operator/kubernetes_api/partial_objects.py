@@ -1,7 +1,8 @@
-"""Reads of pods, and of long lists, only what the operator looks at: the rest is skipped, and never built.
+"""Decode only the fields that the operator uses from pods and long lists. The rest is skipped and never built.
 
-That is nine tenths of an ordinary pod, and all that its template can make large: `spec`, `managedFields`, and labels
-and annotations of others. Values are of any type, so that one odd object leaves the list that it is in readable.
+The skipped part is nine tenths of a typical pod, and includes everything that its template can inflate: `spec`,
+`managedFields`, and third-party labels and annotations. Values may have any type, so that one malformed object does not
+make its whole list unreadable.
 """
 
 import json
@@ -12,11 +13,11 @@ import msgspec
 
 from paceline_operator.objects import labels
 
-Read = Callable[[bytes], Any]  # raises ValueError
+Read = Callable[[bytes], Any]  # Raises ValueError.
 
 
 def _only(*names: str, **parts: Any) -> Any:
-    """The type of an object of which these fields are read whole, and of `parts` what their types say."""
+    """Return an object type that decodes the fields `names` in full and the fields `parts` as their types specify."""
     return TypedDict("Partial", dict.fromkeys(names, Any) | parts, total=False)  # type: ignore[operator]
 
 
@@ -26,20 +27,28 @@ def _reader(wanted: Any) -> Read:
     def read(text: bytes) -> Any:
         try:
             return decoder.decode(text)
-        except (msgspec.DecodeError, RecursionError):  # managedFields may be of any depth, and hold half a character
+        # managedFields may have any depth, and may contain an unpaired surrogate.
+        except (msgspec.DecodeError, RecursionError):
             return msgspec.convert(json.loads(text), wanted)
 
     return read
 
 
 METADATA = _only(
-    "name", "namespace", "uid", "resourceVersion", "creationTimestamp",
-    "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers",
+    "name",
+    "namespace",
+    "uid",
+    "resourceVersion",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "finalizers",
     labels=_only(labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT),
     annotations=_only(labels.INCARNATION, labels.FAILURES),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]
-)  # fmt: skip
-OBJECT = _only("kind", "status", "code", "reason", "message", metadata=METADATA)  # the last three: of a Status
+)
+# code, reason and message are fields of a Status.
+OBJECT = _only("kind", "status", "code", "reason", "message", metadata=METADATA)
 one = _reader(OBJECT)
 event = _reader(_only("type", object=OBJECT))
 page = _reader(_only("metadata", items=list[OBJECT] | None))  # type: ignore[valid-type]

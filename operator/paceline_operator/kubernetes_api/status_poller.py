@@ -1,4 +1,4 @@
-"""Polls the read-only /status of the shard 0 or coordinator of each running training."""
+"""Poll the read-only /status endpoint of each running training's shard 0 or coordinator."""
 
 import asyncio
 import json
@@ -19,19 +19,25 @@ from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 from paceline_operator.objects.pods import METRICS_PORT
 
 ASK_SECONDS = 3.0
-AT_ONCE, OF_ONE_NAMESPACE = 64, 32
-# Of an answer: in any case, more for each worker, and at most, for anybody may claim to have 640,000 of them.
-BYTES, WORKER_BYTES, MOST_BYTES = 1 << 20, 4096, 16 << 20  # a worker tells of 1 kB
-VALUES, WORKER_VALUES, MOST_VALUES = 10_000, 160, 600_000  # and of 40 values, beside up to 100 of its script
-MANY_WORKERS, LARGE_AT_ONCE = 128, 2  # of trainings with more, so many are asked at once, and one of a namespace
-REST = 4  # after the answer of such a one, times as long as it took to read: all else waits while JSON is read
-MOST_SKIPPED = 4  # rounds, after wrong answers in a row: a failure waits a minute for a right one
+AT_ONCE = 64
+OF_ONE_NAMESPACE = 32
+# Response limits: a base, an allowance per worker, and a cap, because any spec may claim 640,000 workers.
+BYTES = 1 << 20
+WORKER_BYTES = 4096  # A worker reports about 1 kB.
+MOST_BYTES = 16 << 20
+VALUES = 10_000
+WORKER_VALUES = 160  # A worker reports about 40 values, plus up to 100 from its script.
+MOST_VALUES = 600_000
+MANY_WORKERS = 128  # A training with more workers counts as large.
+LARGE_AT_ONCE = 2  # Large trainings polled concurrently, at most one per namespace.
+REST = 4  # After a large response, pause for this multiple of its parse time: JSON parsing blocks everything else.
+MOST_SKIPPED = 4  # Maximum rounds skipped after invalid responses: failure handling waits a minute for a valid one.
 log = logging.getLogger("paceline.operator")
 
 
 @dataclass(frozen=True)
 class _Asked:
-    """A pod, and of how many workers it may tell. An address may be another pod's later."""
+    """A pod to poll, and how many workers it may report. The UID is kept because an IP address can be reused."""
 
     uid: str
     ip: str
@@ -39,126 +45,133 @@ class _Asked:
 
 
 class StatusPoller:
-    """Knows the newest progress of the trainings that it was told to follow; tells `changed` of news."""
+    """A poller that keeps the latest progress of each followed training and calls `changed` when it changes."""
 
     def __init__(self, period: float, changed: Callable[[Key], None]) -> None:
-        self._period, self._changed = period, changed
+        self._period = period
+        self._changed = changed
         self._followed: dict[Key, _Asked] = {}
         self._known: dict[Key, TrainingProgress] = {}
         self._unasked = set[Key]()
-        self._wrong: dict[Key, tuple[int, float]] = {}  # answers in a row, and until when it is not asked
+        self._wrong: dict[Key, tuple[int, float]] = {}  # (consecutive invalid responses, time of the next poll)
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
         self._large = NamespaceLimit(LARGE_AT_ONCE, 1)
 
     def follow(self, key: Key, server: Pod | None, workers: int) -> TrainingProgress | None:
-        """Ask this pod from now on (none, if None), and give what is known of the training of so many workers."""
+        """Poll `server` from now on, or stop polling if it is None. Return the training's latest known progress."""
         if server is None or server.ip is None:
             self.forget(key)
             return None
-        asked = _Asked(server.uid, server.ip, workers)
-        if self._followed.get(key) != asked:
+        target = _Asked(server.uid, server.ip, workers)
+        if self._followed.get(key) != target:
             self._known.pop(key, None)
             self._wrong.pop(key, None)
-            self._followed[key] = asked
+            self._followed[key] = target
             self._unasked.add(key)
         return self._known.get(key)
 
     @property
     def followed(self) -> int:
-        """How many trainings are asked."""
+        """Return the number of trainings being polled."""
         return len(self._followed)
 
     def forget(self, key: Key) -> None:
-        """Ask no more."""
+        """Stop polling a training and drop its progress."""
         self._followed.pop(key, None)
         self._known.pop(key, None)
         self._wrong.pop(key, None)
         self._unasked.discard(key)
 
     async def ask_first(self, key: Key) -> bool:
-        """Ask a pod that was never asked, now and before all other small ones; gives whether an answer is known."""
+        """Poll a never-polled pod now, ahead of other small trainings. Return True if its progress is known."""
         if key in self._unasked:
             async with _session() as session:
                 await self._ask_in_turn(session, key, self._followed[key], is_first=True)
         return key in self._known
 
     async def run(self) -> None:
-        """Ask all, again and again, until cancelled; nobody waits for one that is slow to answer."""
-        asking, loop = dict[Key, asyncio.Task[None]](), asyncio.get_running_loop()
+        """Poll all trainings repeatedly until cancelled. A slow pod does not delay the others."""
+        asking = dict[Key, asyncio.Task[None]]()
+        loop = asyncio.get_running_loop()
         async with _session() as session, asyncio.TaskGroup() as group:
             while True:
                 asking = {key: task for key, task in asking.items() if not task.done()}
-                keys, begun = list(reversed(self._followed)), loop.time()  # the newest have waited for this round
-                for number, key in enumerate(keys):  # spread over the period: a thousand at once would hold up all else
-                    if (early := begun + self._period * number / len(keys) - loop.time()) > 0:
+                keys = list(reversed(self._followed))  # Newest first: they have been waiting for this round.
+                start = loop.time()
+                # Spread the polls over the period, because a thousand at once would block everything else.
+                for number, key in enumerate(keys):
+                    if (early := start + self._period * number / len(keys) - loop.time()) > 0:
                         await asyncio.sleep(early)
                     if self._is_due(key) and (key not in asking or asking[key].done()):
                         asking[key] = group.create_task(self._ask_in_turn(session, key, self._followed[key]))
-                await asyncio.sleep(begun + self._period - loop.time())
+                await asyncio.sleep(start + self._period - loop.time())
 
     def _is_due(self, key: Key) -> bool:
         return key in self._followed and (key not in self._wrong or self._wrong[key][1] <= time.monotonic())
 
     async def _ask_in_turn(
-        self, session: aiohttp.ClientSession, key: Key, asked: _Asked, is_first: bool = False
+        self, session: aiohttp.ClientSession, key: Key, target: _Asked, is_first: bool = False
     ) -> None:
-        if asked.workers > MANY_WORKERS:
+        if target.workers > MANY_WORKERS:
             async with self._large.turn(key.namespace):
-                await asyncio.sleep(REST * await self._ask(session, key, asked))
+                await asyncio.sleep(REST * await self._ask(session, key, target))
         else:
             async with nullcontext() if is_first else self._limit.turn(key.namespace):
-                await self._ask(session, key, asked)
+                await self._ask(session, key, target)
 
-    async def _ask(self, session: aiohttp.ClientSession, key: Key, asked: _Asked) -> float:
-        """Gives the processor's seconds that its answer took to read."""
-        found, spent = None, 0.0
+    async def _ask(self, session: aiohttp.ClientSession, key: Key, target: _Asked) -> float:
+        """Poll one pod. Return the CPU seconds spent parsing its response."""
+        progress = None
+        spent = 0.0
 
         def read(answer: bytes, at: float) -> TrainingProgress:
             nonlocal spent
-            begun = time.thread_time()
+            start = time.thread_time()
             try:
-                return _progress(answer, asked, at)
+                return _progress(answer, target, at)
             finally:
-                spent = time.thread_time() - begun
+                spent = time.thread_time() - start
 
         try:
-            found = await asyncio.to_thread(read, await _answer(session, asked), clock.now())
+            progress = await asyncio.to_thread(read, await _answer(session, target), clock.now())
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            log.debug("%s: no progress from %s: %s", key, asked.ip, error)
-        except (*WRONG, RecursionError) as error:  # pods are not trusted
-            self._back_off(key, asked, error)
-        if self._followed.get(key) == asked:
-            self._keep(key, found)
+            log.debug("%s: no progress from %s: %s", key, target.ip, error)
+        except (*WRONG, RecursionError) as error:  # Pods are not trusted.
+            self._back_off(key, target, error)
+        if self._followed.get(key) == target:
+            self._keep(key, progress)
         return spent
 
-    def _back_off(self, key: Key, asked: _Asked, error: Exception) -> None:
-        """Ask less and less often; the log tells of the first wrong answer in a row."""
-        if self._followed.get(key) != asked:
+    def _back_off(self, key: Key, target: _Asked, error: Exception) -> None:
+        """Poll less often after each invalid response. Only the first in a row is logged as a warning."""
+        if self._followed.get(key) != target:
             return
         times = 1 + self._wrong.get(key, (0, 0.0))[0]
         self._wrong[key] = times, time.monotonic() + self._period * backoff(times, 1, MOST_SKIPPED)
         level = logging.WARNING if times == 1 else logging.DEBUG
-        log.log(level, "%s: %s answers something that is not a status: %s", key, asked.ip, error)
+        log.log(level, "%s: %s answers something that is not a status: %s", key, target.ip, error)
 
-    def _keep(self, key: Key, found: TrainingProgress | None) -> None:
+    def _keep(self, key: Key, progress: TrainingProgress | None) -> None:
         self._unasked.discard(key)
-        if found is not None:
+        if progress is not None:
             self._wrong.pop(key, None)
-            changed, self._known[key] = self._known.get(key) != found, found
+            changed = self._known.get(key) != progress
+            self._known[key] = progress
             if changed:
                 self._changed(key)
 
 
 def _session() -> aiohttp.ClientSession:
-    connector = aiohttp.TCPConnector(force_close=True)  # there may be more trainings than files that can be open
+    connector = aiohttp.TCPConnector(force_close=True)  # There may be more trainings than file descriptors.
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS))
 
 
-async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:
-    """What a pod answers. Raises ValueError when it is too long."""
-    body, place = bytearray(), f"[{asked.ip}]" if ":" in asked.ip else asked.ip
-    most = min(BYTES + asked.workers * WORKER_BYTES, MOST_BYTES)
-    async with session.get(f"http://{place}:{METRICS_PORT}/status", allow_redirects=False) as response:
+async def _answer(session: aiohttp.ClientSession, target: _Asked) -> bytes:
+    """Return the body of a pod's /status response. Raises ValueError if it is too long."""
+    body = bytearray()
+    host = f"[{target.ip}]" if ":" in target.ip else target.ip
+    most = min(BYTES + target.workers * WORKER_BYTES, MOST_BYTES)
+    async with session.get(f"http://{host}:{METRICS_PORT}/status", allow_redirects=False) as response:
         async for part in response.content.iter_any():
             body += part
             if len(body) > most:
@@ -166,9 +179,11 @@ async def _answer(session: aiohttp.ClientSession, asked: _Asked) -> bytes:
     return bytes(body)
 
 
-def _progress(answer: bytes, asked: _Asked, at: float) -> TrainingProgress:
-    """What it says, if it is the JSON of a status. Raises RecursionError, and what `WRONG` has."""
-    most = min(VALUES + asked.workers * WORKER_VALUES, MOST_VALUES)
-    if sum(map(answer.count, b",[{")) > most:  # time and memory follow from these: `[]` is two bytes, and sixty here
+def _progress(answer: bytes, target: _Asked, at: float) -> TrainingProgress:
+    """Parse a /status response. Raises RecursionError or one of `WRONG` if it is invalid."""
+    most = min(VALUES + target.workers * WORKER_VALUES, MOST_VALUES)
+    # The number of values determines time and memory: `[]` is two bytes of JSON but sixty in Python.
+    if sum(map(answer.count, b",[{")) > most:
         raise ValueError(f"more than {most} values")
-    return TrainingProgress.from_status(json.loads(answer, cls=json.JSONDecoder), at)  # which reads nothing too deep
+    # The plain decoder rejects deep nesting.
+    return TrainingProgress.from_status(json.loads(answer, cls=json.JSONDecoder), at)
