@@ -1,1 +1,1 @@
-"""The Kubernetes objects of a training, their names and their labels."""
+"""A training's Kubernetes objects, with their names and labels."""

@@ -1,6 +1,6 @@
-"""Which certificate each pod of a training has: one of its own, or, in a very large training, one for a few workers.
+"""Assign certificates to a training's pods: one per pod or, in a very large training, one per group of workers.
 
-All of a training's certificates are in one Secret, made by one write, and a Secret holds 1 MiB.
+All of a training's certificates are in one Secret, created by one write, and a Secret holds at most 1 MiB.
 """
 
 import base64
@@ -16,21 +16,25 @@ from paceline_operator.objects import labels
 
 Object = dict[str, Any]
 
-LEAST_SECONDS = 900.0  # of life: the kubelets must have new files long before the old ones end
-LEAST_SPREAD, MOST_SPREAD = 120.0, 600.0  # seconds until every kubelet has written them: it looks each minute or so
-MOST_CERTIFICATES = 1000  # of workers; each takes 0.8 kB
+LEAST_SECONDS = 900.0  # Minimum lifetime: kubelets must deliver new files long before the old ones expire.
+# Bounds on the seconds allowed for every kubelet to deliver new files. A kubelet syncs about once a minute.
+LEAST_SPREAD = 120.0
+MOST_SPREAD = 600.0
+MOST_CERTIFICATES = 1000  # Limit on worker certificates, which take 0.8 kB each.
 
 
 def servers(spec: TrainingSpec) -> list[str]:
-    """The names of the servers, or of the coordinator."""
+    """Return the certificate names of the servers or the coordinator."""
     if spec.ring:
         return [labels.replica_name(Role.COORDINATOR, 0)]
     return [labels.replica_name(Role.SERVER, ordinal) for ordinal in range(spec.server.replicas)]
 
 
 def workers(spec: TrainingSpec) -> dict[str, range]:
-    """For each certificate of workers: the ranks of the processes of the pods that have it."""
-    pods, size, processes = spec.workers.replicas, _pods_of_one(spec), spec.workers.processes
+    """Map each worker certificate's name to the ranks in the pods that use it."""
+    pods = spec.workers.replicas
+    size = _pods_of_one(spec)
+    processes = spec.workers.processes
     return {
         labels.replica_name(Role.WORKER, first): range(first * processes, min(first + size, pods) * processes)
         for first in range(0, pods, size)
@@ -38,35 +42,35 @@ def workers(spec: TrainingSpec) -> dict[str, range]:
 
 
 def name_of(spec: TrainingSpec, role: Role, ordinal: int) -> str:
-    """The certificate of one pod."""
+    """Return the name of a pod's certificate."""
     return labels.replica_name(role, ordinal - ordinal % _pods_of_one(spec) if role is Role.WORKER else ordinal)
 
 
 def secret_data(issued: Mapping[str, Mapping[str, bytes]]) -> dict[str, str]:
-    """What the Secret holds of these certificates; the authority's once."""
+    """Return the Secret's data for these certificates. The CA certificate is stored once."""
     data = {_key(name, file): text for name, files in issued.items() for file, text in files.items()}
     return {name: base64.b64encode(text).decode() for name, text in data.items()}
 
 
 def public(spec: TrainingSpec, secret: Object) -> tuple[bytes, bytes]:
-    """The trusted authorities, and the first server's certificate. Raises KeyError, TypeError, ValueError."""
+    """Return the trusted CAs and the first server's certificate. Raises KeyError, TypeError or ValueError."""
     data = secret["data"]
     return base64.b64decode(data[AUTHORITY]), base64.b64decode(data[_key(servers(spec)[0], CERTIFICATE)])
 
 
 def changed(secret: Object, change: Change) -> Object:
-    """The Secret after a step of its rotation."""
+    """Return the Secret with one rotation step applied."""
     authorities = {AUTHORITY: base64.b64encode(change.authorities).decode()}
     return {**secret, "data": {**secret["data"], **secret_data(change.issued), **authorities}}
 
 
 def spread(spec: TrainingSpec) -> float:
-    """Seconds between writing what is to be trusted and relying on it."""
+    """Return the seconds to wait between publishing a new CA and relying on it."""
     return min(MOST_SPREAD, max(LEAST_SPREAD, spec.security.certificate_seconds / 12))
 
 
 def items(spec: TrainingSpec, role: Role, ordinal: int) -> list[dict[str, str]]:
-    """What a pod mounts of the Secret."""
+    """Return the Secret's items that a pod mounts."""
     name = name_of(spec, role, ordinal)
     return [{"key": _key(name, file), "path": file} for file in FILES]
 

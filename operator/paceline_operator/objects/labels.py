@@ -1,4 +1,4 @@
-"""Labels and names of objects: made here, and nowhere else."""
+"""The single source of object names and labels."""
 
 import re
 from collections.abc import Mapping
@@ -6,52 +6,58 @@ from typing import Any
 
 from paceline_core.launch import Role
 
-GROUP, VERSION, PLURAL, KIND = "paceline.dev", "v1alpha1", "distributedtrainings", "DistributedTraining"
-MANAGER = f"{GROUP}/operator"  # field manager, component of events, and default of runPolicy.managedBy
+GROUP = "paceline.dev"
+VERSION = "v1alpha1"
+PLURAL = "distributedtrainings"
+KIND = "DistributedTraining"
+MANAGER = f"{GROUP}/operator"  # Field manager, event source and default of runPolicy.managedBy.
 TRAINING, ROLE, ORDINAL, ATTEMPT = (f"{GROUP}/{name}" for name in ("training", "role", "ordinal", "attempt"))
-# Annotations of pods: what belongs to one replica is kept there, so that a status does not grow with their number.
-INCARNATION, FAILURES = f"{GROUP}/incarnation", f"{GROUP}/failures"  # the latter: in a row, of those before it
-SCALINGS = f"{GROUP}/scalings"  # of a Secret: how often the number of workers had changed when it was made
-SCRAPED = {f"{GROUP}/scrape": "true"}  # what the PodMonitor selects
-OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # the operator's own pods
-NAME, NOBODY = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?"), "0"  # of a training; and one that none can have
+# Pod annotations. Per-replica state is kept on the pods, so that the status does not grow with their number.
+INCARNATION = f"{GROUP}/incarnation"
+FAILURES = f"{GROUP}/failures"  # Consecutive failures of the replica's earlier pods.
+SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count when its certificates were issued.
+SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
+OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.
+NAME = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")  # A valid training name.
+NOBODY = "0"  # A name that no training can have.
 
 
 def pod_name(training: str, role: Role, ordinal: int) -> str:
-    """For example digits-worker-3."""
+    """Return a pod's name, for example digits-worker-3."""
     return f"{training}-{role}-{ordinal}"
 
 
 def replica_name(role: Role, ordinal: int) -> str:
-    """For example worker-3."""
+    """Return a replica's name, for example worker-3."""
     return f"{role}-{ordinal}"
 
 
 def secret_name(training: str, uid: str) -> str:
-    """The Secret of one training; a later one of the same name has another."""
+    """Return the name of a training's Secret. A later training with the same name gets a different one."""
     return f"{training}-tls-{uid[:8]}"
 
 
 def of_training(training: str) -> dict[str, str]:
-    """The labels that every object of a training has."""
+    """Return the labels shared by all objects of a training."""
     return {TRAINING: training, "app.kubernetes.io/managed-by": "paceline"}
 
 
 def of_pod(training: str, role: Role, ordinal: int, attempt: int) -> dict[str, str]:
-    """The labels of a pod."""
+    """Return a pod's labels."""
     return of_training(training) | {ROLE: str(role), ORDINAL: str(ordinal), ATTEMPT: str(attempt)}
 
 
 def training_of(metadata: Mapping[str, Any]) -> str:
-    """The name of the training that a pod with a training's label belongs to: people can change the label.
+    """Return the name of the training that a labelled pod belongs to. The owner wins, as users can edit the label.
 
-    And an owner's name may be any text, as `../../pods`, which must not come into the path of a call.
+    An owner's name can be any string, such as `../../pods`, and must not reach a request path. An invalid name yields
+    NOBODY.
     """
-    owners = (str(it["name"]) for it in metadata.get("ownerReferences", ()) if it["kind"] == KIND)
+    owners = (str(owner["name"]) for owner in metadata.get("ownerReferences", ()) if owner["kind"] == KIND)
     name = next(owners, str(metadata["labels"][TRAINING]))
     return name if NAME.fullmatch(name) else NOBODY
 
 
 def selector(training: str) -> str:
-    """Selects the pods of a training."""
+    """Return the label selector for a training's pods."""
     return f"{TRAINING}={training}"

@@ -1,4 +1,4 @@
-"""Whose an object is, by its ownerReferences. Pure."""
+"""Determine an object's owner from its ownerReferences. Pure."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -9,12 +9,12 @@ Object = Mapping[str, Any]
 
 
 def earlier(items: Iterable[Object], owner: str) -> list[Object]:
-    """Those that belong to an earlier training of the same name."""
+    """Return the items that belong to an earlier training with the same name."""
     return [i for i in items if any(r["kind"] == labels.KIND and r["uid"] != owner for r in _owners(i))]
 
 
 def is_owned(item: Object, owner: str) -> bool:
-    """Whether an object belongs to the training with the uid `owner`."""
+    """Return True if an object belongs to the training with UID `owner`."""
     return any(r["uid"] == owner for r in _owners(item))
 
 

@@ -1,4 +1,4 @@
-"""The pod templates of a training: the workers', and what the servers have of it without one of their own. Pure."""
+"""A training's pod templates: the workers' template, and what the servers inherit from it. Pure."""
 
 import posixpath
 from collections.abc import Mapping
@@ -13,12 +13,12 @@ from paceline_core.spec import TrainingSpec
 Raw = Mapping[str, Any]
 SERVER_CONTAINER = "server"
 OUTPUT_FOLDER = "/var/run/paceline/output"
-# Servers run the workers' image, so they have what it takes to pull and run it, but they need none of their hardware.
+# Servers run the workers' image, so they inherit what is needed to pull and run it, but no hardware requests.
 IMAGE = ("image", "imagePullPolicy")
-INHERITED_ALWAYS = ("imagePullSecrets", "terminationGracePeriodSeconds")  # all save a last checkpoint together
+INHERITED_ALWAYS = ("imagePullSecrets", "terminationGracePeriodSeconds")  # All pods save a final checkpoint together.
 INHERITED = (*INHERITED_ALWAYS, "securityContext", "serviceAccountName", "priorityClassName", "tolerations")
-INHERITED_SECURITY = ("runAsUser", "runAsGroup", "runAsNonRoot")  # of the container
-INHERITED_NODES = ("kubernetes.io/arch", "kubernetes.io/os")  # of the node selector: where the image runs at all
+INHERITED_SECURITY = ("runAsUser", "runAsGroup", "runAsNonRoot")  # From the container's securityContext.
+INHERITED_NODES = ("kubernetes.io/arch", "kubernetes.io/os")  # Node selectors that the image needs to run at all.
 # Volumes that are accepted for checkpoints with a warning: a hostPath, for one, works on a cluster of one node.
 UNSAFE_VOLUMES = {
     "hostPath": "is local to its node, so checkpoints work only while all writers run and restart on the same node",
@@ -28,52 +28,53 @@ UNSAFE_VOLUMES = {
 
 
 def without_nulls(value: Any) -> Any:
-    """A part of a resource without fields that are null, which Kubernetes takes for unset."""
+    """Return the value without its null fields, which Kubernetes treats as unset."""
     if isinstance(value, Mapping):
         return {k: without_nulls(v) for k, v in value.items() if v is not None}
     return [without_nulls(v) for v in value] if isinstance(value, list) else value
 
 
 def named(pod: Raw, name: str) -> Raw:
-    """The container of this name. Raises StopIteration."""
-    found: Raw = next(c for c in pod["containers"] if c["name"] == name)
-    return found
+    """Return the container with this name. Raises StopIteration."""
+    container: Raw = next(c for c in pod["containers"] if c["name"] == name)
+    return container
 
 
 def of_role(spec: TrainingSpec, raw: Raw, role: Role) -> Raw:
-    """The template of a role's pods; `raw` is the resource's `spec`."""
+    """Return the pod template for a role. `raw` is the resource's `spec`."""
     workers: Raw = raw["workers"]["template"]
     if role is Role.WORKER:
         return workers
     trainer = named(workers["spec"], TRAINER_CONTAINER)
     image = _only(trainer, IMAGE)
-    given = raw.get(spec.member, {}).get("template")
-    if given is None:
+    template = raw.get(spec.member, {}).get("template")
+    if template is None:
         return {"spec": {**_inherited(workers["spec"]), "containers": [_server(trainer)]}}
     common = _only(workers["spec"], INHERITED_ALWAYS)
-    containers = [{**image, **c} if c["name"] == SERVER_CONTAINER else c for c in given["spec"]["containers"]]
-    return {**given, "spec": {**common, **given["spec"], "containers": containers}}
+    containers = [{**image, **c} if c["name"] == SERVER_CONTAINER else c for c in template["spec"]["containers"]]
+    return {**template, "spec": {**common, **template["spec"], "containers": containers}}
 
 
 def mounts(container: Raw) -> set[str]:
-    """The folders at which a container mounts something."""
+    """Return a container's mount paths."""
     return {str(m.get("mountPath", "")).rstrip("/") for m in container.get("volumeMounts") or ()}
 
 
 def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
-    """Why who writes checkpoints cannot keep them in the folder that is asked for; None when all can, or keep none.
+    """Return why the checkpoint writers cannot use `checkpoint.to`, or None if they can or checkpoints are off.
 
-    Servers write their own shards; in a ring each worker writes a share, and the coordinator completes it. Whether they
-    reach an object store only they can tell.
+    Servers write their own shards. In a ring, each worker writes a share and the coordinator completes the checkpoint.
+    Only the pods themselves can check access to an object store.
     """
     if spec.checkpoint is None:
         return None
-    field, to = "spec.checkpoint.to", spec.checkpoint.to
+    field = "spec.checkpoint.to"
+    to = spec.checkpoint.to
     writers = _writers(spec)
     if to is None:
-        who = " and ".join(f"{name} ({_place(spec, role)})" for role, name in writers)
+        names = " and ".join(f"{name} ({_place(spec, role)})" for role, name in writers)
         return (
-            f"{field}: is required in a cluster: a folder on a volume that is mounted by {who}, or the URL of an "
+            f"{field}: is required in a cluster: a folder on a volume that is mounted by {names}, or the URL of an "
             "object store, as s3://BUCKET/PREFIX"
         )
     if is_in_object_store(to):
@@ -111,7 +112,7 @@ def _writers(spec: TrainingSpec) -> list[tuple[Role, str]]:
 
 
 def _place(spec: TrainingSpec, role: Role) -> str:
-    """Where a role's mounts are written."""
+    """Return where a role's mounts are declared in the spec, for messages."""
     member = "workers" if role is Role.WORKER else spec.member
     return f"spec.{member}.template, container `{_container(role)}`"
 
@@ -120,20 +121,20 @@ def _container(role: Role) -> str:
     return TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER
 
 
-def _mount_problem(pod: Raw, container: str, to: str, who: str, place: str) -> str | None:
-    found = _mount_around(named(pod, container), to)
-    if found is None:
-        return f"no volume of {who}: mount one there in {place}"
-    where = f"the volume {found['name']}"
-    if found.get("readOnly"):
-        return f"{where}, which is mounted readOnly by {who}: let them write to it"
-    if any(v["name"] == found["name"] and "emptyDir" in v for v in pod.get("volumes", ())):
+def _mount_problem(pod: Raw, container: str, to: str, writer: str, field: str) -> str | None:
+    mount = _mount_around(named(pod, container), to)
+    if mount is None:
+        return f"no volume of {writer}: mount one there in {field}"
+    where = f"the volume {mount['name']}"
+    if mount.get("readOnly"):
+        return f"{where}, which is mounted readOnly by {writer}: let them write to it"
+    if any(v["name"] == mount["name"] and "emptyDir" in v for v in pod.get("volumes", ())):
         return f"{where}, an emptyDir, which is gone with its pod: use a persistentVolumeClaim"
     return None
 
 
 def _mount_around(container: Raw, folder: str) -> Raw | None:
-    """The mount on which a folder is."""
+    """Return the innermost mount that contains a folder, or None."""
     wanted = PurePosixPath(posixpath.normpath(folder))
     around = [m for m in container.get("volumeMounts", ()) if wanted.is_relative_to(_normal(m))]
     return max(around, key=lambda m: len(_normal(m)), default=None)
@@ -144,7 +145,7 @@ def _normal(mount: Raw) -> str:
 
 
 def saves(spec: TrainingSpec) -> bool:
-    """Whether the servers write the weights to a volume."""
+    """Return True if the servers write the final weights to a volume."""
     if spec.ring or spec.server.template is None:
         return False
     servers = [c for c in spec.server.template.spec.containers if c.name == SERVER_CONTAINER]
@@ -161,5 +162,5 @@ def _server(trainer: Raw) -> Raw:
     return {"name": SERVER_CONTAINER, **_only(trainer, IMAGE), **({"securityContext": user} if user else {})}
 
 
-def _only(of: Raw, names: tuple[str, ...]) -> Raw:
-    return {name: of[name] for name in names if name in of}
+def _only(source: Raw, names: tuple[str, ...]) -> Raw:
+    return {name: source[name] for name in names if name in source}

@@ -1,4 +1,4 @@
-"""A training's pods. Pure: plain objects; no builder edits its input."""
+"""Build a training's pods as plain dicts. Pure: no builder modifies its input."""
 
 import hashlib
 import math
@@ -15,15 +15,18 @@ from paceline_operator.objects import credentials, labels, pod_templates, quanti
 from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, SERVER_CONTAINER, named
 
 Object = dict[str, Any]
-WIRE_PORT, METRICS_PORT = 7070, 9090
-EVERYWHERE = "[::]"  # of IPv4 and IPv6
-TLS_FOLDER, SHARED_MEMORY_FOLDER = "/var/run/paceline/tls", "/dev/shm"  # noqa: S108 - the pod's own
-TLS_VOLUME, SHARED_MEMORY_VOLUME = "paceline-tls", "paceline-shm"
+WIRE_PORT = 7070
+METRICS_PORT = 9090
+EVERYWHERE = "[::]"  # All IPv4 and IPv6 addresses.
+TLS_FOLDER = "/var/run/paceline/tls"
+SHARED_MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - private to the pod
+TLS_VOLUME = "paceline-tls"
+SHARED_MEMORY_VOLUME = "paceline-shm"
 TERMINATION_LOG = "/dev/termination-log"
-ROOT = 0  # a user's number
-# For a Prometheus that finds pods by annotation.
+ROOT = 0  # user ID
+# For a Prometheus that discovers pods by annotation.
 SCRAPE_ANNOTATIONS = {"prometheus.io/scrape": "true", "prometheus.io/port": str(METRICS_PORT)}
-# -P: a file in the working folder, such as a resource.py of the user's, is not what our processes import.
+# -P keeps a user's file in the working directory, such as resource.py, from shadowing our imports.
 ENTRYPOINT = ["python", "-P", "-m", "paceline.entrypoint"]
 SERVER = ["python", "-P", "-m", "paceline.server"]
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
@@ -31,26 +34,30 @@ NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.n
 
 @dataclass(frozen=True)
 class Subject:
-    """The training that objects are made for."""
+    """A parsed training, for which objects are built."""
 
     name: str
     namespace: str
     uid: str
     spec: TrainingSpec
-    raw: Mapping[str, Any]  # the resource's `spec`, whose pod templates are passed through as they are
-    scalings: int = 0  # how often it has begun anew with another number of workers
+    raw: Mapping[str, Any]  # The resource's `spec`, whose pod templates are passed through unchanged.
+    scalings: int = 0  # Number of restarts with a different worker count.
 
     @classmethod
     def of(cls, training: Object) -> "Subject":
-        """From the resource. Raises SpecError; for odd templates KeyError, TypeError, AttributeError or ValueError."""
-        metadata, raw = training["metadata"], pod_templates.without_nulls(training["spec"])
+        """Parse the resource.
+
+        Raises SpecError or, for malformed templates, KeyError, TypeError, AttributeError or ValueError.
+        """
+        metadata = training["metadata"]
+        raw = pod_templates.without_nulls(training["spec"])
         spec = validation.training({**training, "spec": raw}).spec
         scalings = training.get("status", {}).get("scalings", 0)
         return cls(metadata["name"], metadata["namespace"], metadata["uid"], spec, raw, scalings)
 
     @property
     def metadata(self) -> Object:
-        """What the metadata of every object has."""
+        """Return the metadata common to all of the training's objects."""
         owner = {
             "apiVersion": f"{labels.GROUP}/{labels.VERSION}",
             "kind": labels.KIND,
@@ -62,49 +69,58 @@ class Subject:
 
 
 class PodBuilder:
-    """The pods of one role in one attempt. What they have in common is built once, and shared by them.
+    """A builder for the pods of one role in one attempt. Their common parts are built once and shared.
 
-    With `resumes` they go on from the newest checkpoint, if there is one; `in_place`: workers know a coordinator before
-    this one; `rehearses`: the script needs a batch of epochs that pass.
+    With `resumes`, the pods resume from the newest checkpoint, if there is one. `in_place` means that this coordinator
+    replaces one that the workers knew. `rehearses` means that the script needs a batch even in the epochs that a resume
+    skips.
     """
 
     def __init__(
         self,
-        it: Subject,
+        subject: Subject,
         role: Role,
         attempt: int,
         resumes: bool = False,
         in_place: bool = False,
         rehearses: bool = False,
     ) -> None:
-        template = pod_templates.of_role(it.spec, it.raw, role)
-        self._it, self._role, self._attempt, self._metadata = it, role, attempt, template.get("metadata", {})
-        given = named(template["spec"], TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER)
+        template = pod_templates.of_role(subject.spec, subject.raw, role)
+        self._it = subject
+        self._role = role
+        self._attempt = attempt
+        self._metadata = template.get("metadata", {})
+        container = named(template["spec"], TRAINER_CONTAINER if role is Role.WORKER else SERVER_CONTAINER)
         launch = replace(
-            _launch(it, role, attempt, pod_templates.mounts(given)),
+            _launch(subject, role, attempt, pod_templates.mounts(container)),
             grace=float(template["spec"].get("terminationGracePeriodSeconds", GRACE_SECONDS)),
-            resume=NEWEST if resumes else None, in_place=in_place, rehearses=rehearses,
-        )  # fmt: skip
-        self._launch, self._main = launch, _confined(_container(it, given, launch))
-        self._spec = _pod_spec(it, template["spec"], self._main)
-        own = len(self._main["env"]) - len(given.get("env", ()))  # what the template says comes last, and stays
-        self._places = {variable["name"]: place for place, variable in enumerate(self._main["env"][:own])}
+            resume=NEWEST if resumes else None,
+            in_place=in_place,
+            rehearses=rehearses,
+        )
+        self._launch = launch
+        self._main = _confined(_container(subject, container, launch))
+        self._spec = _pod_spec(subject, template["spec"], self._main)
+        own = len(self._main["env"]) - len(container.get("env", ()))  # The template's variables come last and are kept.
+        self._places = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
 
     def pod(self, ordinal: int, incarnation: int = 0, failures: int = 0) -> Object:
-        """The pod of one replica; `failures`: of pods before it, in a row."""
-        it, role, name = self._it, self._role, labels.pod_name(self._it.name, self._role, ordinal)
+        """Return one replica's pod. `failures` counts the consecutive failures of its earlier pods."""
+        subject = self._it
+        role = self._role
+        name = labels.pod_name(self._it.name, self._role, ordinal)
         main = {**self._main, "env": list(self._main["env"])}
         for variable, value in self._launch.of_replica(ordinal, incarnation).items():
             if variable in self._places:
                 main["env"][self._places[variable]] = {"name": variable, "value": value}
         own = {labels.INCARNATION: str(incarnation)} | ({labels.FAILURES: str(failures)} if failures else {})
-        scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(it.spec, role) else ({}, {})
-        names = labels.of_pod(it.name, role, ordinal, self._attempt)
+        scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(subject.spec, role) else ({}, {})
+        names = labels.of_pod(subject.name, role, ordinal, self._attempt)
         return {
             "apiVersion": "v1",
             "kind": "Pod",
             "metadata": {
-                **it.metadata,
+                **subject.metadata,
                 "name": name,
                 "labels": {**scraped, **self._metadata.get("labels", {}), **names},
                 "annotations": {**annotations, **self._metadata.get("annotations", {}), **own},
@@ -112,17 +128,18 @@ class PodBuilder:
             "spec": {
                 **self._spec,
                 "containers": [main if c is self._main else c for c in self._spec["containers"]],
-                "volumes": [*self._spec["volumes"], *_certificate_volume(it, role, ordinal)],
+                "volumes": [*self._spec["volumes"], *_certificate_volume(subject, role, ordinal)],
                 "hostname": name,
             },
         }
 
 
-def problems(it: Subject) -> list[str]:
-    """What is wrong with the templates that only the operator can find; raises an error if a pod cannot be made."""
+def problems(subject: Subject) -> list[str]:
+    """Return the template problems that only the operator can detect. Raises if a pod cannot be built."""
     out = []
-    for path, role in (("workers", Role.WORKER), (it.spec.member, servers_of(it.spec)[0][0])):
-        spec, where = pod_templates.of_role(it.spec, it.raw, role)["spec"], f"spec.{path}.template.spec"
+    for path, role in (("workers", Role.WORKER), (subject.spec.member, servers_of(subject.spec)[0][0])):
+        spec = pod_templates.of_role(subject.spec, subject.raw, role)["spec"]
+        where = f"spec.{path}.template.spec"
         taken = {v.get("name") for v in spec.get("volumes", ())} & {TLS_VOLUME, SHARED_MEMORY_VOLUME}
         out += [f"{where}.volumes: the name {name} is Paceline's own; choose another" for name in sorted(taken)]
         out += [wrong for container in spec["containers"] for wrong in _wrong_container(container, where)]
@@ -132,79 +149,82 @@ def problems(it: Subject) -> list[str]:
         if role is Role.WORKER and not named(spec, TRAINER_CONTAINER).get("image"):
             out.append(f"{where}.containers[{TRAINER_CONTAINER}].image: is required in a cluster")
         if not out:
-            PodBuilder(it, role, 0).pod(0)
-    security = it.spec.security
+            PodBuilder(subject, role, 0).pod(0)
+    security = subject.spec.security
     if security.transport is Transport.TLS and security.certificate_seconds < credentials.LEAST_SECONDS:
         least = f"{credentials.LEAST_SECONDS:g}"
         out.append(
             f"spec.security.certificateSeconds: is {security.certificate_seconds:g}; in a cluster at least {least}"
         )
-    place = None if out else pod_templates.place_problem(it.spec, it.raw)
-    return out if place is None else [place]
+    checkpoint_problem = None if out else pod_templates.place_problem(subject.spec, subject.raw)
+    return out if checkpoint_problem is None else [checkpoint_problem]
 
 
 def _wrong_container(container: Mapping[str, Any], where: str) -> list[str]:
-    place = f"{where}.containers[{container['name']}]"
+    path = f"{where}.containers[{container['name']}]"
     own = [e["name"] for e in container.get("env", ()) if e["name"].startswith(PREFIX)]
-    out = [f"{place}.env: {name} is set by the operator" for name in own]
+    out = [f"{path}.env: {name} is set by the operator" for name in own]
     try:
         quantity.number(_limits(container).get("cpu", 0))
     except ValueError as error:
-        out.append(f"{place}.resources.limits.cpu: {error}")
+        out.append(f"{path}.resources.limits.cpu: {error}")
     return out
 
 
 def training_id(uid: str, attempt: int) -> str:
-    """Another for each attempt, so that a straggler of an earlier one is refused: 32 hexadecimal digits."""
+    """Return a 32-digit hex ID that differs per attempt, so that a process left from an earlier one is rejected."""
     return hashlib.sha256(f"{uid}/{attempt}".encode()).hexdigest()[:32]
 
 
-def _launch(it: Subject, role: Role, attempt: int, mounts: set[str]) -> Launch:
-    names = [labels.pod_name(it.name, r, i) for r, i in servers_of(it.spec)]
+def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Launch:
+    names = [labels.pod_name(subject.name, r, i) for r, i in servers_of(subject.spec)]
     extra = {}
     if role is Role.WORKER:
-        if it.spec.workers.processes > 1:
-            extra[PREFIX + "PROCESSES"] = str(it.spec.workers.processes)
-        if it.spec.workers.has_devices:
-            extra[PREFIX + "GPUS"] = str(it.spec.workers.gpus or it.spec.workers.processes)
+        if subject.spec.workers.processes > 1:
+            extra[PREFIX + "PROCESSES"] = str(subject.spec.workers.processes)
+        if subject.spec.workers.has_devices:
+            extra[PREFIX + "GPUS"] = str(subject.spec.workers.gpus or subject.spec.workers.processes)
     return Launch(
         role=role,
         ordinal=0,
-        training=it.name,
-        training_id=training_id(it.uid, attempt),
-        spec=it.spec,
-        servers=tuple(f"{name}.{it.name}.{it.namespace}.svc:{WIRE_PORT}" for name in names),
-        replaced=it.spec.replaces_alone,
+        training=subject.name,
+        training_id=training_id(subject.uid, attempt),
+        spec=subject.spec,
+        servers=tuple(f"{name}.{subject.name}.{subject.namespace}.svc:{WIRE_PORT}" for name in names),
+        replaced=subject.spec.replaces_alone,
         listen=f"{EVERYWHERE}:{WIRE_PORT}",
         metrics=f"{EVERYWHERE}:{METRICS_PORT}",
-        tls=TLS_FOLDER if it.spec.security.transport is Transport.TLS else None,
+        tls=TLS_FOLDER if subject.spec.security.transport is Transport.TLS else None,
         output=OUTPUT_FOLDER if OUTPUT_FOLDER in mounts else None,
         termination_log=TERMINATION_LOG,
         extra=extra,
     )
 
 
-def _container(it: Subject, given: Mapping[str, Any], launch: Launch) -> Object:
-    """The container that trains or serves, with Paceline's environment around what the template says."""
-    command = list(given.get("command", ())) if launch.role is Role.WORKER else SERVER
-    environment = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(_threads(given, it.spec))} | launch.to_environment()
-    own = {e["name"] for e in given.get("env", ())}
+def _container(subject: Subject, container: Mapping[str, Any], launch: Launch) -> Object:
+    """Return the trainer or server container: the template's, with Paceline's entrypoint and environment added."""
+    command = list(container.get("command", ())) if launch.role is Role.WORKER else SERVER
+    environment = {
+        "PYTHONUNBUFFERED": "1",
+        "OMP_NUM_THREADS": str(_threads(container, subject.spec)),
+    } | launch.to_environment()
+    own = {e["name"] for e in container.get("env", ())}
     out = {
-        **given,
+        **container,
         "command": [*ENTRYPOINT, *command],
         "env": [
             *({"name": k, "value": v} for k, v in environment.items() if k not in own),
             NODE,
-            *given.get("env", ()),
+            *container.get("env", ()),
         ],
-        "ports": [*given.get("ports", ()), *_ports(launch, it.spec)],
+        "ports": [*container.get("ports", ()), *_ports(launch, subject.spec)],
         "terminationMessagePath": TERMINATION_LOG,
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
-    mounts = [*given.get("volumeMounts", ())]
+    mounts = [*container.get("volumeMounts", ())]
     if launch.tls:
         mounts.append({"name": TLS_VOLUME, "mountPath": TLS_FOLDER, "readOnly": True})
-    if _needs_shared_memory(given):
+    if _needs_shared_memory(container):
         mounts.append({"name": SHARED_MEMORY_VOLUME, "mountPath": SHARED_MEMORY_FOLDER})
     if mounts:
         out["volumeMounts"] = mounts
@@ -212,7 +232,7 @@ def _container(it: Subject, given: Mapping[str, Any], launch: Launch) -> Object:
 
 
 def _ports(launch: Launch, spec: TrainingSpec) -> list[Object]:
-    """The wire of a server; the metrics of each process of a worker: metrics, metrics-1, ..."""
+    """Return a server's wire and metrics ports, or one metrics port per worker process: metrics, metrics-1, ..."""
     if launch.role is not Role.WORKER:
         return [{"name": "wire", "containerPort": WIRE_PORT}, {"name": "metrics", "containerPort": METRICS_PORT}]
     names = ("metrics", *(f"metrics-{i}" for i in range(1, spec.workers.processes)))
@@ -220,14 +240,14 @@ def _ports(launch: Launch, spec: TrainingSpec) -> list[Object]:
 
 
 def _threads(container: Mapping[str, Any], spec: TrainingSpec) -> int:
-    """CPU threads of each process: its part of the CPU limit; 1 without a limit, as torchrun does."""
+    """Return the CPU threads per process: its share of the CPU limit, or 1 without a limit, as torchrun does."""
     limit = quantity.number(_limits(container).get("cpu", 0))
     processes = spec.workers.processes if container["name"] == TRAINER_CONTAINER else 1
     return max(1, math.floor(limit / processes))
 
 
 def _needs_shared_memory(container: Mapping[str, Any]) -> bool:
-    """Data loaders and NCCL use /dev/shm, of which a container has 64 MiB: GPU pods get more, unless they mount it."""
+    """Return True for a GPU container without a /dev/shm mount. Data loaders and NCCL outgrow the default 64 MiB."""
     gpus = any(map(GPU.fullmatch, _limits(container))) or container.get("resources", {}).get("claims")
     return bool(gpus) and SHARED_MEMORY_FOLDER not in pod_templates.mounts(container)
 
@@ -237,9 +257,12 @@ def _limits(container: Mapping[str, Any]) -> Mapping[str, Any]:
     return limits
 
 
-def _pod_spec(it: Subject, given: Mapping[str, Any], main: Object) -> Object:
-    """What the template says, with this main container, and with what all pods of a training have."""
-    spec = {**given, "containers": [main if c["name"] == main["name"] else _confined(c) for c in given["containers"]]}
+def _pod_spec(subject: Subject, template_spec: Mapping[str, Any], main: Object) -> Object:
+    """Return the template's pod spec with this main container and the settings common to all training pods."""
+    spec = {
+        **template_spec,
+        "containers": [main if c["name"] == main["name"] else _confined(c) for c in template_spec["containers"]],
+    }
     if "initContainers" in spec:
         spec["initContainers"] = [_confined(c) for c in spec["initContainers"]]
     mounted = {m.get("name") for c in spec["containers"] for m in c.get("volumeMounts", ())}
@@ -250,35 +273,37 @@ def _pod_spec(it: Subject, given: Mapping[str, Any], main: Object) -> Object:
         **spec,
         "volumes": [*spec.get("volumes", ()), *memory],
         "restartPolicy": "Never",
-        "subdomain": it.name,
+        "subdomain": subject.name,
         "securityContext": _pod_security(spec),
     }
 
 
-def _certificate_volume(it: Subject, role: Role, ordinal: int) -> list[Object]:
-    if it.spec.security.transport is not Transport.TLS:
+def _certificate_volume(subject: Subject, role: Role, ordinal: int) -> list[Object]:
+    if subject.spec.security.transport is not Transport.TLS:
         return []
-    name, items = labels.secret_name(it.name, it.uid), credentials.items(it.spec, role, ordinal)
+    name = labels.secret_name(subject.name, subject.uid)
+    items = credentials.items(subject.spec, role, ordinal)
     return [{"name": TLS_VOLUME, "secret": {"secretName": name, "items": items}}]
 
 
 def _pod_security(spec: Mapping[str, Any]) -> Object:
-    """What Pod Security *restricted* asks of a pod, where the template does not say otherwise."""
-    given, containers = spec.get("securityContext", {}), (*spec["containers"], *spec.get("initContainers", ()))
-    users = [given.get("runAsUser"), *(c["securityContext"].get("runAsUser") for c in containers)]
-    not_root = {} if ROOT in users else {"runAsNonRoot": True}  # with it the kubelet starts no root
-    return {**not_root, "seccompProfile": {"type": "RuntimeDefault"}, **given}
+    """Return a pod securityContext that meets Pod Security *restricted*, unless the template overrides it."""
+    context = spec.get("securityContext", {})
+    containers = (*spec["containers"], *spec.get("initContainers", ()))
+    users = [context.get("runAsUser"), *(c["securityContext"].get("runAsUser") for c in containers)]
+    not_root = {} if ROOT in users else {"runAsNonRoot": True}  # The kubelet would refuse to start a root container.
+    return {**not_root, "seccompProfile": {"type": "RuntimeDefault"}, **context}
 
 
 def _confined(container: Mapping[str, Any]) -> Object:
-    """What Pod Security *restricted* asks of a container, where the template does not say otherwise."""
-    given = container.get("securityContext", {})
+    """Return the container with the settings of Pod Security *restricted*, unless the template overrides them."""
+    context = container.get("securityContext", {})
     confined: Object = {"capabilities": {"drop": ["ALL"]}}
-    if not (given.get("privileged") or "CAP_SYS_ADMIN" in given.get("capabilities", {}).get("add", ())):
-        confined["allowPrivilegeEscalation"] = False  # beside these the API server refuses it
-    return {**container, "securityContext": {**confined, **given}}
+    if not (context.get("privileged") or "CAP_SYS_ADMIN" in context.get("capabilities", {}).get("add", ())):
+        confined["allowPrivilegeEscalation"] = False  # The API server rejects this together with either of those.
+    return {**container, "securityContext": {**confined, **context}}
 
 
 def _is_scraped(spec: TrainingSpec, role: Role) -> bool:
-    """At level Aggregated the servers tell of the workers."""
+    """Return True if Prometheus scrapes this role. At level Aggregated, the servers report for the workers."""
     return role is not Role.WORKER or metric_series.level(spec) is not Level.AGGREGATED

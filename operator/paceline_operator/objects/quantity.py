@@ -1,4 +1,4 @@
-"""Kubernetes quantities, such as 500m or 16Gi, as exact numbers. Pure."""
+"""Parse Kubernetes quantities, such as 500m or 16Gi, into exact numbers. Pure."""
 
 import re
 from fractions import Fraction
@@ -9,11 +9,12 @@ FORM = re.compile(r"([+-]?(?:\d{1,30}(?:\.\d{0,30})?|\.\d{1,30}))([numkMGTPE]|[K
 
 
 def number(quantity: str | float) -> Fraction:
-    """The number that a quantity stands for. Raises ValueError."""
-    found = FORM.fullmatch(str(quantity))
-    if found is None:
+    """Return the exact value of a quantity. Raises ValueError."""
+    match = FORM.fullmatch(str(quantity))
+    if match is None:
         raise ValueError(f"{quantity!r} is not a quantity, such as 2, 500m or 1e3")
-    amount, suffix = Fraction(found[1]), found[2] or ""
+    amount = Fraction(match[1])
+    suffix = match[2] or ""
     if suffix in BINARY:
         return amount * Fraction(2) ** BINARY[suffix]
     return amount * Fraction(10) ** (DECIMAL[suffix] if suffix in DECIMAL else int(suffix[1:]))
