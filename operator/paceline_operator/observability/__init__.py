@@ -1,1 +1,1 @@
-"""What the operator tells of itself and of its trainings: metrics and health pages."""
+"""Metrics, events and health endpoints for the operator and its trainings."""

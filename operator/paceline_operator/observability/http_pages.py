@@ -1,4 +1,4 @@
-"""The HTTP pages of the operator: /healthz for the kubelet and /metrics for Prometheus."""
+"""The operator's HTTP endpoints: /healthz for the kubelet and /metrics for Prometheus."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from paceline_operator.watches.watch_health import Health
 
 
 async def serve(address: str, metrics: Metrics, health: Health) -> web.AppRunner:
-    """Serve on `host:port` until `cleanup()` of what this gives; without a host, on every address of IPv4 and IPv6."""
+    """Serve on `host:port` until the returned runner's `cleanup()`. An empty host means all IPv4 and IPv6 addresses."""
     one_scrape = asyncio.Lock()
 
     async def healthz(_: web.Request) -> web.Response:
@@ -18,7 +18,7 @@ async def serve(address: str, metrics: Metrics, health: Health) -> web.AppRunner
 
     async def scrape(_: web.Request) -> web.Response:
         async with one_scrape:
-            body = await asyncio.to_thread(generate_latest, metrics)  # 1,000 trainings have 50,000 series
+            body = await asyncio.to_thread(generate_latest, metrics)  # 1,000 trainings have 50,000 series.
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     app = web.Application()

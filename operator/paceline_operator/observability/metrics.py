@@ -1,7 +1,7 @@
-"""Every metric of the operator, declared once, and what records those about the operator itself.
+"""Declare every operator metric once, and record those about the operator itself.
 
-Those about a training are made from its status at each scrape, in `training_series`. docs/metrics.md is generated
-from here.
+Per-training metrics are computed from the status at each scrape, in `training_series`. docs/metrics.md is generated
+from this module.
 """
 
 import time
@@ -19,7 +19,9 @@ from paceline_core.metric_series import Metric, MetricKind
 from paceline_operator.decisions.goodput import Ledger
 from paceline_operator.decisions.observe import ENDED
 
-C, G, H = MetricKind.COUNTER, MetricKind.GAUGE, MetricKind.HISTOGRAM
+C = MetricKind.COUNTER
+G = MetricKind.GAUGE
+H = MetricKind.HISTOGRAM
 RECONCILE_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 STARTUP_SECONDS = (1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1800, 3600)
 LIFE_SECONDS = (10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 24 * 3600, 3 * 86400, 7 * 86400, 30 * 86400)
@@ -157,48 +159,59 @@ OPERATOR = (
     DURATION,
 )
 OF_TRAINING = (
-    INFO, PHASE, REASON, CONDITION, REPLICAS, RESTARTS, STEP, TARGET, PROGRESS, COMPLETION, LAST_STEP, PRODUCTIVE,
+    INFO,
+    PHASE,
+    REASON,
+    CONDITION,
+    REPLICAS,
+    RESTARTS,
+    STEP,
+    TARGET,
+    PROGRESS,
+    COMPLETION,
+    LAST_STEP,
+    PRODUCTIVE,
     BADPUT,
-)  # fmt: skip
+)
 DECLARED: tuple[Metric, ...] = OPERATOR + OF_TRAINING
 
 
 class Metrics(Collector):
-    """Records what the operator does, in a registry of its own."""
+    """A collector of the operator's own metrics, with its own registry."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         self._families = {m: self._make(m) for m in OPERATOR}
         self._families[LEADER].set(0)
         for metric, result in product((FINISHED, STARTUP_TIME, DURATION), ENDED):
-            self._families[metric].labels(result)  # there from the beginning, so that the first is seen to be counted
+            self._families[metric].labels(result)  # Export 0 from the start, so that the first increment is visible.
         ProcessCollector(registry=self.registry)
         PlatformCollector(registry=self.registry)
 
     def collect(self) -> Iterator[Family]:
-        """What to export: the library's `_created` series, one for each counter and histogram, are left out."""
+        """Yield the metric families, without the `_created` series that the library adds to counters and histograms."""
         for family in self.registry.collect():
             family.samples = [s for s in family.samples if not s.name.endswith("_created")]
             yield family
 
     def became_leader(self) -> None:
-        """This process looks after trainings from now on."""
+        """Record that this process has become the leader."""
         self._families[LEADER].set(1)
 
     def watch_alive(self, resource: str) -> None:
-        """The watch is known to be alive."""
+        """Record that a watch is known to be alive."""
         self._families[LAST_WATCH_EVENT].labels(resource).set(time.time())
 
     def watch_restarted(self, resource: str) -> None:
-        """The watch listed anew."""
+        """Record that a watch had to relist."""
         self._families[WATCH_RESTARTS].labels(resource).inc()
 
     def api_error(self, code: str) -> None:
-        """A call failed."""
+        """Count a failed API call."""
         self._families[API_ERRORS].labels(code).inc()
 
     def finished(self, status: Mapping[str, Any]) -> None:
-        """A training has ended: its status is written."""
+        """Record a finished training, once its final status is written."""
         result = status["phase"]
         self._families[FINISHED].labels(result).inc()
         if "goodput" in status:
@@ -208,10 +221,11 @@ class Metrics(Collector):
             self._families[DURATION].labels(result).observe(ledger.total)
 
     def measured(self, handler: str, work: Callable[[Any], Awaitable[float | None]]) -> Any:
-        """The same work, with its duration and errors recorded."""
+        """Wrap `work` so that its duration and errors are recorded."""
 
         async def measure(key: Any) -> float | None:
-            begun, result = time.monotonic(), "error"
+            start = time.monotonic()
+            result = "error"
             try:
                 requeue_after = await work(key)
                 result = "ok"
@@ -219,7 +233,7 @@ class Metrics(Collector):
                 self._families[RECONCILE_ERRORS].labels(handler, type(error).__name__).inc()
                 raise
             finally:
-                self._families[RECONCILE_DURATION].labels(handler, result).observe(time.monotonic() - begun)
+                self._families[RECONCILE_DURATION].labels(handler, result).observe(time.monotonic() - start)
             return requeue_after
 
         return measure

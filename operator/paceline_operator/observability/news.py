@@ -1,4 +1,4 @@
-"""What is new in a status, as events for people. Pure."""
+"""Derive Kubernetes events from the changes in a status. Pure."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -10,16 +10,18 @@ GOOD = ("PodsStarting", "WorkersJoining", "Training", "ServersEnding", "Suspende
 
 
 def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
-    """Normal or Warning, the reason and the message of each event."""
-    quarantine, known = _condition(after, status.QUARANTINED), _condition(before, status.QUARANTINED)
+    """Yield the type (Normal or Warning), reason and message of each event."""
+    quarantine = _condition(after, status.QUARANTINED)
+    known = _condition(before, status.QUARANTINED)
     if quarantine["status"] == "True" and quarantine["message"] != known.get("message"):
         yield "Warning", quarantine["reason"], quarantine["message"]
-    told = after["phase"] == "Running" and after["reason"] == quarantine["reason"]
-    if (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"]) and not told:
+    is_duplicate = after["phase"] == "Running" and after["reason"] == quarantine["reason"]
+    if (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"]) and not is_duplicate:
         yield "Normal" if after["reason"] in GOOD else "Warning", after["reason"], after["message"]
     for reason, message in checkpoint_condition.warnings(before, after):
         yield "Warning", reason, message
-    was, is_now = _straggler(before), _straggler(after)
+    was = _straggler(before)
+    is_now = _straggler(after)
     condition = _condition(after, status.STRAGGLING)
     if is_now is not None and is_now != was:
         yield "Warning", condition["reason"], condition["message"]
@@ -27,10 +29,14 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Normal", condition["reason"], f"{was} no longer makes the others wait"
 
 
-def _straggler(of: Object) -> str | None:
-    """The worker that makes the others wait."""
-    return of.get("slowestWorker") if _condition(of, status.STRAGGLING).get("status") == "True" else None
+def _straggler(training_status: Object) -> str | None:
+    """Return the worker that the others wait for, or None."""
+    return (
+        training_status.get("slowestWorker")
+        if _condition(training_status, status.STRAGGLING).get("status") == "True"
+        else None
+    )
 
 
-def _condition(of: Object, name: str) -> Object:
-    return next((c for c in of.get("conditions", ()) if c["type"] == name), {})
+def _condition(training_status: Object, name: str) -> Object:
+    return next((c for c in training_status.get("conditions", ()) if c["type"] == name), {})

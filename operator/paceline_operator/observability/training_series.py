@@ -1,6 +1,6 @@
-"""The metric series of each training, made from its newest status at every scrape: nothing is counted here.
+"""Per-training metric series, computed from the latest status at each scrape. Nothing is counted here.
 
-So a restart of the operator changes no value, and what belongs to a training goes with it.
+An operator restart therefore changes no value, and a training's series disappear with it.
 """
 
 from collections.abc import Iterator, Mapping
@@ -21,31 +21,32 @@ from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.observability import metrics
 
 Status = Mapping[str, Any]
-Series = tuple[Metric, tuple[str, ...], float]  # labels beside namespace and training
+Series = tuple[Metric, tuple[str, ...], float]  # The labels exclude namespace and training.
 PHASES = ("Pending", "Running", "Restarting", "Suspended", "Succeeded", "Failed")
 ENDED = ("Succeeded", "Failed")
 
 
 @dataclass(frozen=True)
 class ExportedTraining:
-    """What one training exports."""
+    """The data that one training exports."""
 
     uid: str
     series: tuple[Series, ...]
     ledger: Ledger | None
     end: float | None
-    lost: dict[str, float]  # seconds that were exported, by reason
+    lost: dict[str, float]  # Lost seconds already exported, by reason.
 
 
 class TrainingSeries(Collector):
-    """The trainings that the operator looks after, as it last saw them."""
+    """A collector of the series of all managed trainings, as the operator last saw them."""
 
     def __init__(self) -> None:
         self._exported: dict[Key, ExportedTraining] = {}
 
     def update(self, key: Key, training: Mapping[str, Any]) -> None:
-        """The training as it is now; another of the same name takes its place."""
-        uid, status = training["metadata"]["uid"], training.get("status", {})
+        """Store a training's current state. A new training replaces an earlier one with the same name."""
+        uid = training["metadata"]["uid"]
+        status = training.get("status", {})
         before = self._exported.get(key)
         lost = before.lost if before is not None and before.uid == uid else {}
         ledger = Ledger.from_status(status["goodput"]) if "goodput" in status else None
@@ -54,11 +55,11 @@ class TrainingSeries(Collector):
         )
 
     def forget(self, key: Key) -> None:
-        """The training is gone, or is no longer looked after here."""
+        """Stop exporting a training that is deleted or not managed by this operator."""
         self._exported.pop(key, None)
 
     def collect(self) -> Iterator[Family]:
-        """The series of all of them; from any thread, one at a time."""
+        """Yield the series of all trainings. Any thread may call this, but only one at a time."""
         kinds = {MetricKind.COUNTER: CounterMetricFamily, MetricKind.GAUGE: GaugeMetricFamily}
         families = {m: kinds[m.kind](m.name, m.help, labels=m.labels) for m in metrics.OF_TRAINING}
         now = clock.now()
@@ -68,10 +69,10 @@ class TrainingSeries(Collector):
         yield from families.values()
 
     def _times(self, exported: ExportedTraining, now: float) -> Iterator[Series]:
-        """The ledger, with the time since the last account where it is clear what that is.
+        """Yield the goodput series, including unbooked time whose stage is clear.
 
-        It may turn out to be something else, for the workers may train before the operator hears of it. Prometheus
-        would take a counter that goes back for one that began anew, so it stands still instead.
+        That time may be reclassified later, because workers may start training before the operator notices. Prometheus
+        would take a decreasing counter for a reset, so the counter holds its value instead.
         """
         if exported.ledger is None:
             return
@@ -84,8 +85,8 @@ class TrainingSeries(Collector):
 
 
 def series(uid: str, status: Status) -> Iterator[Series]:
-    """What the status of a training tells, but for the times. Pure."""
-    if "phase" not in status:  # nobody has looked at it yet
+    """Yield the series derived from a training's status, except goodput. Pure."""
+    if "phase" not in status:  # Not reconciled yet.
         return
     if "device" in status:
         labels = (uid, status["strategy"], status["device"], status["observability"]["level"])
@@ -115,7 +116,9 @@ def _replicas(status: Status) -> Iterator[Series]:
 
 
 def _progress(status: Status) -> Iterator[Series]:
-    step, target, last = status.get("step"), status.get("totalSteps"), seconds(status.get("lastStepTime"))
+    step = status.get("step")
+    target = status.get("totalSteps")
+    last = seconds(status.get("lastStepTime"))
     if step is not None:
         yield metrics.STEP, (), step
     if last is not None:
@@ -124,7 +127,8 @@ def _progress(status: Status) -> Iterator[Series]:
         return
     yield metrics.TARGET, (), target
     yield metrics.PROGRESS, (), step / target
-    told = status.get("goodput", {})
-    made, spent = told.get("step", 0), sum(told.get("told", {}).values())
-    if made and spent and last is not None and status["phase"] not in ENDED:
-        yield metrics.COMPLETION, (), last + (target - step) * spent / made
+    ledger = status.get("goodput", {})
+    steps = ledger.get("step", 0)
+    spent = sum(ledger.get("told", {}).values())
+    if steps and spent and last is not None and status["phase"] not in ENDED:
+        yield metrics.COMPLETION, (), last + (target - step) * spent / steps
