@@ -1,1 +1,1 @@
-"""What is known without asking: the watches, the cache that they fill, and whether they live."""
+"""The watches, the cache that they fill, and their health checks."""

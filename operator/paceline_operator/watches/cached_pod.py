@@ -1,6 +1,6 @@
-"""What the cache keeps of a pod: as decisions read it, whose it is, and when its end and its deletion were first seen.
+"""The cached form of a pod: its parsed state, its owner, and when its end and its deletion were first seen.
 
-The rest is a hundred times as many objects, which would hold up everything when Python looks for garbage.
+The full pod has a hundred times as many Python objects, which would make garbage collection pauses long.
 """
 
 from typing import Any
@@ -14,9 +14,10 @@ REMEMBERED = ("name", "namespace", "uid", "resourceVersion", "labels", "ownerRef
 
 
 def cached_pod(item: Object, before: Object | None, now: float) -> dict[str, Any]:
-    """From a pod's JSON, what was kept of its version before, and the operator's Unix time."""
+    """Build a cache entry from a pod's JSON, its previous entry and the operator's Unix time."""
     seen = {"ended": _seen_ended(item, before, now), "leaving": _seen_leaving(item, before, now)}
-    metadata, status = item["metadata"], item.get("status", {})
+    metadata = item["metadata"]
+    status = item.get("status", {})
     announced = [c for c in status.get("conditions", ()) if c["type"] == "DisruptionTarget"]
     return {
         "metadata": {name: metadata[name] for name in REMEMBERED if name in metadata},
@@ -27,7 +28,7 @@ def cached_pod(item: Object, before: Object | None, now: float) -> dict[str, Any
 
 
 def _seen_leaving(item: Object, before: Object | None, now: float) -> float | None:
-    """When the operator saw that a pod began to be deleted; None: it was not there, or nobody deletes it."""
+    """Return when the operator saw the pod's deletion begin, or None if it missed that or there is no deletion."""
     if before is None or "deletionTimestamp" not in item["metadata"]:
         return None
     was_leaving = "deletionTimestamp" in before["metadata"]
@@ -35,7 +36,7 @@ def _seen_leaving(item: Object, before: Object | None, now: float) -> float | No
 
 
 def _seen_ended(item: Object, before: Object | None, now: float) -> Object | None:
-    """When the operator first saw that a pod has ended, and whether it was being taken away before; None: it runs."""
+    """Return when the pod's end was first seen and whether it was already terminating, or None while it runs."""
     if before is not None and before.get("ended") is not None:
         return dict(before["ended"])
     if not _has_ended(item):

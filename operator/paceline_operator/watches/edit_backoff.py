@@ -1,6 +1,7 @@
-"""Backoff for a training that somebody else keeps editing: one edit of its status can cost all its pods.
+"""Back off from a training that someone else keeps editing. One edit of its status can cost all its pods.
 
-The backoff of failures cannot bound that: it is kept in the status, and an edit is no failure. This one is in memory.
+The failure backoff cannot limit that, because it is stored in the status and an edit is not a failure. This backoff is
+kept in memory.
 """
 
 import time
@@ -10,60 +11,67 @@ from dataclasses import dataclass
 from paceline_operator.decisions.persisted_state import CALM_SECONDS, backoff
 from paceline_operator.kubernetes_api.cluster import Key, Object
 
-FIRST_SECONDS, LONGEST_SECONDS = 5.0, 60.0  # after a repair, until the next
+# Bounds on the delay between one repair and the next.
+FIRST_SECONDS = 5.0
+LONGEST_SECONDS = 60.0
 KEPT_SENT = 8
 
 
 @dataclass
 class _Accepted:
-    """A training as the operator has written it, or has taken it."""
+    """A training as the operator last wrote or accepted it."""
 
     training: Object
     pod_edits: int
-    sent: tuple[Object, ...] = ()  # statuses for this version, of which one may have been written without an answer
-    repairs: int = 0  # in a row
-    until: float = 0.0  # before which there is no other
+    sent: tuple[Object, ...] = ()  # Statuses sent for this version. One may have been written without a response.
+    repairs: int = 0  # Consecutive repairs.
+    until: float = 0.0  # Earliest time of the next repair.
     is_told: bool = False
 
 
 class EditBackoff:
-    """The first edit of a status or of a pod's labels is repaired at once; those that follow, together and later."""
+    """A backoff for edits of a status or pod labels. The first is repaired at once, later ones in delayed batches."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._accepted: dict[Key, _Accepted] = {}
 
     def wait(self, training: Object, pod_edits: int) -> float:
-        """Seconds for which to leave it alone; with 0 its edits count as repaired. `pod_edits`: all so far."""
+        """Return the seconds to skip the training. At 0, its edits count as repaired. `pod_edits` is cumulative."""
         key = Key.of(training)
-        it = self._accepted.get(key)
-        if it is None or it.training["metadata"]["uid"] != training["metadata"]["uid"]:
+        accepted = self._accepted.get(key)
+        if accepted is None or accepted.training["metadata"]["uid"] != training["metadata"]["uid"]:
             self._accepted[key] = _Accepted(training, pod_edits)
             return 0.0
-        is_newer = training["metadata"]["resourceVersion"] != it.training["metadata"]["resourceVersion"]
-        own = it.training.get("status", {}), *it.sent
-        if pod_edits > it.pod_edits or (is_newer and training.get("status", {}) not in own):
+        is_newer = training["metadata"]["resourceVersion"] != accepted.training["metadata"]["resourceVersion"]
+        own = accepted.training.get("status", {}), *accepted.sent
+        if pod_edits > accepted.pod_edits or (is_newer and training.get("status", {}) not in own):
             now = self._clock()
-            if now < it.until:
-                return it.until - now
-            it.repairs = 1 + (it.repairs if now - it.until <= CALM_SECONDS else 0)
-            it.until, it.is_told = now + backoff(it.repairs, FIRST_SECONDS, LONGEST_SECONDS), False
-        it.training, it.pod_edits, it.sent = training, pod_edits, () if is_newer else it.sent
+            if now < accepted.until:
+                return accepted.until - now
+            accepted.repairs = 1 + (accepted.repairs if now - accepted.until <= CALM_SECONDS else 0)
+            accepted.until = now + backoff(accepted.repairs, FIRST_SECONDS, LONGEST_SECONDS)
+            accepted.is_told = False
+        accepted.training = training
+        accepted.pod_edits = pod_edits
+        accepted.sent = () if is_newer else accepted.sent
         return 0.0
 
     def is_news(self, key: Key) -> bool:
-        """Whether this is the first question since the training has had to wait."""
-        was_told, self._accepted[key].is_told = self._accepted[key].is_told, True
-        return not was_told
+        """Return True on the first call in each backoff period."""
+        was_reported = self._accepted[key].is_told
+        self._accepted[key].is_told = True
+        return not was_reported
 
     def writes(self, key: Key, status: Object) -> None:
-        """The operator sends this status; it may be written though no answer comes."""
+        """Record a status that is about to be sent. It may be written even if no response arrives."""
         self._accepted[key].sent = (*self._accepted[key].sent, status)[-KEPT_SENT:]
 
     def wrote(self, key: Key, training: Object) -> None:
-        """The API server has answered with this."""
-        self._accepted[key].training, self._accepted[key].sent = training, ()
+        """Record the training that the API server returned for a write."""
+        self._accepted[key].training = training
+        self._accepted[key].sent = ()
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._accepted.pop(key, None)

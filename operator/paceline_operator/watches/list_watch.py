@@ -1,7 +1,7 @@
-"""The watch of a kind that trainings own: a list in parts, then events from its version on (Kubernetes' API concepts).
+"""Watch a kind that trainings own: a paginated list, then events from its version on (see Kubernetes API concepts).
 
-kopf watches the trainings. For each object it keeps a queue and a task, and it reads all that has come before others
-have their turn: for ten thousand pods that is a quarter of the operator's time, and seconds in which all else waits.
+kopf watches only the trainings. It keeps a queue and a task per object, and reads all pending events before it yields.
+For ten thousand pods that would take a quarter of the operator's time and block the event loop for seconds.
 """
 
 import asyncio
@@ -14,23 +14,27 @@ import aiohttp
 from paceline_operator.kubernetes_api.api_errors import GONE, TEMPORARY_ERRORS, CallFailed
 from paceline_operator.kubernetes_api.cluster import Cluster, Object
 
-AT_ONCE = 20  # events, until others have their turn
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 15.0
+AT_ONCE = 20  # Events handled before yielding to the event loop.
+FIRST_PAUSE_SECONDS = 0.1
+LONGEST_PAUSE_SECONDS = 15.0
 Tell = Callable[[str | None, Object], None]
 log = logging.getLogger("paceline.operator")
 
 
 def is_cancelled() -> bool:
-    """Whether this task is to end. kopf cancels what was begun after it, also what others wait for."""
+    """Return True if this task itself is being cancelled.
+
+    kopf cancels every task started after it, including tasks that others are awaiting.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
 
 class ListWatch:
-    """`tell(type, item)` is told of each object of this kind, with the type None, and then of each that changes.
+    """A list and watch of one kind. It calls `tell(None, item)` per listed object, then `tell(type, item)` per event.
 
-    `missed` is called where objects may have gone without a word: a list does not tell of them.
-    `listed` is set after the first list.
+    `missed` is called after a relist, because a list does not report the objects deleted in the meantime. `listed` is
+    set after the first list.
     """
 
     def __init__(
@@ -42,10 +46,14 @@ class ListWatch:
         missed: Callable[[], None] = lambda: None,
         listed: asyncio.Event | None = None,
     ) -> None:
-        self._cluster, self._kind, self._namespace = cluster, kind, namespace
-        self._tell, self._missed = tell, missed
-        self._listed, self._has_told = listed or asyncio.Event(), False  # the latter: a part of a list at least
-        self._version: str | None = None  # up to which all was told; None: a list is needed
+        self._cluster = cluster
+        self._kind = kind
+        self._namespace = namespace
+        self._tell = tell
+        self._missed = missed
+        self._listed = listed or asyncio.Event()
+        self._has_told = False  # True once at least one page of a list has been delivered.
+        self._version: str | None = None  # Everything up to this version is delivered. None if a list is needed.
         self._pause = FIRST_PAUSE_SECONDS
 
     async def run(self) -> None:
@@ -55,12 +63,12 @@ class ListWatch:
                 if self._version is None:
                     await self._list()
                 await self._follow()
-                await asyncio.sleep(FIRST_PAUSE_SECONDS)  # something between may end it at once, each time
-            except aiohttp.SocketTimeoutError:  # where nothing changes there may be no bookmark either
+                await asyncio.sleep(FIRST_PAUSE_SECONDS)  # A proxy may close every watch immediately.
+            except aiohttp.SocketTimeoutError:  # If nothing changes, there may be no bookmarks either.
                 log.debug("the %s watch has told nothing for long, and begins anew", self._kind)
-            except (*TEMPORARY_ERRORS, ValueError) as error:  # the latter: what came is no JSON
+            except (*TEMPORARY_ERRORS, ValueError) as error:  # ValueError means that the response is not JSON.
                 if isinstance(error, CallFailed) and error.code == GONE:
-                    self._version = None  # it is too old
+                    self._version = None  # The version has expired.
                 else:
                     log.warning("the %s watch broke, and begins anew: %s: %s", self._kind, type(error).__name__, error)
                 await self._rest()
@@ -69,7 +77,7 @@ class ListWatch:
                     raise
                 log.warning("the %s watch was cut off, and begins anew", self._kind)
                 await self._rest()
-            except Exception:  # whatever else came: nobody would hear of them any more
+            except Exception:  # The watch must survive any error, or this kind would get no more updates.
                 log.exception("the %s watch broke, and begins with a list", self._kind)
                 self._version = None
                 await self._rest()
@@ -79,20 +87,22 @@ class ListWatch:
         self._pause = min(2 * self._pause, LONGEST_PAUSE_SECONDS)
 
     async def _list(self) -> None:
-        listed, has_told = None, self._has_told
+        listed = None
+        is_relist = self._has_told
         async for items, version in self._cluster.in_parts(self._kind, self._namespace):
-            listed, self._has_told = version, True
+            listed = version
+            self._has_told = True
             for number, item in enumerate(items, 1):
                 self._pass_on(None, item)
                 if not number % AT_ONCE:
                     await asyncio.sleep(0)
         self._version = listed
-        if has_told:
+        if is_relist:
             self._missed()
         self._listed.set()
 
     async def _follow(self) -> None:
-        """Until the API server ends the watch, which it does after a while."""
+        """Deliver events until the API server closes the watch, which it does periodically."""
         assert self._version is not None, "there was a list"
         numbers = itertools.count(1)
         async for event in self._cluster.changes(self._kind, self._namespace, self._version):
@@ -106,5 +116,5 @@ class ListWatch:
     def _pass_on(self, event: str | None, item: Object) -> None:
         try:
             self._tell(event, item)
-        except Exception:  # what is odd about one is not the others' trouble
+        except Exception:  # One malformed object must not affect the others.
             log.exception("a %s is not understood: %.200r", self._kind, item.get("metadata"))

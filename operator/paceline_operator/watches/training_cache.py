@@ -1,7 +1,7 @@
-"""The cache of trainings and pods: the newest version of each that a watch, a list or the answer to a write showed.
+"""The cache of trainings and pods: the newest version of each seen in a watch, a list or a write response.
 
-What comes late changes nothing, whoever tells it: the resource versions of one kind can be compared, and a deletion has
-one too (Kubernetes' API concepts, *Resource versions*).
+Stale updates are ignored, whatever their source. Resource versions of one kind are comparable, and a deletion has one
+too (see Kubernetes API concepts, *Resource versions*).
 """
 
 import asyncio
@@ -16,60 +16,61 @@ from paceline_operator.objects import labels, owner_references
 from paceline_operator.watches.cached_pod import cached_pod
 
 Object = dict[str, Any]
-GONE_SECONDS = 120.0  # for which an object that is gone is remembered: longer than an answer can be on its way
+GONE_SECONDS = 120.0  # A deleted object is remembered this long, which is longer than any response can be in flight.
 
 
 @dataclass
 class _Known:
-    """What is known under the name of one training."""
+    """The cache entry for one training name."""
 
     training: Object | None = None
-    pods: dict[str, Object] = field(default_factory=dict)  # by uid
-    complete: bool | None = None  # it was read plainly, or has to be; None: only watches have told of it
+    pods: dict[str, Object] = field(default_factory=dict)  # by UID
+    complete: bool | None = None  # True after a direct read, False if one is needed, None if fed only by watches.
     pod_edits: int = 0
 
     def uids(self) -> Iterable[str]:
-        """Of the training and its pods."""
+        """Return the UIDs of the training and its pods."""
         return [*self.pods, *([] if self.training is None else [_uid(self.training)])]
 
 
 class TrainingCache:
-    """Everything is told to it; what it does not know may be there nevertheless, as long as it is not complete."""
+    """A cache that callers feed. Unless an entry is complete, objects missing from it may still exist."""
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, wall_clock: Callable[[], float] = unix_time
     ) -> None:
-        self._clock, self._wall_clock = clock, wall_clock
+        self._clock = clock
+        self._wall_clock = wall_clock
         self._known: dict[Key, _Known] = {}
-        self._versions: dict[str, int] = {}  # by uid, also of what is gone: the version at which it went
-        self._gone: dict[str, float] = {}  # uids, and when that was told; the longest ago first
-        self.pods_listed = asyncio.Event()  # the watch of pods has told of all that were there when it began
+        self._versions: dict[str, int] = {}  # By UID. For a deleted object, the version of its deletion.
+        self._gone: dict[str, float] = {}  # UID -> when its deletion was seen, oldest first
+        self.pods_listed = asyncio.Event()  # Set once the pod watch has delivered its initial list.
 
     def is_complete(self, key: Key) -> bool:
-        """Whether a training of this name and its pods are known, and nothing was missed since."""
+        """Return True if the training and its pods are cached and nothing has been missed since."""
         complete = key in self._known and self._known[key].complete
         return self.pods_listed.is_set() if complete is None else complete
 
     def training(self, key: Key) -> Object | None:
-        """The training of this name."""
+        """Return the cached training, or None."""
         return self._known[key].training if key in self._known else None
 
     def pods(self, key: Key) -> list[Object]:
-        """The pods with this training's label, as `observe.pods` reads them: without their large specifications."""
+        """Return the pods with this training's label, without their large specs, in the form `observe.pods` reads."""
         return list(self._known[key].pods.values()) if key in self._known else []
 
     def pod_edits(self, key: Key) -> int:
-        """How often somebody has changed the training, role, ordinal, attempt or incarnation of one of its pods."""
+        """Return how often someone has edited a pod's training, role, ordinal, attempt or incarnation."""
         return self._known[key].pod_edits if key in self._known else 0
 
     def tell_pod_edit(self, key: Key, pod: Object) -> None:
-        """That has happened to this pod; it counts if that is the training's own."""
+        """Count an edit of this pod's labels or incarnation, if the training owns the pod."""
         training = self.training(key)
         if training is not None and owner_references.is_owned(pod, _uid(training)):
             self._known[key].pod_edits += 1
 
     def tell_training(self, key: Key, training: Object, gone: bool = False) -> None:
-        """A training is, or was when it went, like this. Of two with one name the newer counts: the other has gone."""
+        """Record a training's state or deletion. Of two with the same name, the newer wins: the other is gone."""
         if self._is_late(training, gone):
             return
         known = self._known.setdefault(key, _Known())
@@ -78,29 +79,32 @@ class TrainingCache:
         self._drop_empty(key)
 
     def tell_pod(self, key: Key, pod: Object, gone: bool = False) -> None:
-        """A pod with this training's label is, or was when it went, like this."""
+        """Record the state or deletion of a pod with this training's label."""
         before = self._known[key].pods.get(_uid(pod)) if key in self._known else None
-        short = before
-        if not gone and (before is None or _version(before) != _version(pod)):  # first: what is odd is not known
-            short = cached_pod(pod, before, self._wall_clock())
+        entry = before
+        # Parse first, so that the version of a malformed pod is not recorded.
+        if not gone and (before is None or _version(before) != _version(pod)):
+            entry = cached_pod(pod, before, self._wall_clock())
         if self._is_late(pod, gone):
             return
         pods = self._known.setdefault(key, _Known()).pods
-        if gone or short is None:
+        if gone or entry is None:
             pods.pop(_uid(pod), None)
         else:
-            pods[_uid(pod)] = short
-            if before is not None and _place(before) != _place(short):
+            pods[_uid(pod)] = entry
+            if before is not None and _place(before) != _place(entry):
                 self.tell_pod_edit(key, before)
         self._drop_empty(key)
 
     def tell_all(
         self, key: Key, before: Object | None, training: Object | None, pods: Container[str], version: int
     ) -> None:
-        """All was read; `before`: the training that was known when that began, which is gone if there is none now.
+        """Record a direct read of a training and its pods, and mark the entry complete.
 
-        `pods`: the uids of those that were read, and told one by one. `version` is that of their list: what it lacks,
-        and is not newer, is gone.
+        `before` is the training cached when the read began. It counts as deleted if `training` is None.
+
+        `pods` holds the UIDs that were listed, each already passed to `tell_pod`, and `version` is that list's version.
+        A cached pod counts as deleted if it is not listed and not newer than the list.
         """
         known = self._known.setdefault(key, _Known())
         known.complete = True
@@ -114,34 +118,45 @@ class TrainingCache:
         self._drop_empty(key)
 
     def missed(self, listed: Mapping[str, Listed], trainings: int, pods: int) -> set[Key]:
-        """The trainings of which lists of all there is, by uid, show what was not told; with the lists' versions."""
-        newer = {it.key for uid, it in listed.items() if self._versions.get(uid, -1) < it.version}
+        """Return the trainings for which full lists show changes that the cache has missed.
+
+        `listed` holds all objects by UID. `trainings` and `pods` are the versions of the two lists.
+        """
+        newer = {entry.key for uid, entry in listed.items() if self._versions.get(uid, -1) < entry.version}
         gone = {
-            key for key, known in self._known.items() for uid in known.uids()
+            key
+            for key, known in self._known.items()
+            for uid in known.uids()
             if uid not in listed and self._versions.get(uid, 0) <= (pods if uid in known.pods else trainings)
-        }  # fmt: skip
+        }
         return newer | gone
 
     def known(self) -> set[Key]:
-        """The trainings that are there, or of which pods are."""
+        """Return the keys that have a cached training or cached pods."""
         return set(self._known)
 
     def unfinished(self) -> list[Key]:
-        """The trainings that have not come to their end."""
-        each = ((key, known.training) for key, known in self._known.items())
-        return [key for key, it in each if it is not None and "completionTime" not in it.get("status", {})]
+        """Return the keys of the trainings that have not finished."""
+        trainings = ((key, known.training) for key, known in self._known.items())
+        return [
+            key
+            for key, training in trainings
+            if training is not None and "completionTime" not in training.get("status", {})
+        ]
 
     def read_again(self, key: Key) -> None:
-        """Something of this training was missed, or must not be."""
+        """Make the next reconcile read this training directly, because the cache is or may be stale."""
         if key in self._known:
             self._known[key].complete = False
 
     def _is_late(self, item: Object, gone: bool) -> bool:
-        """Whether something newer is known of this object; if not, this is noted.
+        """Return True if a newer version of this object is known. Otherwise record this version.
 
-        One that has gone may come back: to a watch it has gone when it lost its label.
+        A deleted object can come back, because a watch also reports the loss of the label as a deletion.
         """
-        uid, version, now = _uid(item), _version(item), self._clock()
+        uid = _uid(item)
+        version = _version(item)
+        now = self._clock()
         if version < self._versions.get(uid, 0) or (uid in self._gone and version == self._versions[uid]):
             return True
         self._versions[uid] = version
@@ -159,17 +174,18 @@ class TrainingCache:
 
 
 def _without_fields(metadata: Object) -> Object:
-    """Without who has set which field: half of all that there is of a training, and nobody asks here."""
+    """Return the metadata without managedFields, which is half of a training's size and is never used."""
     return {name: value for name, value in metadata.items() if name != "managedFields"}
 
 
 def _place(pod: Object) -> list[object]:
-    given, names = pod["metadata"].get("labels", {}), (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)
-    return [*map(given.get, names), pod["pod"] and pod["pod"].incarnation]
+    pod_labels = pod["metadata"].get("labels", {})
+    names = (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)
+    return [*map(pod_labels.get, names), pod["pod"] and pod["pod"].incarnation]
 
 
 def _at(item: Object, version: int) -> Object:
-    """An object as of a version at which it is there no more."""
+    """Return a copy of an object with the version at which it is known to be deleted."""
     return {**item, "metadata": {**item["metadata"], "resourceVersion": str(max(version, _version(item)))}}
 
 

@@ -1,26 +1,31 @@
-"""Health of the watches: what lists show must soon have come through the watches too."""
+"""Watch health checks: whatever a list shows must soon arrive through the watch too."""
 
 import time
 from collections.abc import Callable, Mapping
 
 from paceline_operator.observability.metrics import Metrics
 
-LATE_SECONDS = 30.0  # that a watch may be behind a list
+LATE_SECONDS = 30.0  # A watch may lag this far behind a list.
 
 
 class WatchHealth:
-    """A version that was listed, is listed again much later, and was never told, means that the watch is dead."""
+    """The health of one watch.
+
+    The watch is dead if it has not delivered a version that two lists, at least LATE_SECONDS apart, both show.
+    """
 
     def __init__(self, resource: str, metrics: Metrics, clock: Callable[[], float]) -> None:
-        self._resource, self._metrics, self._clock = resource, metrics, clock
-        self._seen: dict[str, str] = {}  # uid -> resource version, from the watch
-        self._unheard: dict[str, tuple[str, float]] = {}  # uid -> version, and when it was first listed
+        self._resource = resource
+        self._metrics = metrics
+        self._clock = clock
+        self._seen: dict[str, str] = {}  # UID -> resource version, from the watch
+        self._unheard: dict[str, tuple[str, float]] = {}  # UID -> (version, when it was first listed)
         self._dead: set[str] = set()
-        self._listed: set[str] = set()  # uids in the list that the watch begins with
-        self._unlisted: set[str] = set()  # uids that the watch told of, and the last list did not show
+        self._listed: set[str] = set()  # UIDs in the watch's initial list.
+        self._unlisted: set[str] = set()  # UIDs that the watch delivered but the last list did not show.
 
     def seen(self, uid: str, version: str | None, first: bool = False) -> None:
-        """The watch told of this version; None: it is gone. `first`: in the list that a watch begins with."""
+        """Record a version that the watch delivered, or None for a deletion. `first` marks the initial list."""
         if first:
             self._count_restart(uid)
         if version is None:
@@ -34,7 +39,7 @@ class WatchHealth:
         self._metrics.watch_alive(self._resource)
 
     def listed(self, versions: Mapping[str, str]) -> None:
-        """A list shows these versions."""
+        """Compare the versions in a list with those that the watch has delivered."""
         now = self._clock()
         self._forget_all_but(versions)
         for uid, version in versions.items():
@@ -48,18 +53,22 @@ class WatchHealth:
                 self._dead.add(uid)
 
     def checked(self) -> None:
-        """Everything was listed."""
+        """Record that the watch is alive, unless the latest list showed it to be dead."""
         if not self._dead:
             self._metrics.watch_alive(self._resource)
 
     @property
     def problem(self) -> str | None:
-        """Why the watch is taken for dead."""
+        """Return why the watch is considered dead, or None."""
         return f"the watch did not tell of {len(self._dead)} changed {self._resource}" if self._dead else None
 
     def _forget_all_but(self, listed: Mapping[str, str]) -> None:
-        """No watch tells of what went while it was away. What only one list lacks may be newer than that list."""
-        self._unheard = {uid: it for uid, it in self._unheard.items() if uid in listed}
+        """Forget the objects that two lists in a row lack.
+
+        A watch does not report deletions from while it was disconnected. An object that only one list lacks may be
+        newer than that list.
+        """
+        self._unheard = {uid: entry for uid, entry in self._unheard.items() if uid in listed}
         self._dead &= listed.keys()
         unlisted = self._seen.keys() - listed.keys()
         for uid in unlisted & self._unlisted:
@@ -68,7 +77,7 @@ class WatchHealth:
         self._unlisted = unlisted - self._unlisted
 
     def _count_restart(self, uid: str) -> None:
-        """A known object in the list that a watch begins with: it began anew, if not by an object of the same list."""
+        """Count a restart when an initial list contains a known object, but only once per list."""
         if uid in self._listed:
             self._listed = set()
         if uid in self._seen and not self._listed:
@@ -77,17 +86,18 @@ class WatchHealth:
 
 
 class Health:
-    """Health of both watches."""
+    """The health of the training and pod watches."""
 
     def __init__(self, metrics: Metrics, clock: Callable[[], float] = time.monotonic) -> None:
-        self.trainings, self.pods = WatchHealth("trainings", metrics, clock), WatchHealth("pods", metrics, clock)
+        self.trainings = WatchHealth("trainings", metrics, clock)
+        self.pods = WatchHealth("pods", metrics, clock)
 
     def checked(self) -> None:
-        """Everything was listed since the last time."""
+        """Record that a full list of both kinds has completed."""
         self.trainings.checked()
         self.pods.checked()
 
     @property
     def problem(self) -> str | None:
-        """Why the operator should be started anew."""
+        """Return why the operator should be restarted, or None."""
         return self.trainings.problem or self.pods.problem
