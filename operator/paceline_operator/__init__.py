@@ -1,1 +1,1 @@
-"""Paceline's operator: makes the pods of each DistributedTraining, and tells how it goes."""
+"""Paceline's operator: creates the pods of each DistributedTraining and reports its status."""

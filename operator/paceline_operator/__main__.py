@@ -1,4 +1,4 @@
-"""`python -m paceline_operator`: look after the trainings of a cluster, or of one namespace, until told to stop."""
+"""`python -m paceline_operator`: manage the trainings of a cluster, or of one namespace, until stopped."""
 
 import asyncio
 import logging
@@ -28,14 +28,20 @@ from paceline_operator.watches.training_cache import TrainingCache
 from paceline_operator.watches.watch_health import Health
 from paceline_operator.workqueue import WorkQueue
 
-Lead = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]  # calls the work when this process is to do it
-WATCHES = 10  # and what is read beside writes
-LIST_SECONDS, COMPARE_SECONDS = 30.0, 5.0  # for the first list of pods, and of versions; then each training is read
+Lead = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]  # Runs the work once this process is the leader.
+WATCHES = 10  # Connections for watches and reads, in addition to those for writes.
+# Timeouts for the first list of pods and of versions. After a timeout, each training is read individually.
+LIST_SECONDS = 30.0
+COMPARE_SECONDS = 5.0
 log = logging.getLogger("paceline.operator")
 
 
 def main() -> int:
-    """Run; 0 when told to stop, 1 when the lease was lost or something broke, so that the kubelet starts it again."""
+    """Run the operator and return its exit code.
+
+    The code is 0 after a signal, 1 after a lost lease or an error (the kubelet then restarts it), and 2 for invalid
+    settings.
+    """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stdout)
     logging.getLogger("kopf").setLevel(logging.WARNING)
     garbage_collection.keep_short()
@@ -55,14 +61,14 @@ async def _run(settings: Settings) -> int:
         await config.load_kube_config()  # type: ignore[no-untyped-call]
     stop = asyncio.Event()
     handlers.stop_on_signals(stop)
-    metrics, leadership = Metrics(), Leadership()
+    metrics = Metrics()
+    leadership = Leadership()
     health = Health(metrics)
-    asked = client.Configuration.get_default_copy()
-    asked.connection_pool_maxsize = IN_FLIGHT + WATCHES  # each takes 256 KiB with TLS
-    asked.client_session_kwargs = {
-        "trust_env": bool(getproxies_environment())
-    }  # else each call would look for them anew
-    connect = partial(client.ApiClient, asked)  # which may read all authorities of the machine
+    configuration = client.Configuration.get_default_copy()
+    configuration.connection_pool_maxsize = IN_FLIGHT + WATCHES  # Each TLS connection takes 256 KiB.
+    # With trust_env, every request looks up the proxies, so enable it only if there are any.
+    configuration.client_session_kwargs = {"trust_env": bool(getproxies_environment())}
+    connect = partial(client.ApiClient, configuration)  # Run in a thread, because it may load all system CAs.
     async with await asyncio.to_thread(connect) as api, await asyncio.to_thread(connect) as api_of_lease:
         runner = await http_pages.serve(settings.web, metrics, health)
         cluster = Cluster(api, metrics, leadership.holds)
@@ -83,10 +89,12 @@ async def _run(settings: Settings) -> int:
 async def _work(
     cluster: Cluster, settings: Settings, health: Health, metrics: Metrics, stop: asyncio.Event, lead: Lead
 ) -> None:
-    """Watch from the start, and reconcile as the leader, until cancelled. Raises what breaks, and at a lost lease."""
+    """Watch from the start and reconcile while leader, until cancelled. Raise on an error or a lost lease."""
     queue: WorkQueue[Key] = WorkQueue(lambda key: key.namespace)
-    poller, series = StatusPoller(settings.poll_seconds, queue.add), TrainingSeries()
-    cache, soon = TrainingCache(), asyncio.Event()
+    poller = StatusPoller(settings.poll_seconds, queue.add)
+    series = TrainingSeries()
+    cache = TrainingCache()
+    soon = asyncio.Event()
     reconciler = Reconciler(cluster, cache, poller, settings, metrics, series)
 
     async def reconcile() -> None:
@@ -101,11 +109,12 @@ async def _work(
         await queue.run(metrics.measured("training", reconciler.reconcile))
 
     async with asyncio.TaskGroup() as group:
-        standing_by = group.create_task(queue.run(lambda _: asyncio.sleep(0)))  # or keys would pile up for weeks
+        # Drain the queue while on standby, or keys would pile up for weeks.
+        standing_by = group.create_task(queue.run(lambda _: asyncio.sleep(0)))
         group.create_task(poller.run())
         group.create_task(handlers.resync(cluster, cache, reconciler.owned_objects, queue, health, settings, soon))
-        told = partial(handlers.pod_changed, queue, cache, health)
-        group.create_task(ListWatch(cluster, "Pod", settings.watch, told, soon.set, cache.pods_listed).run())
+        on_pod_event = partial(handlers.pod_changed, queue, cache, health)
+        group.create_task(ListWatch(cluster, "Pod", settings.watch, on_pod_event, soon.set, cache.pods_listed).run())
         for kind in LISTED:
             changed = partial(handlers.owned_changed, queue, cache, reconciler.owned_objects, kind)
             group.create_task(ListWatch(cluster, kind, settings.watch, changed, soon.set).run())
@@ -115,9 +124,10 @@ async def _work(
 
 
 async def _until_known(cluster: Cluster, cache: TrainingCache, settings: Settings) -> None:
-    """Wait until all pods are known: until then each training costs a list of its own.
+    """Wait until all pods are cached. Until then, each training needs a list call of its own.
 
-    A standby knows them, but its watches may not yet have told of what the leader did last: versions show that.
+    A standby has them cached, but its watches may lag behind the old leader's last writes. Comparing resource versions
+    reveals that.
     """
     if not cache.pods_listed.is_set():
         with suppress(TimeoutError):

@@ -1,23 +1,24 @@
-"""Debounces failures: when a node or a rack fails, its pods are told one after another, and share one status write."""
+"""Debounce failures: the pods of a failed node or rack are reported one by one, but share one status write."""
 
 import time
 from collections.abc import Callable
 
 from paceline_operator.kubernetes_api.cluster import Key
 
-MANY_LOST = 5  # fewer are recorded at once
-QUIET_SECONDS, LONGEST_SECONDS = 0.1, 2.0  # without another failure, after which a burst is over; and in any case
+MANY_LOST = 5  # Fewer lost pods are recorded immediately.
+QUIET_SECONDS = 0.1  # A burst ends after this long without another failure.
+LONGEST_SECONDS = 2.0  # Maximum length of a burst.
 
 
 class FailureBursts:
-    """Knows of each training in a burst how many of its pods were lost at the last look."""
+    """A record of each training's ongoing failure burst, with the pods lost as of the last reconcile."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._bursts: dict[Key, tuple[int, float]] = {}  # lost pods, and when the burst began
+        self._bursts: dict[Key, tuple[int, float]] = {}  # (lost pods, start of the burst)
 
     def goes_on(self, key: Key, lost: int) -> bool:
-        """Whether to look again after QUIET_SECONDS, and not to record so many lost pods now."""
+        """Return True to requeue after QUIET_SECONDS instead of recording these `lost` pods now."""
         now = self._clock()
         before, since = self._bursts.pop(key, (0, now))
         if lost < MANY_LOST or lost <= before or now >= since + LONGEST_SECONDS:
@@ -26,5 +27,5 @@ class FailureBursts:
         return True
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._bursts.pop(key, None)

@@ -1,8 +1,8 @@
-"""Python's collections of garbage, kept short.
+"""Keep Python's garbage collection pauses short.
 
-A full one looks at each object there is: with 1,000 trainings for a third of a second, in which nothing else is done,
-and again each time that a quarter more has come. What one has left mostly stays for long. So it is not looked at again
-(`gc.freeze`), but for once an hour: what has become a circle that nobody refers to is found then.
+A full collection scans every object. With 1,000 trainings it blocks the process for a third of a second, and it recurs
+whenever the number of objects has grown by a quarter. Survivors are mostly long-lived, so they are frozen (`gc.freeze`)
+and scanned only once an hour, which frees the reference cycles that have become unreachable.
 """
 
 import gc
@@ -10,29 +10,30 @@ import time
 from collections.abc import Callable, Mapping
 
 WHOLE_SECONDS = 3600.0
-OLDEST = 2  # generation, with which all are looked at
-OFTEN = (700, 10, 3)  # Python's own thresholds, but for the last: three times as often, a third as long
+OLDEST = 2  # The generation whose collection scans all objects.
+OFTEN = (700, 10, 3)  # Python's defaults except the last: three times as often, a third as long.
 
 
 def keep_short() -> None:
-    """From now on, in this process."""
-    gc.freeze()  # what was imported
+    """Enable short collections for the rest of this process."""
+    gc.freeze()  # Exclude everything imported so far.
     gc.set_threshold(*OFTEN)
     gc.callbacks.append(ShortCollections())
 
 
 class ShortCollections:
-    """For `gc.callbacks`."""
+    """A callback for `gc.callbacks` that freezes the survivors of each full collection."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._whole_at = clock, clock() + WHOLE_SECONDS
+        self._clock = clock
+        self._whole_at = clock() + WHOLE_SECONDS
 
     def __call__(self, phase: str, about: Mapping[str, int]) -> None:
-        """A collection begins or ends."""
+        """Handle the start or end of a collection."""
         if phase != "stop" or about["generation"] < OLDEST:
             return
         if self._clock() < self._whole_at:
             gc.freeze()
         else:
-            gc.unfreeze()  # for the next
+            gc.unfreeze()  # The next full collection scans everything.
             self._whole_at = self._clock() + WHOLE_SECONDS

@@ -1,4 +1,4 @@
-"""kopf's handlers: its watches put keys into the work queue, which calls reconcile."""
+"""The kopf handlers. Watches put keys into the work queue, which calls reconcile."""
 
 import asyncio
 import logging
@@ -21,13 +21,14 @@ from paceline_operator.watches.watch_health import Health, WatchHealth
 from paceline_operator.workqueue import WorkQueue
 
 log = logging.getLogger("paceline.operator")
-WATCH_AGAIN_SECONDS, LONGEST_PAUSE_SECONDS = 5.0, 15.0
-DEFINED_SECONDS = 0.5  # between two looks at whether the CustomResourceDefinition is there
-END_SECONDS = 10.0  # that kopf may take to end its tasks; it gives them 5
+WATCH_AGAIN_SECONDS = 5.0
+LONGEST_PAUSE_SECONDS = 15.0
+DEFINED_SECONDS = 0.5  # Interval between checks for the CRD.
+END_SECONDS = 10.0  # Time for kopf to stop its tasks. It gives them 5 seconds.
 
 
 class Backoff:
-    """Seconds between two tries of one call, without end: kopf gives up, and ends, when it runs out of them."""
+    """An endless series of retry delays in seconds. kopf gives up and exits when a finite one runs out."""
 
     def __iter__(self) -> Iterator[float]:
         pause = 1.0
@@ -37,27 +38,27 @@ class Backoff:
 
 
 class NoDifferences(kopf.DiffBaseStorage):
-    """Keeps nothing of an object: kopf would copy each twice to find out what has changed, which nobody asks here."""
+    """A diff storage that stores nothing. kopf would copy each object twice for a diff that is never used."""
 
-    def build(self, *, body: kopf.Body, extra_fields: Any = None) -> kopf.BodyEssence:  # noqa: ARG002 - kopf's
-        """What of an object would be compared."""
+    def build(self, *, body: kopf.Body, extra_fields: Any = None) -> kopf.BodyEssence:  # noqa: ARG002
+        """Return an empty essence, so that nothing is compared."""
         return kopf.BodyEssence()
 
     def fetch(self, *, body: kopf.Body) -> kopf.BodyEssence | None:  # noqa: ARG002
-        """What was kept."""
+        """Return None, because nothing is stored."""
         return None
 
     def store(self, *, body: kopf.Body, patch: kopf.Patch, essence: kopf.BodyEssence) -> None:
-        """Keep it."""
+        """Store nothing."""
 
 
 def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kopf.OperatorRegistry:
-    """Handlers that only keep what they are told, and say what to look at: nothing is decided from an event."""
+    """Return handlers that only update the cache and enqueue keys. No decision is made from an event."""
     out = kopf.OperatorRegistry()
 
     @kopf.on.startup(registry=out)
     async def configure(settings: kopf.OperatorSettings, **_: Any) -> None:
-        settings.process.ultimate_exiting_timeout = None  # else SIGKILL follows ten minutes after a watch broke
+        settings.process.ultimate_exiting_timeout = None  # Otherwise SIGKILL follows ten minutes after a watch breaks.
         settings.posting.enabled = False
         settings.scanning.disabled = True
         settings.watching.server_timeout = WATCH_SECONDS
@@ -66,11 +67,12 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
         settings.watching.chunk_size = PART
         settings.networking.error_backoffs = Backoff()
         settings.persistence.diffbase_storage = NoDifferences()
-        settings.persistence.finalizer = "none at all"  # no valid name: kopf would try for ever to take its own away
+        # An invalid name, so no object has it. Otherwise kopf would try forever to remove its own finalizer.
+        settings.persistence.finalizer = "none at all"
 
     @kopf.on.login(registry=out, retries=10, backoff=1.0)
-    async def login(**given: Any) -> kopf.ConnectionInfo | None:
-        return kopf.login_with_service_account(**given) or kopf.login_with_kubeconfig(**given)
+    async def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
+        return kopf.login_with_service_account(**kwargs) or kopf.login_with_kubeconfig(**kwargs)
 
     @kopf.on.event(labels.GROUP, labels.VERSION, labels.PLURAL, registry=out)
     async def training_changed(event: Any, namespace: str | None, name: str | None, **_: Any) -> None:
@@ -85,7 +87,7 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
 
 
 def pod_changed(queue: WorkQueue[Key], cache: TrainingCache, health: Health, kind: str | None, pod: Object) -> None:
-    """Keep what the watch of pods tells, and look at the training."""
+    """Cache a pod event and enqueue its training."""
     _record_event(health.pods, kind, pod)
     key = Key(pod["metadata"]["namespace"], labels.training_of(pod["metadata"]))
     cache.tell_pod(key, pod, gone=kind == "DELETED")
@@ -95,34 +97,36 @@ def pod_changed(queue: WorkQueue[Key], cache: TrainingCache, health: Health, kin
 def owned_changed(
     queue: WorkQueue[Key], cache: TrainingCache, owned: OwnedObjects, kind: str, event: str | None, item: Object
 ) -> None:
-    """Look at a training whose Service or NetworkPolicy somebody else has changed or deleted."""
-    key, is_gone = Key.of(item), event == "DELETED"
+    """Enqueue a training whose Service or NetworkPolicy someone else has changed or deleted."""
+    key = Key.of(item)
+    is_gone = event == "DELETED"
     if owned.differs(kind, key, None if is_gone else item["metadata"]["resourceVersion"]):
-        if is_gone:  # perhaps with its training, of which another watch tells
+        if is_gone:  # The training may be gone too, which a different watch reports.
             cache.read_again(key)
         queue.add(key)
 
 
 def _record_event(watch: WatchHealth, kind: str | None, item: Object) -> None:
-    """Record that a watch told of an object; what is in the list that it begins with has no type."""
+    """Record a watch event for the health check. Objects in the initial list have no event type."""
     metadata = item["metadata"]
     version = None if kind == "DELETED" else metadata["resourceVersion"]
     watch.seen(metadata["uid"], version, first=kind is None)
 
 
 async def until_defined(cluster: Cluster) -> None:
-    """Wait for the CustomResourceDefinition: kopf looks for it once, and watches nothing where it comes later."""
-    name, said = f"{labels.PLURAL}.{labels.GROUP}", ""
+    """Wait for the CRD. kopf looks for it only once, and watches nothing if it appears later."""
+    name = f"{labels.PLURAL}.{labels.GROUP}"
+    last_problem = ""
     while True:
         try:
             if await cluster.serves_trainings():
                 return
-            why = f"the CustomResourceDefinition {name} is not there: the chart brings it, or manifests/crd.yaml"
+            problem = f"the CustomResourceDefinition {name} is not there: the chart brings it, or manifests/crd.yaml"
         except TEMPORARY_ERRORS as error:
-            why = f"the API server does not say what it serves: {error}"
-        if why != said:
-            log.warning("%s", why)
-        said = why
+            problem = f"the API server does not say what it serves: {error}"
+        if problem != last_problem:
+            log.warning("%s", problem)
+        last_problem = problem
         await asyncio.sleep(DEFINED_SECONDS)
 
 
@@ -136,26 +140,26 @@ async def watch(
 ) -> None:
     """Watch until cancelled. A signal sets `stop`."""
     scope: dict[str, Any] = {"namespaces": [settings.watch]} if settings.watch else {"clusterwide": True}
-    # kopf would make up an identity from the user's name, which a container's user need not have
+    # kopf would derive an identity from the user name, which a container's user may not have.
     scope["identity"] = settings.identity
     while not stop.is_set():
         await until_defined(cluster)
         try:
             await _run(stop, registry=registry(queue, cache, health), standalone=True, **scope)
-        except Exception:  # whatever the API server put into a watch: that etcd has no leader, say
+        except Exception:  # The API server can send any error through a watch, such as etcd having no leader.
             log.exception("the watches broke, and begin anew in %g s", WATCH_AGAIN_SECONDS)
             await asyncio.sleep(WATCH_AGAIN_SECONDS)
 
 
-async def _run(stop: asyncio.Event, **how: Any) -> None:
-    """Run kopf until it ends, and see to it that it does.
+async def _run(stop: asyncio.Event, **options: Any) -> None:
+    """Run kopf until it stops, and make sure that it does stop.
 
-    It cancels each task once, and waits. But a watch that still waits for its answer takes that for the end of a pause,
-    if the task that waits for pauses was cancelled before it, and goes on without an end (kopf 1.45, clients/api.py).
+    kopf cancels each task once and then waits. If its pause waiter is cancelled first, a watch that still awaits its
+    response mistakes the cancellation for the end of a pause and runs forever (kopf 1.45, clients/api.py).
     """
     others = asyncio.all_tasks()
-    roots = set(await kopf.spawn_tasks(**how))
-    stop_on_signals(stop)  # in the place of kopf's handlers: the lease is given back before kopf takes its time to end
+    roots = set(await kopf.spawn_tasks(**options))
+    stop_on_signals(stop)  # Replace kopf's signal handlers, to release the lease before kopf's slow shutdown.
     running = asyncio.create_task(kopf.run_tasks(roots, ignored=others))
     try:
         await asyncio.wait(roots, return_when=asyncio.FIRST_COMPLETED)
@@ -168,7 +172,7 @@ async def _run(stop: asyncio.Event, **how: Any) -> None:
 
 
 def stop_on_signals(stop: asyncio.Event) -> None:
-    """Set `stop` when the kubelet, or somebody at a keyboard, tells this process to end."""
+    """Set `stop` on SIGTERM or SIGINT."""
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
 
@@ -182,14 +186,14 @@ async def resync(
     settings: Settings,
     soon: asyncio.Event | None = None,
 ) -> None:
-    """Now and then reconcile what goes on, what a watch has missed, and what others changed; notice a dead watch.
+    """Periodically enqueue unfinished trainings, missed events and outside changes, and detect dead watches.
 
-    When `soon` is set, at once.
+    Setting `soon` triggers a resync immediately.
     """
     soon = soon or asyncio.Event()
     while True:
         with suppress(TimeoutError):
-            async with asyncio.timeout(settings.resync_seconds):  # wait_for() would make a task, which kopf may cancel
+            async with asyncio.timeout(settings.resync_seconds):  # wait_for() creates a task, which kopf may cancel.
                 await soon.wait()
         soon.clear()
         try:
@@ -202,8 +206,8 @@ async def resync(
             if is_cancelled():
                 raise
             continue
-        health.trainings.listed({uid: str(it.version) for uid, it in trainings.items()})
-        health.pods.listed({uid: str(it.version) for uid, it in pods.items()})
+        health.trainings.listed({uid: str(entry.version) for uid, entry in trainings.items()})
+        health.pods.listed({uid: str(entry.version) for uid, entry in pods.items()})
         health.checked()
         missed = cache.missed({**trainings, **pods}, *versions)
         for key in missed:

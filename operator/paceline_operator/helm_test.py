@@ -1,4 +1,4 @@
-"""`helm test`: a small real training, from its creation to its end; exits 1 with what its conditions say."""
+"""`helm test`: run a small real training to completion and print its status. Exits with 1 if it fails."""
 
 import argparse
 import asyncio
@@ -18,7 +18,7 @@ Object = dict[str, Any]
 
 
 def training(name: str, namespace: str, image: str, secrets: Sequence[str]) -> Object:
-    """One server and two workers that learn digits for two epochs."""
+    """Return a training with one server and two workers that runs the digits example for two epochs."""
     command = ["python", "-m", "paceline.examples.digits", "--epochs", "2"]
     pod: Object = {"containers": [{"name": "trainer", "image": image, "command": command}]}
     if secrets:
@@ -36,14 +36,15 @@ def training(name: str, namespace: str, image: str, secrets: Sequence[str]) -> O
 
 
 class HelmTest:
-    """A training that is made, watched to its end, and deleted."""
+    """A test training that is created, polled until it finishes, and deleted."""
 
     def __init__(self, api: client.ApiClient, wanted: Object) -> None:
-        self._custom, self._wanted = client.CustomObjectsApi(api), wanted
+        self._custom = client.CustomObjectsApi(api)
+        self._wanted = wanted
         self._where = (labels.GROUP, labels.VERSION, wanted["metadata"]["namespace"], labels.PLURAL)
 
     async def run(self) -> str:
-        """Say how it goes, and give the phase at the end."""
+        """Run the training, print its progress and return its final phase."""
         await self._create()
         try:
             return await self._end()
@@ -51,7 +52,7 @@ class HelmTest:
             await self._delete()
 
     async def _create(self) -> None:
-        """In place of the one that an interrupted test has left."""
+        """Create the training, replacing one left by an interrupted test."""
         while True:
             try:
                 await self._custom.create_namespaced_custom_object(*self._where, self._wanted)
@@ -71,39 +72,41 @@ class HelmTest:
                 raise
 
     async def _end(self) -> str:
-        said = ""
+        last_line = ""
         while True:
-            found: Any = await self._custom.get_namespaced_custom_object(*self._where, self._wanted["metadata"]["name"])
-            status = found.get("status", {})
+            resource: Any = await self._custom.get_namespaced_custom_object(
+                *self._where, self._wanted["metadata"]["name"]
+            )
+            status = resource.get("status", {})
             line = f"{status.get('phase', 'Pending')}: {status.get('message', 'not seen by the operator yet')}"
-            if line != said:
+            if line != last_line:
                 print(line, flush=True)
-                said = line
+                last_line = line
             if status.get("phase") in ("Succeeded", "Failed"):
                 return str(status["phase"])
             await asyncio.sleep(POLL_SECONDS)
 
 
 async def run(wanted: Object) -> int:
-    """0 when it succeeded."""
+    """Run the test. Return 0 if the training succeeded, otherwise 1."""
     config.load_incluster_config()  # type: ignore[no-untyped-call]
     async with client.ApiClient() as api:
         return 0 if await HelmTest(api, wanted).run() == "Succeeded" else 1
 
 
-def arguments(given: Sequence[str] | None = None) -> argparse.Namespace:
-    """Those of the command line."""
+def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     for name in ("--name", "--namespace", "--image"):
         parser.add_argument(name, required=True)
     parser.add_argument("--image-pull-secret", action="append", default=[], help="may be given several times")
-    return parser.parse_args(given)
+    return parser.parse_args(argv)
 
 
 def main() -> int:
-    """Run as the arguments say."""
-    given = arguments()
-    return asyncio.run(run(training(given.name, given.namespace, given.image, given.image_pull_secret)))
+    """Run the test that the command line describes."""
+    args = arguments()
+    return asyncio.run(run(training(args.name, args.namespace, args.image, args.image_pull_secret)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The operator's settings, from its environment; the chart writes them."""
+"""The operator's settings, read from environment variables that the Helm chart sets."""
 
 import json
 from collections.abc import Mapping
@@ -12,42 +12,42 @@ PREFIX = "PACELINE_OPERATOR_"
 
 @dataclass(frozen=True)
 class Settings:
-    """Defaults are those of an operator started by hand."""
+    """The settings of one operator process. The defaults suit an operator started by hand."""
 
-    watch: str | None = None  # the one namespace to look after; None: all of them
-    namespace: str = "default"  # the operator's own
-    identity: str = "paceline-operator"  # of this process among its replicas
+    watch: str | None = None  # The only namespace to manage, or None for all.
+    namespace: str = "default"  # The operator's own namespace.
+    identity: str = "paceline-operator"  # Identifies this process among the operator's replicas.
     lease: str = "paceline-operator"
     leader_election: bool = False
-    web: str = "127.0.0.1:8080"  # /healthz and /metrics; :8080 for every address
-    poll_seconds: float = 5.0  # between two looks at a training's progress
-    resync_seconds: float = 60.0  # between two looks at all trainings, in case a watch missed something
+    web: str = "127.0.0.1:8080"  # Serves /healthz and /metrics. Use :8080 for all addresses.
+    poll_seconds: float = 5.0  # Interval between polls of a training's progress.
+    resync_seconds: float = 60.0  # Interval between full resyncs, in case a watch missed something.
     decisions: DecisionSettings = field(default_factory=DecisionSettings)
-    metrics_from: tuple[dict[str, Any], ...] = ()  # NetworkPolicyPeers that may reach the metrics
+    metrics_from: tuple[dict[str, Any], ...] = ()  # NetworkPolicyPeers that may reach the metrics.
 
 
 def read(environment: Mapping[str, str]) -> Settings:
-    """The settings that PACELINE_OPERATOR_* describe. Raises ValueError, naming the variable."""
-    given = {k.removeprefix(PREFIX): v for k, v in environment.items() if k.startswith(PREFIX)}
+    """Read the settings from PACELINE_OPERATOR_* variables. Raises ValueError, naming the invalid variable."""
+    values = {k.removeprefix(PREFIX): v for k, v in environment.items() if k.startswith(PREFIX)}
     default = Settings()
 
-    def number(name: str, otherwise: float) -> float:
+    def number(name: str, fallback: float) -> float:
         try:
-            return float(given.get(name, otherwise))
+            return float(values.get(name, fallback))
         except ValueError:
-            raise ValueError(f"{PREFIX}{name} is {given[name]!r}, and must be a number of seconds") from None
+            raise ValueError(f"{PREFIX}{name} is {values[name]!r}, and must be a number of seconds") from None
 
     try:
-        metrics_from = tuple(json.loads(given.get("METRICS_FROM", "[]")))
+        metrics_from = tuple(json.loads(values.get("METRICS_FROM", "[]")))
     except (ValueError, TypeError):
         raise ValueError(f"{PREFIX}METRICS_FROM must be a JSON list of NetworkPolicyPeers") from None
     return Settings(
-        watch=given.get("WATCH") or None,
-        namespace=given.get("NAMESPACE", default.namespace),
-        identity=given.get("IDENTITY", default.identity),
-        lease=given.get("LEASE", default.lease),
-        leader_election=given.get("LEADER_ELECTION", "") == "true",
-        web=given.get("WEB", default.web),
+        watch=values.get("WATCH") or None,
+        namespace=values.get("NAMESPACE", default.namespace),
+        identity=values.get("IDENTITY", default.identity),
+        lease=values.get("LEASE", default.lease),
+        leader_election=values.get("LEADER_ELECTION", "") == "true",
+        web=values.get("WEB", default.web),
         poll_seconds=number("POLL_SECONDS", default.poll_seconds),
         resync_seconds=number("RESYNC_SECONDS", default.resync_seconds),
         decisions=DecisionSettings(

@@ -1,4 +1,4 @@
-"""Writes the status of a training when it has changed, and posts events about what is new in it."""
+"""Write a training's status when it changes, and post events about the changes."""
 
 import logging
 import math
@@ -15,12 +15,14 @@ from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.watches.edit_backoff import EditBackoff
 from paceline_operator.watches.training_cache import TrainingCache
 
-WRITE_SECONDS = 10.0  # between two writes of a status in which only figures have changed,
-WRITES_A_SECOND = 10.0  # and so many such writes for all trainings: one costs the API server 6 ms
-IDLE_WRITES_A_SECOND = 0.25  # for all those of which nothing but their time has changed
+WRITE_SECONDS = 10.0  # Minimum interval between writes that change only a training's figures.
+WRITES_A_SECOND = 10.0  # Limit on such writes across all trainings. Each costs the API server 6 ms.
+IDLE_WRITES_A_SECOND = 0.25  # Limit across all trainings in which only the goodput has changed.
 FIGURES = ("step", "progress", "loss", "reported", "totalSteps", "lastStepTime", "goodput", "checkpoint")
-COUNTS = (*FIGURES, "workers", "servers", "message")  # what changes with each pod that starts or ends
-MANY_WORKERS, COUNT_SECONDS = 100, 2.0  # of so many, counts alone are written so far apart
+COUNTS = (*FIGURES, "workers", "servers", "message")  # These change whenever a pod starts or ends.
+# With MANY_WORKERS or more, writes that change only COUNTS are COUNT_SECONDS apart.
+MANY_WORKERS = 100
+COUNT_SECONDS = 2.0
 EDITED_AGAIN = (
     "somebody has edited its status, or labels or the incarnation of its pods, again, so it is left alone for {} s: "
     "only the operator may write these"
@@ -29,20 +31,28 @@ log = logging.getLogger("paceline.operator")
 
 
 class StatusWriter:
-    """The one place where a status is written."""
+    """The only writer of training statuses."""
 
     def __init__(
         self, cluster: Cluster, cache: TrainingCache, poller: StatusPoller, metrics: Metrics, series: TrainingSeries
     ) -> None:
-        self._cluster, self._cache, self._poller = cluster, cache, poller
-        self._metrics, self._series = metrics, series
-        self._written: dict[Key, float] = {}  # when the status was last written, by a clock that nobody sets
-        self._idle, self._edits = set[Key](), EditBackoff()
+        self._cluster = cluster
+        self._cache = cache
+        self._poller = poller
+        self._metrics = metrics
+        self._series = series
+        self._written: dict[Key, float] = {}  # Monotonic time of the last status write.
+        self._idle = set[Key]()
+        self._edits = EditBackoff()
 
     async def write(self, training: Object, after: Object, now: float) -> float | None:
-        """Write the status, figures alone not too often: gives the seconds until those are due. Raises Conflict."""
+        """Write the status, rate-limiting minor changes.
+
+        Return the seconds until a deferred write is due, or None. Raises Conflict.
+        """
         key = Key.of(training)
-        before, clock = training.get("status", {}), time.monotonic()
+        before = training.get("status", {})
+        clock = time.monotonic()
         if after == before:
             return None
         wait = self._written.get(key, -math.inf) + self._interval(key, before, after) - clock
@@ -60,7 +70,7 @@ class StatusWriter:
         return None
 
     async def backoff(self, training: Object, now: float) -> float:
-        """Seconds for which to leave a training alone that others keep editing; an event says so."""
+        """Return the seconds to skip a training that others keep editing, and post an event about it."""
         key = Key.of(training)
         wait = self._edits.wait(training, self._cache.pod_edits(key))
         if wait and self._edits.is_news(key):
@@ -68,7 +78,7 @@ class StatusWriter:
         return wait
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._written.pop(key, None)
         self._idle.discard(key)
         self._edits.forget(key)
@@ -77,11 +87,11 @@ class StatusWriter:
         try:
             for kind, reason, message in events:
                 await self._cluster.post_event(training, kind, reason, message, now)
-        except TEMPORARY_ERRORS as error:  # in a namespace that is being deleted, say
+        except TEMPORARY_ERRORS as error:  # For example, the namespace is being deleted.
             log.warning("%s: no event was posted: %s", Key.of(training), error)
 
     def _interval(self, key: Key, before: Object, after: Object) -> float:
-        """Seconds after the last write at which this change is due."""
+        """Return the minimum seconds between the last write and this change."""
         usual = max(WRITE_SECONDS, self._poller.followed / WRITES_A_SECOND)
         if {**after, "goodput": None} == {**before, "goodput": None}:
             self._idle.add(key)
@@ -94,7 +104,7 @@ class StatusWriter:
 
 
 def _without(value: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """A status without what changes all the time."""
+    """Return a status without the named fields and the condition messages."""
     kept = {k: v for k, v in value.items() if k not in names}
     kept["conditions"] = [{k: v for k, v in c.items() if k != "message"} for c in kept.get("conditions", ())]
     return kept

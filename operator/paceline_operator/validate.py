@@ -1,4 +1,4 @@
-"""Validates a training once for each generation; an invalid one fails, or is left alone if it has begun."""
+"""Validate a training once per generation. An invalid one fails, or is left alone if it has already started."""
 
 import asyncio
 from collections.abc import Sequence
@@ -19,32 +19,35 @@ LEFT_ALONE = (
 
 
 class Validator:
-    """What writes a status raises Conflict."""
+    """A validator that caches parsed trainings. Methods that write a status raise Conflict."""
 
     def __init__(self, cluster: Cluster, writer: StatusWriter) -> None:
-        self._cluster, self._writer = cluster, writer
-        self._subjects: dict[Key, tuple[tuple[str, int, int], Subject]] = {}  # and of what each was made
+        self._cluster = cluster
+        self._writer = writer
+        self._subjects: dict[Key, tuple[tuple[str, int, int], Subject]] = {}  # ((uid, generation, scalings), subject)
 
     async def subject(self, training: Object) -> Subject | None:
-        """The training as a model; None, with a condition that says why, when it cannot be run as it is written."""
-        metadata, key = training["metadata"], Key.of(training)
-        made_of = (metadata["uid"], metadata["generation"], training.get("status", {}).get("scalings", 0))
+        """Return the parsed training. If its spec cannot be run, write the reason to the status and return None."""
+        metadata = training["metadata"]
+        key = Key.of(training)
+        version = (metadata["uid"], metadata["generation"], training.get("status", {}).get("scalings", 0))
         known = self._subjects.get(key)
-        if known is not None and known[0] == made_of:
+        if known is not None and known[0] == version:
             return known[1]
-        subject, wrong = await asyncio.to_thread(_checked, training)  # it may be a megabyte
-        if subject is not None and not wrong:
-            self._subjects[key] = made_of, subject
+        subject, problems = await asyncio.to_thread(_checked, training)  # The spec may be a megabyte.
+        if subject is not None and not problems:
+            self._subjects[key] = version, subject
             return subject
         if _goes_on(training):
-            await self._leave_alone(training, wrong)
+            await self._leave_alone(training, problems)
         else:
-            await self.fail(training, "InvalidSpec", wrong)
+            await self.fail(training, "InvalidSpec", problems)
         return None
 
     async def remove_when_due(self, training: Object) -> float | None:
-        """One that cannot be run as it is written goes after its time too; gives the seconds until then."""
-        metadata, ttl = training["metadata"], (training["spec"].get("runPolicy") or {}).get("ttlSecondsAfterFinished")
+        """Delete an invalid training once its TTL has expired. Return the seconds until then, or None."""
+        metadata = training["metadata"]
+        ttl = (training["spec"].get("runPolicy") or {}).get("ttlSecondsAfterFinished")
         completion = observe.seconds(training.get("status", {}).get("completionTime"))
         if ttl is None or _goes_on(training):
             return None
@@ -55,26 +58,30 @@ class Validator:
         return max(left, 0.0) or None
 
     async def fail(self, training: Object, reason: str, problems: Sequence[str]) -> None:
-        """End it, unless it has ended for another reason."""
-        now, before = clock.now(), training.get("status", {})
+        """Fail the training, unless it has already finished for another reason."""
+        now = clock.now()
+        before = training.get("status", {})
         after = status.refused(training["metadata"]["generation"], now, before, reason, problems)
         if before.get("phase") not in ("Succeeded", "Failed") or before.get("reason") == reason:
             after.setdefault("completionTime", text(now))
             await self._writer.write(training, after, now)
 
     def forget(self, key: Key) -> None:
-        """The training is gone."""
+        """Drop the state kept for a deleted training."""
         self._subjects.pop(key, None)
 
     async def _leave_alone(self, training: Object, problems: Sequence[str]) -> None:
-        """Tell of one that was begun, perhaps by an operator that asked for less, and that this one cannot run."""
-        now, before, generation = clock.now(), training["status"], training["metadata"]["generation"]
-        phase, wrong = before.get("phase", "Pending"), [*problems, LEFT_ALONE]
-        await self._writer.write(training, status.refused(generation, now, before, "InvalidSpec", wrong, phase), now)
+        """Report a started training that this operator cannot run. A less strict version may have started it."""
+        now = clock.now()
+        before = training["status"]
+        generation = training["metadata"]["generation"]
+        phase = before.get("phase", "Pending")
+        messages = [*problems, LEFT_ALONE]
+        await self._writer.write(training, status.refused(generation, now, before, "InvalidSpec", messages, phase), now)
 
 
 def _checked(training: Object) -> tuple[Subject | None, list[str]]:
-    """The training as a model, if it can be read, and what is wrong with it."""
+    """Return the parsed training (None if it cannot be parsed) and its problems."""
     try:
         subject = Subject.of(training)
         return subject, pods.problems(subject)
@@ -85,6 +92,6 @@ def _checked(training: Object) -> tuple[Subject | None, list[str]]:
 
 
 def _goes_on(training: Object) -> bool:
-    """Whether it has begun, and not ended."""
+    """Return True if the training has started and not finished."""
     status = training.get("status", {})
     return "startTime" in status and "completionTime" not in status
