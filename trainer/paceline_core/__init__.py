@@ -1,1 +1,1 @@
-"""What a training means: its specification, its rules and its plans. Pure: no tensors, sockets or clock."""
+"""The specification, rules and plans of a training. This package is pure: no tensors, sockets or clock."""

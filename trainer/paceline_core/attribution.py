@@ -1,9 +1,9 @@
-"""Who makes whom wait, since when, why, and what it costs. Pure: times come in as seconds on one clock.
+"""Straggler attribution: which worker delays the others, why, and at what cost. Times are seconds on one clock.
 
-*Arrival lag* of a worker in a round: how long after the median arrival its gradient arrived. In a ring nobody receives,
-so a worker's lag is how much less than the median it waited for the others in the same step. *Cost* of a worker: the
-share of the time that would be saved if it were as quick as the next slowest, which is the time between the last
-arrival and the one before, in the rounds in which it came last.
+A worker's *arrival lag* in a round is how long after the median arrival its gradient arrived. A ring has no receiver,
+so there the lag is how much less than the median the worker waited for the others in the same step. A worker's *cost*
+is the fraction of time that would be saved if it were as fast as the next slowest: the gap between the last two
+arrivals, summed over the rounds in which it came last. This module is pure.
 """
 
 import statistics
@@ -12,18 +12,20 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-WINDOW_SECONDS = 20.0  # that count as recent: who becomes slow is named in some 6 s, and 14 s after its end no more
-FEWEST_ROUNDS, MOST_ROUNDS = 20, 1000  # of a window: before a verdict, and at most
-SHARE = 0.5  # of all waiting, caused by one worker, before it is named
-LAG_OF_ROUND = 0.2  # its lag against the round's duration, before it is named
-SLOW = 1.25  # times the median of the other workers, before a worker is called slow, or stale
-EXPLAINED = 0.5  # of what is to be explained, by one cause, before it is named
+# The window of recent rounds. A straggler is flagged after about 6 s, and cleared 14 s after it recovers.
+WINDOW_SECONDS = 20.0
+FEWEST_ROUNDS = 20  # Rounds needed for a verdict.
+MOST_ROUNDS = 1000  # The most rounds in a window.
+SHARE = 0.5  # A straggler must cause more than this fraction of all lag.
+LAG_OF_ROUND = 0.2  # A straggler's lag must exceed this fraction of a round's duration.
+SLOW = 1.25  # A worker is slow, or stale, above this multiple of the other workers' median.
+EXPLAINED = 0.5  # A cause is reported if it explains at least this fraction of the lag.
 PHASES = ("data", "forward", "backward", "encode", "send", "wait", "receive", "apply", "checkpoint", "other")
-WAITING = ("wait", "receive")  # phases in which a worker depends on others
+WAITING = ("wait", "receive")  # Phases in which a worker depends on others.
 
 
 class Cause(StrEnum):
-    """Where a slow worker loses its time."""
+    """The part of a step in which a slow worker loses time."""
 
     DATA = "data"
     COMPUTE = "compute"
@@ -42,28 +44,28 @@ PARTS = {
 class Round:
     """One update that waited for all workers."""
 
-    lags: Mapping[int, float]  # of each worker, in seconds
-    seconds: float  # since the update before
-    waited: float  # from the median arrival to the last: what the typical worker lost
-    spread: float  # from the first arrival to the last
-    last: int  # the worker that came last
-    gap: float  # from the last but one to the last
-    at: float = 0.0  # its end
+    lags: Mapping[int, float]  # Seconds, by worker.
+    seconds: float  # Time since the previous update.
+    waited: float  # From the median arrival to the last: the time that a typical worker lost.
+    spread: float  # From the first arrival to the last.
+    last: int  # The worker that arrived last.
+    gap: float  # From the second-to-last arrival to the last.
+    at: float = 0.0  # The time at which the round ended.
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """A worker that makes the others wait."""
+    """A straggler, with its lag and its cost."""
 
     worker: int
-    lag_share: float  # of all lag
-    lag_seconds: float  # in a round
+    lag_share: float  # Its fraction of all workers' lag.
+    lag_seconds: float  # Its mean lag per round.
     round_seconds: float
-    cost: float  # share of the throughput, 0 to 1
+    cost: float  # Fraction of the throughput, from 0 to 1.
 
 
 def by_arrival(arrivals: Mapping[int, float], since: float, at: float) -> Round:
-    """A round of at least two workers, from the times at which their gradients arrived on one clock."""
+    """Build a round from the gradient arrival times of at least two workers, measured on one clock."""
     median = statistics.median(arrivals.values())
     lags = {worker: max(0.0, time - median) for worker, time in arrivals.items()}
     last, gap = _last(arrivals)
@@ -72,7 +74,7 @@ def by_arrival(arrivals: Mapping[int, float], since: float, at: float) -> Round:
 
 
 def by_wait(waits: Mapping[int, float], seconds: float, at: float) -> Round:
-    """A step of a ring, from how long each of at least two workers waited in it."""
+    """Build a round from how long each of at least two workers waited in one step of a ring."""
     median = statistics.median(waits.values())
     lags = {worker: max(0.0, median - wait) for worker, wait in waits.items()}
     last, gap = _last({worker: -wait for worker, wait in waits.items()})
@@ -86,56 +88,63 @@ def _last(times: Mapping[int, float]) -> tuple[int, float]:
 
 
 class Tally:
-    """Sums over rounds; what was added can be taken away again."""
+    """Running sums over rounds, from which a round can also be subtracted."""
 
     def __init__(self) -> None:
-        self.lag, self.gap, self.last = Counter[int](), Counter[int](), Counter[int]()
-        self.rounds, self.seconds, self.waited = 0, 0.0, 0.0
+        self.lag = Counter[int]()
+        self.gap = Counter[int]()
+        self.last = Counter[int]()
+        self.rounds = 0
+        self.seconds = 0.0
+        self.waited = 0.0
 
-    def add(self, each: Round, sign: int = 1) -> None:
-        """Count a round, or with `sign` -1 take it away."""
-        for worker, lag in each.lags.items():
+    def add(self, round_: Round, sign: int = 1) -> None:
+        """Add a round, or subtract it if `sign` is -1."""
+        for worker, lag in round_.lags.items():
             self.lag[worker] += sign * lag  # type: ignore[assignment]
-        self.gap[each.last] += sign * each.gap  # type: ignore[assignment]
-        self.last[each.last] += sign
+        self.gap[round_.last] += sign * round_.gap  # type: ignore[assignment]
+        self.last[round_.last] += sign
         self.rounds += sign
-        self.seconds += sign * each.seconds
-        self.waited += sign * each.waited
+        self.seconds += sign * round_.seconds
+        self.waited += sign * round_.waited
 
     def verdict(self) -> Verdict | None:
-        """The worker that makes the others wait: most of all lag, and a lag that matters against the round."""
+        """Return the straggler, if one worker causes most of the lag and that lag is a significant part of a round."""
         total = sum(self.lag.values())
         if self.rounds < FEWEST_ROUNDS or total <= 0 or self.seconds <= 0:
             return None
         worker = max(self.lag, key=lambda w: self.lag[w])
-        share, each, duration = self.lag[worker] / total, self.lag[worker] / self.rounds, self.seconds / self.rounds
-        if share <= SHARE or each <= LAG_OF_ROUND * duration:
+        share = self.lag[worker] / total
+        mean_lag = self.lag[worker] / self.rounds
+        duration = self.seconds / self.rounds
+        if share <= SHARE or mean_lag <= LAG_OF_ROUND * duration:
             return None
-        return Verdict(worker, share, each, duration, min(1.0, max(0.0, self.gap[worker] / self.seconds)))
+        return Verdict(worker, share, mean_lag, duration, min(1.0, max(0.0, self.gap[worker] / self.seconds)))
 
 
 class Lags:
-    """The rounds of the last seconds, and the sums over the whole run."""
+    """Lag tallies for a window of recent rounds and for the whole run."""
 
     def __init__(self) -> None:
-        self.recent, self.whole = Tally(), Tally()
+        self.recent = Tally()
+        self.whole = Tally()
         self._rounds: deque[Round] = deque()
 
-    def add(self, each: Round) -> None:
-        """Count a round; those that are too old for the window leave it, but a few stay however slow the steps are."""
-        self._rounds.append(each)
-        self.recent.add(each)
-        self.whole.add(each)
+    def add(self, round_: Round) -> None:
+        """Add a round and drop old ones from the window, but keep FEWEST_ROUNDS however slow the steps are."""
+        self._rounds.append(round_)
+        self.recent.add(round_)
+        self.whole.add(round_)
         while len(self._rounds) > MOST_ROUNDS or (
-            len(self._rounds) > FEWEST_ROUNDS and self._rounds[0].at < each.at - WINDOW_SECONDS
+            len(self._rounds) > FEWEST_ROUNDS and self._rounds[0].at < round_.at - WINDOW_SECONDS
         ):
             self.recent.add(self._rounds.popleft(), sign=-1)
 
 
 def cause(worker: int, phases: Mapping[int, Mapping[str, float]], late: float | None = None) -> Cause:
-    """Which part of a worker's step is longer than the others', from the mean seconds of every worker's phases.
+    """Return the part of a worker's step that is slower than the others', given each worker's mean seconds per phase.
 
-    `late` is what is to be explained, its lag in seconds; by default all that it spends more than the others.
+    `late` is the lag to explain, in seconds. It defaults to the worker's total excess time over the others.
     """
     others = [p for w, p in phases.items() if w != worker]
     if worker not in phases or not others:
@@ -147,20 +156,21 @@ def cause(worker: int, phases: Mapping[int, Mapping[str, float]], late: float | 
 
 
 def own_seconds(phases: Mapping[str, float]) -> float:
-    """The part of a step in which a worker depends on nobody."""
+    """Return the seconds of a step in which the worker does not depend on others."""
     return sum(seconds for phase, seconds in phases.items() if phase not in WAITING)
 
 
 def outstanding(values: Mapping[int, float | None], at_least: float) -> set[int]:
-    """The workers whose value is well above the median of the others', and by a difference that matters."""
+    """Return the workers whose value exceeds the others' median by the factor SLOW and by more than `at_least`."""
     known = sorted((value, worker) for worker, value in values.items() if value is not None)
-    found, others = set(), len(known) - 1
-    for place, (value, worker) in enumerate(known if others else ()):
-        middle = ((others - 1) // 2, others // 2)  # of the others, who are one fewer from this place on
-        usual = statistics.fmean(known[i if i < place else i + 1][0] for i in middle)
+    outliers = set()
+    others = len(known) - 1
+    for index, (value, worker) in enumerate(known if others else ()):
+        middle = ((others - 1) // 2, others // 2)  # Median positions in the list without this worker.
+        usual = statistics.fmean(known[i if i < index else i + 1][0] for i in middle)
         if value > SLOW * usual and value - usual > at_least:
-            found.add(worker)
-    return found
+            outliers.add(worker)
+    return outliers
 
 
 def _sum(phases: Mapping[str, float], parts: Iterable[str]) -> float:

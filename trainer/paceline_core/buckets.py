@@ -1,20 +1,20 @@
-"""How parameters are cut and spread over the shards: a pure function of their sizes, so that everyone plans alike.
+"""Assign parameters to buckets and shards. The plan depends only on sizes, so every process computes the same one.
 
-A tensor larger than a bucket is cut into slices. Cuts lie at multiples of 1024 elements: element-wise kernels work on
-whole vectors and treat the rest apart, with results that can differ in the last bit, so that a slice must end
-where a vector ends, whatever its width.
+A tensor larger than a bucket is cut into slices at multiples of 1024 elements. Element-wise kernels process whole SIMD
+vectors and handle the remainder separately, with results that can differ in the last bit, so a slice must end on a
+vector boundary for any vector width.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 ALIGNMENT = 1024  # elements
-OFFSET_BYTES = 64  # a slice begins at a multiple of a cache line
+OFFSET_BYTES = 64  # Each slice starts on a cache line.
 
 
 @dataclass(frozen=True)
 class Parameter:
-    """A parameter to be planned for; `itemsize` in bytes."""
+    """The name and size of a parameter. `itemsize` is in bytes."""
 
     name: str
     numel: int
@@ -33,7 +33,7 @@ class Slice:
 
 @dataclass(frozen=True)
 class Bucket:
-    """What travels in one frame; `nbytes` includes the padding between slices."""
+    """The slices that are sent in one frame. `nbytes` includes the padding between them."""
 
     index: int
     slices: tuple[Slice, ...]
@@ -42,22 +42,22 @@ class Bucket:
 
 @dataclass(frozen=True)
 class ShardPlan:
-    """What one server is to hold."""
+    """The buckets that one server holds."""
 
     ordinal: int
     buckets: tuple[Bucket, ...]
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all its buckets."""
+        """Return the total size of the buckets in bytes."""
         return sum(b.nbytes for b in self.buckets)
 
 
 def plan(parameters: Sequence[Parameter], shards: int, bucket_bytes: int) -> tuple[ShardPlan, ...]:
-    """Cut `parameters` and give each slice to the shard with the fewest bytes so far.
+    """Cut `parameters` into slices and assign each to the shard with the fewest bytes so far.
 
-    The order is reversed, because backward makes the gradients of the last parameters first. A bucket holds at most
-    `bucket_bytes`, or one slice of ALIGNMENT elements when that is more.
+    The order is reversed, because backward produces the last parameters' gradients first. A bucket holds at most
+    `bucket_bytes`, or one slice of ALIGNMENT elements if that is larger.
     """
     loads = [0] * shards
     pieces: list[list[tuple[int, int, int, int]]] = [[] for _ in range(shards)]  # parameter, start, stop, bytes
@@ -82,12 +82,15 @@ def _padded(nbytes: int) -> int:
 
 
 def _pack(pieces: Sequence[tuple[int, int, int, int]], bucket_bytes: int) -> Iterator[Bucket]:
-    index, filled = 0, 0
+    index = 0
+    filled = 0
     slices: list[Slice] = []
     for parameter, start, stop, nbytes in pieces:
         if slices and filled + nbytes > bucket_bytes:
             yield Bucket(index, tuple(slices), filled)
-            index, filled, slices = index + 1, 0, []
+            index = index + 1
+            filled = 0
+            slices = []
         slices.append(Slice(parameter, start, stop, filled))
         filled += nbytes
     if slices:

@@ -1,4 +1,4 @@
-"""Checkpoints of a training: when one is saved and where, how many are kept, and who goes on from them."""
+"""The checkpoint policy: when and where checkpoints are saved, how many are kept, and when they are resumed from."""
 
 from enum import StrEnum
 from typing import Self
@@ -12,19 +12,19 @@ SAYS_NOT_WHEN = "says not when: set everySteps or everySeconds, or both"
 
 
 class Resume(StrEnum):
-    """Whether a new training goes on from what one of its name has saved before."""
+    """The policy for a new training that finds checkpoints of an earlier training with the same name."""
 
     NEVER = "Never"
     AUTO = "Auto"
 
 
 def is_in_object_store(place: str) -> bool:
-    """Whether a place is the URL of an object store, and no folder."""
+    """Return True if a storage location is an object store URL rather than a folder."""
     return "://" in place
 
 
 class Checkpoint(Strict):
-    """When to save what a training can go on from, and where."""
+    """Settings for when and where to save the checkpoints that a training can resume from."""
 
     every_steps: int | None = Field(
         default=None, ge=1, le=GREATEST_COUNT, description="Updates between two checkpoints. Default: none."

@@ -1,35 +1,35 @@
 """Every error that Paceline raises on purpose.
 
 PacelineError
-├── SpecError            the manifest is wrong (exit code 2)
-├── LaunchError          the process's environment is not one that Paceline made
+├── SpecError            the manifest is invalid (exit code 2)
+├── LaunchError          the process's environment was not set up by Paceline
 ├── UsageError           the script uses the API in a way that cannot work
-│   ├── ModelMismatch    this worker's model or optimizer is not the one the others train
-│   └── StoreRefused     an object store refuses: no such bucket, no right, no credentials
+│   ├── ModelMismatch    this worker's model or optimizer differs from the other workers'
+│   └── StoreRefused     an object store refused a request: no such bucket, no permission or no credentials
 ├── WeightsDiffer        workers of a ring hold different weights after the same step
-├── NotFinite            a gradient, a loss or weights are not finite, and the training fails because of it
-├── WorkerQuarantined    one worker's gradients alone are not finite: another process takes its place
-├── BatchNeeded          the script does not go through epochs without a batch, and is started with one of each
-├── ProtocolError        a peer sent something that is not a valid frame; its connection ends
-├── PeerLost             a peer went away or did not answer in time: this process is a victim
-│   ├── PlaceTaken       the others have gone on without this process: another takes its place
-│   ├── RingMadeAnew     a ring that was being made is not made: its workers meet to make another
-│   ├── Unreachable      nobody of this training answers at its address
-│   └── StoreUnreachable an object store does not answer: what is in it is not known
-├── ProcessStopped       somebody stopped a process (SIGSTOP), and it was ended
-├── ReplayError          a recorded run does not fit this one
-└── CheckpointDamaged    a checkpoint is not as it was written
+├── NotFinite            the training failed because a gradient, a loss or the weights are not finite
+├── WorkerQuarantined    only this worker's gradients are not finite, so it is replaced
+├── BatchNeeded          the script failed in skipped, empty epochs and restarts with one batch in each
+├── ProtocolError        a peer sent an invalid frame, so its connection is closed
+├── PeerLost             a peer went away or timed out; this process is not the cause
+│   ├── PlaceTaken       the others continued without this process, so it is replaced
+│   ├── RingMadeAnew     a ring was abandoned while it was forming; its workers form a new one
+│   ├── Unreachable      no process of this training answers at an address
+│   └── StoreUnreachable an object store does not answer, so its contents are unknown
+├── ProcessStopped       a process stayed stopped (SIGSTOP) and was killed
+├── ReplayError          a recorded run does not match this one
+└── CheckpointDamaged    a checkpoint is corrupt
 """
 
 
 class PacelineError(Exception):
-    """The root of them all; `from_peer` marks one that another process reported."""
+    """An error raised by Paceline. `from_peer` is True if another process reported it."""
 
     from_peer = False
 
 
 class SpecError(PacelineError):
-    """The manifest is wrong; `problems` says where and how to mend it."""
+    """The manifest is invalid. `problems` says where, and how to fix it."""
 
     def __init__(self, problems: "list[str]") -> None:
         super().__init__("\n".join(problems))
@@ -41,7 +41,7 @@ class LaunchError(PacelineError):
 
 
 class UsageError(PacelineError):
-    """The training script asks for something that cannot work."""
+    """The training script uses the API in a way that cannot work."""
 
 
 class ModelMismatch(UsageError):
@@ -49,27 +49,27 @@ class ModelMismatch(UsageError):
 
 
 class StoreRefused(UsageError):
-    """An object store refuses what is asked, and would again."""
+    """An object store refused a request, and retrying would not help."""
 
 
 class WeightsDiffer(PacelineError):
-    """The workers do not hold the same weights any more: what is trained is not one model."""
+    """The workers' weights have diverged, so they are not training the same model."""
 
 
 class NotFinite(PacelineError):
-    """A gradient, a loss or weights are not finite, and by `gradients.onNonFinite` the training fails then."""
+    """A gradient, a loss or the weights are not finite, and `gradients.onNonFinite` fails the training."""
 
 
 class WorkerQuarantined(PacelineError):
-    """This worker's gradients, and nobody else's, were not finite again and again: another takes its place."""
+    """This worker's gradients, and no other's, were repeatedly not finite, so it is replaced."""
 
 
 class BatchNeeded(PacelineError):
-    """The script failed in epochs that were made before, without a batch: its process begins again, and has one."""
+    """The script failed in the empty epochs that a resume skips, so it restarts with one batch in each."""
 
 
 class ProcessStopped(PacelineError):
-    """Somebody stopped a process (SIGSTOP) and did not let it go on: it was ended, so that the training can."""
+    """A process was stopped (SIGSTOP) and not continued, so it was killed to unblock the training."""
 
 
 class ProtocolError(PacelineError):
@@ -81,28 +81,28 @@ class ProtocolError(PacelineError):
 
 
 class PeerLost(PacelineError):
-    """Another process went away or did not answer within its limit."""
+    """Another process went away or did not answer before the timeout."""
 
 
 class PlaceTaken(PeerLost):
-    """This process was taken for lost, as its connections had ended: the others count on another in its place."""
+    """This process was declared lost after its connections closed, and the others expect a replacement."""
 
 
 class RingMadeAnew(PeerLost):
-    """A ring of workers is not made to its end, because another of them was lost: all make the next one."""
+    """A worker was lost while the ring was forming, so all workers form a new ring."""
 
 
 class Unreachable(PeerLost):
-    """Nobody of this training answers at an address, however often it was tried."""
+    """No process of this training answers at an address, even after retries."""
 
 
 class StoreUnreachable(PeerLost):
-    """An object store does not answer, however often it was tried: what is in it is not known."""
+    """An object store does not answer, even after retries, so its contents are unknown."""
 
 
 class ReplayError(PacelineError):
-    """The recorded run and this one do not fit together."""
+    """The recorded run does not match this run."""
 
 
 class CheckpointDamaged(PacelineError):
-    """A checkpoint, or a file of one, is not as it was written."""
+    """A checkpoint, or one of its files, differs from what was written."""

@@ -1,14 +1,15 @@
-"""What the parameter server's state machine is told (events), and what it says is to be done (actions)."""
+"""The inputs (events) and outputs (actions) of the parameter server's state machine."""
 
 from dataclasses import dataclass, field
 
-GONE = "incarnation"  # why a push of a process is rejected that does not take part, or not any more
-SILENT = 0  # in place of a call: the worker has pushed nothing for so long that the others do without it until it does
+GONE = "incarnation"  # The reason for rejecting a push from a process that is not a current member.
+# A special call number: the worker has been silent so long that the others continue without it until it pushes.
+SILENT = 0
 
 
 @dataclass(frozen=True)
 class Joined:
-    """A worker is ready to be admitted; or, with the last `step` that it has made, asks for the newest parameters."""
+    """A worker is ready to be admitted or, if `step` is its last step, requests the latest parameters."""
 
     worker: int
     incarnation: int
@@ -17,7 +18,7 @@ class Joined:
 
 @dataclass(frozen=True)
 class Left:
-    """A worker has gone, in order or not."""
+    """A worker has left or was lost."""
 
     worker: int
     incarnation: int
@@ -25,9 +26,9 @@ class Left:
 
 @dataclass(frozen=True)
 class Gathers:
-    """A worker waits for values of all others: it makes no step until each has told its own, in its `call`-th call.
+    """A worker has entered collective call number `call`, and makes no step until all others have contributed.
 
-    Or it is SILENT.
+    If `call` is SILENT, the worker has instead stopped pushing.
     """
 
     worker: int
@@ -37,18 +38,18 @@ class Gathers:
 
 @dataclass(frozen=True)
 class Gathered:
-    """All have told their values in this call."""
+    """All workers have contributed to this collective call."""
 
     call: int
 
 
 @dataclass(frozen=True)
 class Pushed:
-    """A worker's gradient of `step`, computed from parameters of `version`, is there whole.
+    """A worker's gradient for `step`, computed from the parameters of `version`, has arrived completely.
 
-    Where workers make steps of their own it is what so many `local` steps changed; `partial`: the worker was called,
-    before it had made as many as it was to; `last`: its script makes no more. `late`: the worker was told that this one
-    can only be rejected, and has not sent it.
+    With local steps, the push is the change over `local` steps. `partial` means that it was requested before the worker
+    had made all its steps, and `last` that the script makes no more. `late` means that the worker knew that the push
+    would be rejected, and did not send its data.
     """
 
     worker: int
@@ -57,57 +58,57 @@ class Pushed:
     version: int
     local: int = 0
     partial: bool = False
-    last: bool = field(default=False, compare=False)  # of a push that is sent again, or in a run that is followed
+    last: bool = field(default=False, compare=False)  # May differ when a push is resent or replayed.
     late: bool = False
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """An update is wanted soon, as before a checkpoint, however few steps of their own workers have made."""
+    """An update is needed soon, for example before a checkpoint, however few local steps the workers have made."""
 
 
 @dataclass(frozen=True)
 class Elapsed:
-    """Those that were called after `version` updates have been waited for."""
+    """The grace period for the changes that were requested at `version` has ended."""
 
     version: int
 
 
 @dataclass(frozen=True)
 class Admit:
-    """Let a worker in, with the parameters of `version`."""
+    """An action that admits a worker with the parameters of `version`."""
 
     worker: int
     incarnation: int
     version: int
-    lowest: int = 0  # of the members: its buffers count, and what its script changes
-    step: int = 0  # the last that was decided of the worker in whose place it is
+    lowest: int = 0  # The member whose buffers, and whose script's changes, are authoritative.
+    step: int = 0  # The last decided step of the worker that this one replaces.
 
 
 @dataclass(frozen=True)
 class Refresh:
-    """Answer a member that has made this step, and asks, with the parameters of `version`."""
+    """An action that sends the parameters of `version` to a member that requested them after `step`."""
 
     worker: int
     incarnation: int
     step: int
     version: int
-    lowest: int = 0  # of the members
+    lowest: int = 0  # See `Admit.lowest`.
 
 
 @dataclass(frozen=True)
 class Apply:
-    """Apply the mean of these gradients, in worker order; the result is `version`."""
+    """An action that applies the mean of these gradients, in worker order, to produce `version`."""
 
     version: int
     pushes: tuple[Pushed, ...]
     factor: float
-    lowest: int = 0  # of the members
+    lowest: int = 0  # See `Admit.lowest`.
 
 
 @dataclass(frozen=True)
 class Reply:
-    """This push was applied: answer with the parameters of `version`."""
+    """An action that answers an applied push with the parameters of `version`."""
 
     worker: int
     incarnation: int
@@ -118,7 +119,7 @@ class Reply:
 
 @dataclass(frozen=True)
 class Reject:
-    """This push is not applied: answer with the reason and the parameters of `version`."""
+    """An action that answers a rejected push with the reason and the parameters of `version`."""
 
     worker: int
     incarnation: int
@@ -126,12 +127,12 @@ class Reject:
     reason: str
     version: int
     delay: int
-    lowest: int = 0  # of the members
+    lowest: int = 0  # See `Admit.lowest`.
 
 
 @dataclass(frozen=True)
 class Postpone:
-    """This push came too late for its update: keep it for the next, and answer with the parameters of `version`."""
+    """An action that keeps a late push for the next update, and answers with the parameters of `version`."""
 
     worker: int
     incarnation: int
@@ -142,9 +143,9 @@ class Postpone:
 
 @dataclass(frozen=True)
 class RequestChanges:
-    """Ask all workers for what their steps have changed since `version` updates, and wait a moment: then Elapsed.
+    """An action that requests all workers' local changes since `version`. Elapsed follows after a grace period.
 
-    With `saves` a checkpoint is made then, and the steps of who is late would not be in it.
+    `saves` means that a checkpoint follows, which would lack the steps of any worker that is late.
     """
 
     version: int
@@ -153,7 +154,7 @@ class RequestChanges:
 
 @dataclass(frozen=True)
 class Repeat:
-    """A push that was decided before came again: answer as then."""
+    """An action that answers a resent, already decided push in the same way as before."""
 
     worker: int
     incarnation: int
@@ -162,11 +163,11 @@ class Repeat:
 
 @dataclass(frozen=True)
 class Save:
-    """Keep everything as it is now: `step` counts the updates made, of all pairs of a model and an optimizer.
+    """An action that checkpoints the current state. `step` counts the updates of all optimizer groups.
 
-    No event makes the state machine say so; shard 0 puts it into the order of each of these `pairs`, so that all shards
-    save the same. With `asks`, each worker is asked in its next reply for a state of its own. With `last` the training
-    ends there for now, because processes were told to: each worker makes no further step.
+    The state machine never emits this action. Shard 0 inserts it into the action order of each of the `pairs` optimizer
+    groups, so that all shards save the same state. With `asks`, each worker's next reply requests its resume state.
+    With `last`, processes are terminating, and workers make no further step.
     """
 
     step: int

@@ -1,9 +1,9 @@
-"""Where the time of a training went: productive, or lost for a reason. Pure; the parts add up to the whole.
+"""Goodput: split a training's time into productive time and time lost by reason. The parts add up to the total.
 
-Before the first update all time is startup, after the last it is shutdown. In between each stretch of time is divided
-by shares: what the typical worker waited for the last one (straggler), what lost workers would have done while the
-others went on (absent), what the typical one waited for its data (data), and, in an asynchronous training, what was
-spent on gradients that were rejected (rework). The rest is productive: the share of the capacity that was used.
+Time before the first update is startup, and time after the last is shutdown. Each interval in between is split by
+fractions: a typical worker's wait for the last one (straggler), the work that lost workers missed while the others
+continued (absent), a typical worker's wait for data (data) and, in asynchronous training, the time spent on rejected
+gradients (rework). The rest is productive: the fraction of the capacity that was used. This module is pure.
 """
 
 from collections import Counter
@@ -12,50 +12,60 @@ from enum import StrEnum
 
 
 class Loss(StrEnum):
-    """Why time was lost."""
+    """A reason for lost time."""
 
-    PENDING = "pending"  # no machine yet
-    STARTUP = "startup"  # processes begin, and join
-    RESTART = "restart"  # from a failure until all train again
-    REWORK = "rework"  # steps that had been made before, or whose gradients were rejected
+    PENDING = "pending"  # Waiting for a machine.
+    STARTUP = "startup"  # Processes are starting and joining.
+    RESTART = "restart"  # From a failure until all workers train again.
+    REWORK = "rework"  # Replayed steps, and steps whose gradients were rejected.
     CHECKPOINT = "checkpoint"
     STRAGGLER = "straggler"
-    ABSENT = "absent"  # workers that were lost, while the others went on
+    ABSENT = "absent"  # Workers were lost while the others continued.
     DATA = "data"
-    SHUTDOWN = "shutdown"  # after the last step
+    SHUTDOWN = "shutdown"  # After the last step.
 
 
 class Absence:
-    """Which share of so many workers was away, over time; times are seconds on one clock."""
+    """A tracker of the fraction of workers that are absent over time. Times are seconds on one clock."""
 
     def __init__(self, workers: int, started: float) -> None:
-        self._workers, self._away = workers, 0
+        self._workers = workers
+        self._away = 0
         self._counted = self._asked = started
-        self._missed = 0.0  # seconds of workers since it was asked last
+        self._missed = 0.0  # Worker-seconds missed since the last call of `share`.
 
     def are_away(self, count: int, at: float) -> None:
-        """So many are, from now on."""
+        """Record that `count` workers are absent from time `at` on."""
         self._missed += self._away * max(0.0, at - self._counted)
-        self._away, self._counted = count, at
+        self._away = count
+        self._counted = at
 
     def share(self, at: float) -> float:
-        """Since the last call."""
+        """Return the mean fraction of workers that were absent since the last call."""
         self.are_away(self._away, at)
-        seconds, self._asked, missed, self._missed = at - self._asked, at, self._missed, 0.0
+        seconds = at - self._asked
+        self._asked = at
+        missed = self._missed
+        self._missed = 0.0
         return missed / (seconds * self._workers) if seconds > 0 else 0.0
 
 
 class Goodput:
-    """Divides the time from `started` on; times are seconds on one clock."""
+    """A breakdown of a training's time since `started`. Times are seconds on one clock."""
 
     def __init__(self, started: float) -> None:
-        self.productive, self.lost = 0.0, Counter[str]()
-        self._until = started  # all time before is accounted for
-        self.begun = False  # whether the first update was made
+        self.productive = 0.0
+        self.lost = Counter[str]()
+        self._until = started  # All time before this is accounted for.
+        self.begun = False  # True after the first update.
 
     def trained(self, at: float, shares: Mapping[Loss, float]) -> None:
-        """Updates were made until `at`; `shares` of the time since the last call were lost. The first ends startup."""
-        seconds, self._until = at - self._until, at
+        """Account for training up to `at`, where `shares` are the lost fractions of the time since the last call.
+
+        The first call counts all its time as startup.
+        """
+        seconds = at - self._until
+        self._until = at
         if not self.begun:
             self.begun = True
             self.lost[Loss.STARTUP] += seconds  # type: ignore[assignment]
@@ -68,12 +78,12 @@ class Goodput:
         self.productive += left
 
     def ended(self, at: float) -> None:
-        """The training is over: what came after the last update is shutdown, or startup if there was none."""
+        """Account for the time after the last update as shutdown, or as startup if there was no update."""
         reason = Loss.SHUTDOWN if self.begun else Loss.STARTUP
         self.lost[reason] += at - self._until  # type: ignore[assignment]
         self._until = at
 
     def to_json(self) -> dict[str, object]:
-        """For /status and result.json."""
+        """Return the breakdown for /status and result.json."""
         lost = {str(reason): seconds for reason, seconds in self.lost.items() if seconds > 0}
         return {"seconds": self.productive + sum(lost.values()), "productive": self.productive, "lost": lost}

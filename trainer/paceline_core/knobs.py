@@ -1,4 +1,4 @@
-"""What an update strategy does, as settings of the one state machine of the parameter servers."""
+"""The behaviour of an update strategy, expressed as settings of the parameter servers' state machine."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -6,13 +6,13 @@ from enum import StrEnum
 
 
 def constant(delay: int) -> float:
-    """The learning-rate rule that ignores the delay."""
+    """Return a learning-rate factor of 1, whatever the staleness."""
     del delay
     return 1.0
 
 
 class Encoding(StrEnum):
-    """In how many bits what local steps changed travels to the servers; FLOAT32: as it is, whatever its dtype."""
+    """The precision in which local-step changes are sent to the servers. FLOAT32 leaves any dtype unconverted."""
 
     FLOAT32 = "Float32"
     BFLOAT16 = "BFloat16"
@@ -22,98 +22,99 @@ class Encoding(StrEnum):
 
 @dataclass(frozen=True)
 class LocalRounds:
-    """Workers make steps with optimizers of their own, and servers merge what these changed, with SGD."""
+    """Settings for local steps: workers step their own optimizers, and the servers merge the changes with SGD."""
 
-    steps: int  # that a worker makes before it brings its change, unless it is called before
+    steps: int  # Steps per push, unless the servers request the change earlier.
     learning_rate: float
     momentum: float
     nesterov: bool
-    by_samples: bool  # whether a change counts by the samples behind it; else all count alike
-    grace: float | None  # seconds for which those that were called are waited for; None: a share of the round's time
-    updates: int | None  # after which the training is over
+    by_samples: bool  # Weight each change by its sample count instead of equally.
+    grace: float | None  # Seconds to wait for requested changes; None means a fraction of the round's duration.
+    updates: int | None  # The training ends after this many updates.
     encoding: Encoding = Encoding.FLOAT32
-    overlap: int = 0  # steps that a worker makes between a push and taking over what came of it
+    overlap: int = 0  # Steps that a worker makes between a push and applying its result.
 
 
 @dataclass(frozen=True)
 class Knobs:
-    """What a strategy does. Everybody who must know asks these, and never the strategy's name."""
+    """The behaviour of one strategy. Code checks these settings and never the strategy's name."""
 
-    quorum: int | None = None  # pushes that make an update; None: one of every member
-    greatest_delay: int | None = None  # in updates; a push with a greater delay is rejected
-    clock_bound: int | None = None  # steps that a worker may be ahead of the slowest member
-    learning_rate: Callable[[int], float] = constant  # greatest delay of an update -> factor of the learning rate
-    replaces_alone: bool = False  # a worker that is lost ends nothing: another takes its place
-    held_by_workers: bool = False  # they have the weights, and no server: one at least must be left of them
-    repeats: bool = False  # the batches of a step that was rejected as stale come again
-    minimum: int | None = None  # members with which rounds go on without a lost one; None: all wait for another
-    lost_seconds: float = 0.0  # for which they wait even so
-    local: LocalRounds | None = None  # a push brings many steps; None: one gradient
-    learner: int = 1  # processes that average their gradients, of which the first pushes for all
+    quorum: int | None = None  # Pushes per update; None means one from every member.
+    greatest_delay: int | None = None  # Maximum staleness in updates. A staler push is rejected.
+    clock_bound: int | None = None  # Steps that a worker may be ahead of the slowest member.
+    learning_rate: Callable[[int], float] = constant  # Maps an update's maximum staleness to a learning-rate factor.
+    replaces_alone: bool = False  # A lost worker is replaced without restarting the training.
+    held_by_workers: bool = False  # Only the workers hold the weights, so at least one must survive.
+    repeats: bool = False  # The batches of a step that was rejected as stale are yielded again.
+    # Fewest members that may continue without a lost one; None means wait for its replacement.
+    minimum: int | None = None
+    lost_seconds: float = 0.0  # How long they wait for the replacement before they continue.
+    local: LocalRounds | None = None  # If set, a push carries many steps; otherwise one gradient.
+    learner: int = 1  # Processes per group that averages its gradients. The first one pushes for the group.
 
     def members(self, world_size: int) -> range:
-        """The workers that push, of so many processes."""
+        """Return the ranks that push to the servers."""
         return range(0, world_size, self.learner)
 
     @property
     def waits_for_all(self) -> bool:
-        """Whether each update is a round of all members, so that the last to arrive makes the others wait."""
+        """Return True if each update needs all members, so that the last to arrive delays the others."""
         return self.quorum is None
 
     @property
     def waits_for_some(self) -> bool:
-        """Whether a worker may wait for slower ones, though an update is not always a round of all."""
+        """Return True if a worker may wait for slower ones, even though an update may not need all members."""
         return self.clock_bound is not None or (self.quorum is not None and self.quorum > 1)
 
     @property
     def replaced_where_it_was(self) -> bool:
-        """Whether one in a lost worker's place goes on where that was, and the others wait for it until then."""
+        """Return True if a replacement resumes at the lost worker's step while the others wait for it."""
         return self.replaces_alone and self.waits_for_all
 
     @property
     def goes_on_without(self) -> bool:
-        """Whether the others go on, at some time, while another process is started in a lost worker's place."""
+        """Return True if the others eventually continue while a lost worker's replacement is starting."""
         return not self.waits_for_all or self.minimum is not None
 
     @property
     def goes_on_at_once(self) -> bool:
-        """Whether the others make rounds without a lost worker as soon as it is known to be lost."""
+        """Return True if rounds continue without a lost worker as soon as the loss is detected."""
         return self.minimum is not None and not self.lost_seconds
 
     @property
     def notices_ends(self) -> bool:
-        """Whether it is to be seen at once that a worker's process has ended: until then it may hold up the others.
+        """Return True if a worker's exit must be detected immediately, because it can block the others until then.
 
-        Also where nobody waits for all: for a quorum, or for who is far behind.
+        This includes strategies that wait only for a quorum or for a worker that is far behind.
         """
         return self.goes_on_at_once or not self.waits_for_all
 
     @property
     def waits_for_steps(self) -> bool:
-        """Whether a worker that makes no step, because it waits for others' values, could keep these from telling."""
+        """Return True if a worker that stops stepping to wait in a collective could keep others from reaching it."""
         return self.minimum is not None or not self.waits_for_all
 
     @property
     def saves_without(self) -> bool:
-        """Whether a checkpoint can be made without a lost worker: not where each of them writes a part of it."""
+        """Return True if a checkpoint can be saved without a lost worker; not so if each worker writes a part."""
         return self.goes_on_without and not self.held_by_workers
 
     @property
     def names_lag(self) -> bool:
-        """Whether it is known of each worker by how much it came later than the others, update by update."""
+        """Return True if each worker's arrival lag is known for every update."""
         return self.waits_for_all
 
     @property
     def rejects_late(self) -> bool:
-        """Whether a gradient can come too late to be applied."""
+        """Return True if a gradient can be rejected as too stale."""
         return self.greatest_delay is not None
 
     @property
     def calls_workers(self) -> bool:
-        """Whether servers speak first: to call for what local steps changed, or to say that a gradient is too late."""
+        """Return True if servers contact workers, to request local-step changes or to report a stale gradient."""
         return self.local is not None or self.rejects_late
 
     @property
     def order_matters(self) -> bool:
-        """Whether the weights depend on the order of arrival, so that only its log gives the same ones again."""
+        """Return True if the weights depend on the arrival order, so that reproducing them needs the arrival log."""
         return not self.waits_for_all

@@ -1,6 +1,6 @@
-"""The launch contract: what a process must be told to take its part, and its form as environment variables.
+"""The launch contract: the settings that a process needs to join a training, and their environment variables.
 
-The local runner and the operator write it; servers and workers read it.
+The local runner and the operator write them; servers and workers read them.
 """
 
 import json
@@ -16,12 +16,13 @@ from paceline_core.spec import TrainingSpec
 from paceline_core.timeouts import Timeouts
 
 PREFIX = "PACELINE_"
-SUPERVISOR = PREFIX + "SUPERVISOR"  # the number of the process that started this one
-NEWEST = "newest"  # in place of a checkpoint's path: the newest whole one of this training, or its beginning
+SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this one.
+# Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
+NEWEST = "newest"
 
 
 class Role(StrEnum):
-    """What a process is in its training."""
+    """The role of a process in its training."""
 
     SERVER = "ps"
     COORDINATOR = "coordinator"
@@ -29,7 +30,7 @@ class Role(StrEnum):
 
 
 class Slowed(StrEnum):
-    """What of a worker's step is slowed down."""
+    """The part of a worker's step that is slowed down."""
 
     COMPUTE = "compute"
     DATA = "data"
@@ -38,7 +39,7 @@ class Slowed(StrEnum):
 
 @dataclass(frozen=True)
 class Slowdown:
-    """A straggler made on purpose: each step takes `seconds` more, or `factor` times its computing, in one part."""
+    """An injected straggler: one part of each step is extended by `seconds`, or to `factor` times the compute time."""
 
     seconds: float = 0.0
     factor: float = 1.0
@@ -46,7 +47,7 @@ class Slowdown:
 
     @classmethod
     def parse(cls, text: str) -> "Slowdown":
-        """Read `30ms`, `0.5s` or `10x`, or one of a part as `send:30ms`; raises ValueError for anything else."""
+        """Parse `30ms`, `0.5s` or `10x`, optionally with a part as in `send:30ms`. Raises ValueError otherwise."""
         name, colon, amount = text.rpartition(":")
         part = Slowed(name) if name in list(Slowed) else Slowed.COMPUTE
         if name == part or not colon:
@@ -67,71 +68,71 @@ def _is_number(text: str) -> bool:
 
 @dataclass(frozen=True)
 class Launch:
-    """Everything one process is told. Addresses are `host:port`, or `fd:N` for a listening socket it inherits."""
+    """The launch settings of one process. Addresses are `host:port`, or `fd:N` for an inherited listening socket."""
 
     role: Role
     ordinal: int
     training: str
-    training_id: str  # 32 hexadecimal digits, new for every run
+    training_id: str  # 32 hexadecimal digits, unique to each run.
     spec: TrainingSpec
-    servers: tuple[str, ...]  # one for each shard; in a ring the coordinator's alone
-    incarnation: int = 0  # greater for a process that takes the place of one that was lost
-    replaced: bool = False  # whether a lost worker is started again
-    in_place: bool = False  # a coordinator: takes the place of a lost one, whose workers go on
-    listen: str = "127.0.0.1:0"  # servers: where to accept workers
-    metrics: str = "127.0.0.1:0"  # where to serve /metrics and /trace (and, on server 0 or the coordinator, /status)
-    tls: str | None = None  # folder with ca.pem, cert.pem, key.pem of this process; None with transport Insecure
-    output: str | None = None  # folder for weights, logs of arrivals and of steps
-    termination_log: str | None = None  # file for the reason of a failure, as in Kubernetes
-    replay: str | None = None  # arrival log to follow
-    resume: str | None = None  # checkpoint to go on from, or NEWEST
-    slowdown: str | None = None  # for example 30ms, 10x or send:30ms
-    started: float | None = None  # when the training began, in Unix time, if not with this process
-    grace: float = 0.0  # seconds from SIGTERM to SIGKILL, in which a checkpoint can be saved
-    node: str = ""  # where the process runs, if its host name does not tell
-    shares_gpu: bool = False  # with another worker, which NCCL does not allow
-    rehearses: bool = False  # whether the script is given a batch of each epoch that passes, which counts nowhere
-    extra: Mapping[str, str] = field(default_factory=dict)  # further variables, passed through
+    servers: tuple[str, ...]  # One address per shard; in a ring, only the coordinator's.
+    incarnation: int = 0  # Higher for each replacement of a lost process.
+    replaced: bool = False  # Lost workers are replaced.
+    in_place: bool = False  # This coordinator replaces a lost one, whose workers are still running.
+    listen: str = "127.0.0.1:0"  # The address at which a server accepts workers.
+    metrics: str = "127.0.0.1:0"  # Serves /metrics and /trace, and also /status on server 0 or the coordinator.
+    tls: str | None = None  # Folder with this process's ca.pem, cert.pem and key.pem; None with transport Insecure.
+    output: str | None = None  # Folder for the weights, the arrival log and the step log.
+    termination_log: str | None = None  # File for the termination message, as in Kubernetes.
+    replay: str | None = None  # Arrival log to replay.
+    resume: str | None = None  # Checkpoint to resume from, or NEWEST.
+    slowdown: str | None = None  # For example 30ms, 10x or send:30ms.
+    started: float | None = None  # Unix time at which the training started, if that was before this process.
+    grace: float = 0.0  # Seconds from SIGTERM to SIGKILL, in which a checkpoint can be saved.
+    node: str = ""  # The node's name, if the host name does not identify it.
+    shares_gpu: bool = False  # The GPU is shared with another worker, which NCCL does not allow.
+    rehearses: bool = False  # Each epoch that a resume skips yields one dry-run batch, which does not affect training.
+    extra: Mapping[str, str] = field(default_factory=dict)  # Additional variables, passed through.
     timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
     def name(self) -> str:
-        """The replica's name, for example worker-2."""
+        """Return the replica's name, for example worker-2."""
         return f"{self.role}-{self.ordinal}"
 
     @property
     def first_server(self) -> str:
-        """The name of shard 0, or of the coordinator."""
+        """Return the name of shard 0 or the coordinator."""
         role, ordinal = replicas(self.spec)[0]
         return f"{role}-{ordinal}"
 
     @cached_property
     def world_size(self) -> int:
-        """How many workers there are."""
+        """Return the number of workers."""
         return self.spec.world_size
 
     @property
     def start_limit(self) -> Limit:
-        """How long a process waits at most for others to join."""
+        """Return the timeout for other processes to join."""
         return Limit(self.spec.run_policy.start_timeout_seconds, START)
 
     @property
     def step_limit(self) -> Limit:
-        """How long a process waits at most for another that has joined."""
+        """Return the timeout for waiting on a process that has joined."""
         return Limit(self.spec.gradients.timeout_seconds, STEP)
 
     @property
     def return_limit(self) -> float:
-        """How long a worker waits at most for shard 0 or the coordinator, once it was connected."""
+        """Return a worker's timeout for reconnecting to shard 0 or the coordinator."""
         return self.start_limit if self.spec.coordinator_returns else self.timeouts.reconnect
 
     @property
     def end_limit(self) -> float:
-        """How long a process that was told to end waits at most for a checkpoint before it does, in seconds."""
+        """Return the seconds for which a terminating process may wait for a checkpoint before it exits."""
         return limits.to_end(self.grace)
 
     def to_environment(self) -> dict[str, str]:
-        """The variables to start the process with."""
+        """Return the environment variables to start the process with."""
         texts: dict[str, str | None] = {
             "ROLE": str(self.role),
             "TRAINING": self.training,
@@ -158,13 +159,13 @@ class Launch:
         return own | self.of_replica(self.ordinal, self.incarnation) | self._rendezvous() | dict(self.extra)
 
     def of_replica(self, ordinal: int, incarnation: int) -> dict[str, str]:
-        """The variables in which the replicas of one role differ."""
+        """Return the variables that differ between the replicas of one role."""
         own = {PREFIX + "ORDINAL": str(ordinal), PREFIX + "INCARNATION": str(incarnation)}
-        ranks = ("RANK", "GROUP_RANK")  # the latter is the number of its node, which Lightning asks for
+        ranks = ("RANK", "GROUP_RANK")  # GROUP_RANK is the node rank, which Lightning reads.
         return own | (dict.fromkeys(ranks, str(ordinal)) if self.role is Role.WORKER and self.spec.ring else {})
 
     def _rendezvous(self) -> dict[str, str]:
-        """What a script reads that calls torch.distributed.init_process_group itself, as torchrun tells it."""
+        """Return torchrun's variables, for a script that calls torch.distributed.init_process_group itself."""
         if self.role is not Role.WORKER or not self.spec.ring:
             return {}
         host, _, port = self.servers[0].rpartition(":")
@@ -178,7 +179,7 @@ class Launch:
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str]) -> "Launch | None":
-        """The launch that the environment describes; None when it names no training. Raises LaunchError."""
+        """Parse the launch settings, or return None if the environment names no training. Raises LaunchError."""
         if PREFIX + "ROLE" not in environment:
             return None
         try:
@@ -220,17 +221,18 @@ class Launch:
 
 
 def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:
-    """What each process of a replica is told beyond the pod's environment: its rank, its GPU, its metrics port.
+    """Return the variables that each process of a replica adds to the pod's: its rank, GPU and metrics port.
 
-    A worker pod's ordinal counts pods; each of its processes is a worker with an ordinal of its own. Raises ValueError.
+    A worker pod's ordinal counts pods, and each of its processes is a worker with its own ordinal. Raises ValueError.
     """
     count = int(environment.get(PREFIX + "PROCESSES", "1"))
     if count == 1:
         return [{}]
     first = int(environment[PREFIX + "ORDINAL"]) * count
     host, _, port = environment[PREFIX + "METRICS"].rpartition(":")
-    gpus, ring = PREFIX + "GPUS" in environment, "RANK" in environment
-    alone = gpus and ring  # a DDP script takes the GPU of its local rank, and the only one that it sees is number 0
+    gpus = PREFIX + "GPUS" in environment
+    ring = "RANK" in environment
+    alone = gpus and ring  # A DDP script uses the GPU of its local rank, and its only visible GPU is number 0.
     return [
         {
             PREFIX + "ORDINAL": str(first + index),
@@ -245,19 +247,19 @@ def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:
 
 
 def _gpu(environment: Mapping[str, str], index: int) -> str:
-    """What CUDA calls the GPU of a process: its number in the container, and of a part of one (MIG) its UUID.
+    """Return CUDA's name for a process's GPU: its index in the container, or the UUID of a MIG instance.
 
-    CUDA counts the parts of one GPU as one (NVIDIA's MIG user guide, *CUDA Device Enumeration*). The device plugin
-    tells the UUIDs in NVIDIA_VISIBLE_DEVICES.
+    CUDA counts the MIG instances of one GPU as one device (NVIDIA's MIG user guide, *CUDA Device Enumeration*). The
+    device plugin lists the UUIDs in NVIDIA_VISIBLE_DEVICES.
     """
-    for name, kind in (("CUDA_VISIBLE_DEVICES", ""), ("NVIDIA_VISIBLE_DEVICES", "MIG-")):
-        given = [each.strip() for each in environment.get(name, "").split(",")]
-        if all(each and each.startswith(kind) for each in given):
-            return given[index % len(given)]
+    for name, prefix in (("CUDA_VISIBLE_DEVICES", ""), ("NVIDIA_VISIBLE_DEVICES", "MIG-")):
+        devices = [device.strip() for device in environment.get(name, "").split(",")]
+        if all(device and device.startswith(prefix) for device in devices):
+            return devices[index % len(devices)]
     return str(index)
 
 
 def replicas(spec: TrainingSpec) -> tuple[tuple[Role, int], ...]:
-    """The processes of a training, servers first: (role, ordinal)."""
+    """Return (role, ordinal) for every process of a training, servers first."""
     first = [(Role.COORDINATOR, 0)] if spec.ring else [(Role.SERVER, i) for i in range(spec.server.replicas)]
     return tuple(first + [(Role.WORKER, i) for i in range(spec.world_size)])

@@ -1,31 +1,34 @@
-"""The limit of a wait, with the field that moves it: whoever reads that it was too short shall know what to change."""
+"""Timeouts that carry the name of their manifest field, so that an error can say which field to change."""
 
-SAME_ORDER_SECONDS = 1.0  # a signal that comes again so soon is of who ends all processes, as a shutdown does
-MARGIN_SECONDS, MARGIN_SHARE = 3.0, 0.2  # the lesser is left of the time of grace, to end in
-START, STEP = "spec.runPolicy.startTimeoutSeconds", "spec.gradients.timeoutSeconds"
+SAME_ORDER_SECONDS = 1.0  # A signal that repeats this soon belongs to the same shutdown, which signals every process.
+# The smaller of these two margins of the grace period is reserved for exiting.
+MARGIN_SECONDS = 3.0
+MARGIN_SHARE = 0.2
+START = "spec.runPolicy.startTimeoutSeconds"
+STEP = "spec.gradients.timeoutSeconds"
 
 
 class Limit(float):
-    """Seconds that a process waits at most."""
+    """A timeout in seconds, with the manifest field that sets it."""
 
     setting: str
 
     def __new__(cls, seconds: float, setting: str) -> "Limit":
-        """So many seconds, as the field says."""
+        """Create a timeout of `seconds` that the field `setting` controls."""
         limit = super().__new__(cls, seconds)
         limit.setting = setting
         return limit
 
     def plus(self, seconds: float) -> "Limit":
-        """A longer one, which the same field moves."""
+        """Return a longer timeout that the same field controls."""
         return Limit(self + seconds, self.setting)
 
 
 def to_end(grace: float) -> float:
-    """How long a process that is killed `grace` seconds after SIGTERM may wait for a checkpoint before it ends."""
+    """Return how long a process may wait for a checkpoint if it is killed `grace` seconds after SIGTERM."""
     return grace - min(MARGIN_SECONDS, MARGIN_SHARE * grace)
 
 
 def words(seconds: float) -> str:
-    """The limit as a message has it: 30 s (spec.gradients.timeoutSeconds); one that nothing moves as 30 s."""
+    """Format a timeout for a message: `30 s (spec.gradients.timeoutSeconds)`, or `30 s` if no field sets it."""
     return f"{seconds:g} s" + (f" ({seconds.setting})" if isinstance(seconds, Limit) else "")

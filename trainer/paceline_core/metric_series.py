@@ -1,6 +1,6 @@
-"""How a metric is declared, and how many series a training of some size exports. Pure.
+"""Metric declarations, and the levels that limit how many series a training exports. This module is pure.
 
-The levels keep a training's series within a budget: at 10,000 workers a histogram for each would be 180,000 series.
+The levels keep the series within a budget: with 10,000 workers, one histogram per worker would be 180,000 series.
 """
 
 from collections.abc import Iterable
@@ -9,29 +9,31 @@ from enum import StrEnum
 
 from paceline_core.spec import Level, TrainingSpec
 
-DETAILED_WORKERS, STANDARD_WORKERS = 256, 2048  # the largest trainings of these levels
-ORDER = (Level.AGGREGATED, Level.STANDARD, Level.DETAILED)  # each exports what the one before does, and more
+# The largest world sizes for which Auto chooses these levels.
+DETAILED_WORKERS = 256
+STANDARD_WORKERS = 2048
+ORDER = (Level.AGGREGATED, Level.STANDARD, Level.DETAILED)  # Each level exports a superset of the previous one.
 
 
 class MetricKind(StrEnum):
-    """The types of Prometheus' text format that Paceline uses."""
+    """A metric type of the Prometheus text format."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
 
 
-@dataclass(frozen=True, eq=False)  # each is itself alone: they are looked up many times a second
+@dataclass(frozen=True, eq=False)  # Hashed by identity, because metrics are looked up many times a second.
 class Metric:
-    """One metric: a counter's name ends with `_total`; `labels` are those beside the constant ones of its owner."""
+    """One metric. A counter's name ends with `_total`; `labels` excludes the constant labels of its owner."""
 
     name: str
     kind: MetricKind
     help: str
     labels: tuple[str, ...] = ()
     buckets: tuple[float, ...] = ()
-    level: Level = Level.AGGREGATED  # the lowest level that exports it
-    only: str = ""  # the trainings or machines that have it, in words; empty: all
+    level: Level = Level.AGGREGATED  # The lowest level that exports it.
+    only: str = ""  # Describes the trainings or machines that have it; empty means all.
 
     def __post_init__(self) -> None:
         assert self.name.endswith("_total") is (self.kind is MetricKind.COUNTER), f"{self.name} is misnamed"
@@ -39,17 +41,17 @@ class Metric:
 
 
 def level(spec: TrainingSpec) -> Level:
-    """The level in force: the one that is asked for, or, for Auto, the most detailed that fits the size."""
-    asked = spec.observability.level
-    if asked is not Level.AUTO:
-        return asked
+    """Return the effective level: the configured one or, for Auto, the most detailed one that fits the world size."""
+    configured = spec.observability.level
+    if configured is not Level.AUTO:
+        return configured
     if spec.world_size <= DETAILED_WORKERS:
         return Level.DETAILED
     return Level.STANDARD if spec.world_size <= STANDARD_WORKERS else Level.AGGREGATED
 
 
 def why(spec: TrainingSpec) -> str:
-    """Why that level is in force, in words."""
+    """Return an explanation of why the effective level was chosen."""
     if spec.observability.level is not Level.AUTO:
         return "asked for by observability.level"
     workers = f"{spec.world_size} worker{'s' if spec.world_size > 1 else ''}"
@@ -57,5 +59,5 @@ def why(spec: TrainingSpec) -> str:
 
 
 def exported(metrics: Iterable[Metric], at: Level) -> list[Metric]:
-    """Those of the metrics that are exported at a level."""
+    """Return the metrics that are exported at level `at`."""
     return [m for m in metrics if ORDER.index(m.level) <= ORDER.index(at)]

@@ -1,6 +1,6 @@
-"""The ways to update, by the name that people see: each strategy of the parameter servers, and the ring.
+"""The update modes by their user-visible names: each parameter-server strategy, and the ring.
 
-What is shown of a training or declared beforehand (metrics, dashboards, documentation) follows from its mode alone.
+Metrics, dashboards and documentation depend only on a training's mode.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -10,16 +10,16 @@ from paceline_core.knobs import Knobs
 from paceline_core.spec import RING, ParameterServer, Topology, is_ring
 from paceline_core.strategies import STRATEGIES
 
-WORKERS = 3  # of the training that stands for all of a mode: a quorum of all but one is neither one nor all
+WORKERS = 3  # Size of a mode's representative training. With 3, a quorum of all but one is neither one nor all.
 
 
 @dataclass(frozen=True)
 class Mode:
-    """A way to update; its knobs are those of the default settings."""
+    """An update mode, with the knobs of its default settings."""
 
     name: str
     knobs: Knobs
-    ring: bool = False  # workers average gradients among themselves
+    ring: bool = False  # Workers average gradients among themselves.
 
 
 MODES: Mapping[str, Mode] = {name: Mode(name, ParameterServer(strategy=name).knobs(WORKERS)) for name in STRATEGIES} | {
@@ -28,38 +28,38 @@ MODES: Mapping[str, Mode] = {name: Mode(name, ParameterServer(strategy=name).kno
 
 
 def servers_knobs(workers: int) -> Iterator[tuple[str, Knobs]]:
-    """Of each strategy that can run with so many workers, with its default settings.
+    """Yield the name and default knobs of each strategy that can run with this many workers.
 
-    Where all are waited for before many steps of their own are merged, also without the slowest.
+    A strategy with local steps is also yielded with a quorum that leaves out the slowest worker.
     """
-    for name, it in STRATEGIES.items():
+    for name, strategy in STRATEGIES.items():
         server = ParameterServer(strategy=name)
         if server.problem(workers) is not None:
             continue
         knobs = server.knobs(workers)
         yield name, knobs
         if knobs.local is not None and workers > 1:
-            given = {"strategy": name, it.field: {"quorum": workers - 1}}
-            yield f"{name}, quorum {workers - 1}", ParameterServer.model_validate(given).knobs(workers)
+            settings = {"strategy": name, strategy.field: {"quorum": workers - 1}}
+            yield f"{name}, quorum {workers - 1}", ParameterServer.model_validate(settings).knobs(workers)
 
 
 def mode(name: str) -> Mode:
-    """The mode of this name; one that is not known here, as of another version, is taken for a plain one."""
+    """Return the mode with this name. An unknown name, such as one from another version, gets default knobs."""
     return MODES.get(name, Mode(name, Knobs()))
 
 
 def names(where: Callable[[Mode], bool] = lambda _: True) -> tuple[str, ...]:
-    """The names of the modes for which this holds."""
-    return tuple(name for name, it in MODES.items() if where(it))
+    """Return the names of the modes that satisfy `where`."""
+    return tuple(name for name, candidate in MODES.items() if where(candidate))
 
 
 def either(where: Callable[[Mode], bool] = lambda _: True) -> str:
-    """The names of the modes for which this holds, in a sentence: `A, B or C`."""
+    """Return the names of the modes that satisfy `where`, formatted as `A, B or C`."""
     *first, last = names(where)
     return f"{', '.join(first)} or {last}" if first else last
 
 
 DEFAULT = next(iter(STRATEGIES))
-WAITING = ", ".join(names(lambda it: it.knobs.waits_for_all))
-NOT_WAITING = either(lambda it: not it.knobs.waits_for_all)
-WITHOUT_SERVERS = ", ".join(names(lambda it: it.ring))
+WAITING = ", ".join(names(lambda mode: mode.knobs.waits_for_all))
+NOT_WAITING = either(lambda mode: not mode.knobs.waits_for_all)
+WITHOUT_SERVERS = ", ".join(names(lambda mode: mode.ring))

@@ -1,14 +1,14 @@
-"""Numbers in few letters: how a status names workers."""
+"""Compact ranges of numbers, such as `0-3,7`, which a status uses to list workers."""
 
 from collections.abc import Iterable
 
-MOST = 1_000_000  # that are read
+MOST = 1_000_000  # The most numbers that are parsed.
 
 
-def ranges(of: Iterable[int]) -> str:
-    """Numbers in few letters: 0-3,7."""
+def ranges(values: Iterable[int]) -> str:
+    """Format numbers as ranges, such as `0-3,7`."""
     runs: list[list[int]] = []
-    for number in sorted(of):
+    for number in sorted(values):
         if runs and number == runs[-1][1] + 1:
             runs[-1][1] = number
         else:
@@ -17,7 +17,7 @@ def ranges(of: Iterable[int]) -> str:
 
 
 def numbers(written: str, most: int = MOST) -> frozenset[int]:
-    """The numbers of which `ranges` wrote. Raises ValueError for what it cannot have written, or for too many."""
+    """Parse the output of `ranges`. Raises ValueError if it is malformed or has more than `most` numbers."""
     ends = [(int(a), int(b or a)) for a, _, b in (run.partition("-") for run in written.split(",") if run)]
     if any(last < first for first, last in ends) or sum(last - first + 1 for first, last in ends) > most:
         raise ValueError(f"no ranges of at most {most} numbers")

@@ -1,6 +1,6 @@
-"""The colours of where time goes: the same in the terminal, on the pages of a run and in Grafana."""
+"""The colours of time breakdowns, shared by the terminal, a run's pages and Grafana."""
 
-PHASES = {  # of a step
+PHASES = {  # Phases of a step.
     "data": "#b35fc4",
     "forward": "#2d8f5b",
     "backward": "#79c28e",
@@ -12,7 +12,7 @@ PHASES = {  # of a step
     "checkpoint": "#a03d74",
     "other": "#aab2bd",
 }
-LOSSES = {  # of time, by reason; checkpoint and data as above
+LOSSES = {  # Reasons for lost time. Checkpoint and data use the colours above.
     "straggler": "#f0b429",
     "startup": "#8fb4ef",
     "restart": "#d1463d",

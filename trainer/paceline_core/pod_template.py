@@ -1,4 +1,4 @@
-"""Pod templates, as far as Paceline reads them; the rest passes through to Kubernetes."""
+"""The parts of a pod template that Paceline reads. The rest passes through to Kubernetes."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -9,17 +9,17 @@ from pydantic import AfterValidator, Field, model_validator
 from paceline_core.resource import LONGEST_SECONDS, Open
 
 TRAINER_CONTAINER = "trainer"
-GRACE_SECONDS = 30.0  # from SIGTERM to SIGKILL, of a pod that says nothing
-MOST_GPUS = 64  # of a replica: one process for each
-GPU = re.compile(  # what device plugins call them in the limits of a container
-    r".+/gpu(\.shared)?"  # nvidia.com, amd.com and others; one that several containers use in turns
-    r"|nvidia\.com/mig-.+|amd\.com/[a-z]+_nps[0-9]+"  # parts of one
+GRACE_SECONDS = 30.0  # Kubernetes' default time from SIGTERM to SIGKILL.
+MOST_GPUS = 64  # Per replica, which runs one process for each GPU.
+GPU = re.compile(  # The resource names that device plugins use for GPUs in a container's limits.
+    r".+/gpu(\.shared)?"  # nvidia.com, amd.com and others, including time-sliced GPUs.
+    r"|nvidia\.com/mig-.+|amd\.com/[a-z]+_nps[0-9]+"  # Partitions of a GPU.
     r"|habana\.ai/gaudi|gpu\.intel\.com/(i915|xe)"
 )
 REFERENCE = re.compile(r"\$(?:\$|\(([^)]*)\))")
-VARIABLE = r"^[ -<>-~]+$"  # a name as Kubernetes takes it: printable ASCII without `=`
-NO_NUL = r"^[^\x00]*$"  # where the system ends a text
-MOST_BYTES = 131_071  # of a text that Linux hands to a program: an argument, or a variable with its name and `=`
+VARIABLE = r"^[ -<>-~]+$"  # A variable name that Kubernetes accepts: printable ASCII without `=`.
+NO_NUL = r"^[^\x00]*$"  # NUL would terminate the string in the operating system.
+MOST_BYTES = 131_071  # Linux's limit for one argument, or for one variable including its name and `=`.
 
 
 def _handed(text: str) -> str:
@@ -72,9 +72,9 @@ class PodSpec(Open):
 
     @property
     def grace_seconds(self) -> float:
-        """From SIGTERM to SIGKILL."""
-        asked = self.termination_grace_period_seconds
-        return GRACE_SECONDS if asked is None else float(asked)
+        """Return the seconds from SIGTERM to SIGKILL."""
+        seconds = self.termination_grace_period_seconds
+        return GRACE_SECONDS if seconds is None else float(seconds)
 
 
 class PodTemplate(Open):
@@ -85,20 +85,20 @@ class PodTemplate(Open):
 
 
 def expanded(text: str, variables: Mapping[str, str]) -> str:
-    """A command's or a variable's text as Kubernetes reads it: `$(NAME)` is a variable's value, and `$$` a dollar."""
-    return REFERENCE.sub(lambda it: "$" if it[1] is None else variables.get(it[1], it[0]), text)
+    """Expand a command or variable as Kubernetes does: `$(NAME)` is a variable's value, and `$$` is a dollar sign."""
+    return REFERENCE.sub(lambda match: "$" if match[1] is None else variables.get(match[1], match[0]), text)
 
 
 def trains(template: PodTemplate) -> PodTemplate:
-    """The template, if it can run a training. Raises ValueError with everything that is wrong."""
-    wrong = [*_command_problems(template), *_gpu_problems(template)]
-    if wrong:
-        raise ValueError("; ".join(wrong))
+    """Return the template if it can run a training. Otherwise raise ValueError with all its problems."""
+    problems = [*_command_problems(template), *_gpu_problems(template)]
+    if problems:
+        raise ValueError("; ".join(problems))
     return template
 
 
 def training_part(template: PodTemplate) -> PodTemplate:
-    """The container that trains with its program and its GPUs: what is left can be handed to a process."""
+    """Return a template with only the trainer container's program and GPU limits, which can be passed to a process."""
     container = next(c for c in template.spec.containers if c.name == TRAINER_CONTAINER)
     limits = {"resources": {"limits": {name: str(count) for name, count in _gpu_limits(container)}}}
     kept = {"name": container.name, "command": container.command[:1], **(limits if _gpu_limits(container) else {})}
@@ -115,36 +115,39 @@ def _command_problems(template: PodTemplate) -> Iterator[str]:
 
 
 def _gpu_problems(template: PodTemplate) -> Iterator[str]:
-    """Limits must be of whole GPUs, and of no more than a machine can have."""
+    """Yield a problem for each GPU limit that is not a whole number or exceeds what one machine can have."""
     for container in template.spec.containers:
         try:
-            odd = [each for each in _gpu_limits(container) if not re.fullmatch(r"[0-9]{1,9}", str(each[1]))]
+            invalid = [limit for limit in _gpu_limits(container) if not re.fullmatch(r"[0-9]{1,9}", str(limit[1]))]
         except ValueError as error:
             yield str(error)
             continue
         yield from (
             f"container `{container.name}`: limit {name} is {count!r}, and must be a whole number"
-            for name, count in odd
+            for name, count in invalid
         )
-        if not odd and gpus(container) > MOST_GPUS:
+        if not invalid and gpus(container) > MOST_GPUS:
             yield f"container `{container.name}`: its limits are of {gpus(container)} GPUs, the most are {MOST_GPUS}"
 
 
 def gpus(container: Container) -> int:
-    """GPUs that the limits of a container ask for."""
+    """Return the number of GPUs in a container's limits."""
     return sum(int(str(count)) for _, count in _gpu_limits(container))
 
 
 def claims_devices(container: Container) -> bool:
-    """Whether it uses devices that a ResourceClaim tells of (dynamic resource allocation), which has their number."""
+    """Return True if the container gets devices from a ResourceClaim (dynamic resource allocation).
+
+    The claim, not the container, specifies their number.
+    """
     return bool(((container.model_extra or {}).get("resources") or {}).get("claims"))
 
 
 def _gpu_limits(container: Container) -> list[tuple[str, Any]]:
-    """What the limits of a container say of GPUs. Raises ValueError when they are not what Kubernetes takes."""
-    found: Any = container.model_extra or {}
+    """Return the GPU entries of a container's limits. Raises ValueError if `resources` or `limits` is malformed."""
+    section: Any = container.model_extra or {}
     for field in ("resources", "limits"):
-        found = found.get(field) or {}
-        if not isinstance(found, dict):
-            raise ValueError(f"container `{container.name}`: {field} is {found!r:.60}, and must be a mapping")
-    return [(str(name), count) for name, count in found.items() if GPU.fullmatch(str(name))]
+        section = section.get(field) or {}
+        if not isinstance(section, dict):
+            raise ValueError(f"container `{container.name}`: {field} is {section!r:.60}, and must be a mapping")
+    return [(str(name), count) for name, count in section.items() if GPU.fullmatch(str(name))]

@@ -1,4 +1,4 @@
-"""What to write in the place of a wrong value: words for every kind of error that pydantic finds in a manifest."""
+"""Suggestions for fixing an invalid manifest value, for every kind of pydantic error."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -10,12 +10,17 @@ from paceline_core.spec import NAME_PATTERN, OPTIMIZER_PATTERN
 
 Error = Mapping[str, Any]
 EXAMPLE = "[python, train.py]"
-SIMPLE = re.compile(r"[\w./=-]+( +[\w./=-]+)*")  # words that stand in a YAML list as they are
+SIMPLE = re.compile(r"[\w./=-]+( +[\w./=-]+)*")  # Words that need no quotes in a YAML list.
 
 
 def instead(error: Error, fields: Sequence[str], hidden: bool) -> str:
-    """What to write, after the word *write*; `fields` are those of a mapping, a `hidden` value is not repeated."""
-    kind, given, limits = str(error["type"]), error["input"], error.get("ctx", {})
+    """Return the suggestion that follows the word "write" in a message.
+
+    `fields` lists the fields of an expected mapping. If `hidden` is set, the invalid value is not repeated.
+    """
+    kind = str(error["type"])
+    value = error["input"]
+    limits = error.get("ctx", {})
     if kind in LIMITS:
         name, words = LIMITS[kind]
         return words.format(_number(limits[name]))
@@ -25,17 +30,17 @@ def instead(error: Error, fields: Sequence[str], hidden: bool) -> str:
         case "model_type" | "dict_type" | "model_attributes_type":
             return f"a mapping, with the fields {', '.join(fields)}" if fields else "a mapping"
         case "tuple_type" | "list_type":
-            return "a list" if hidden else _list(given, str(error["loc"][-1]))
+            return "a list" if hidden else _list(value, str(error["loc"][-1]))
         case "string_type":
-            return "a text" + ("" if hidden or not _is_scalar(given) else f', in quotes: "{given}"')
+            return "a text" + ("" if hidden or not _is_scalar(value) else f', in quotes: "{value}"')
         case "string_pattern_mismatch" if limits["pattern"] in PATTERNS:
-            return PATTERNS[limits["pattern"]](str(given))
+            return PATTERNS[limits["pattern"]](str(value))
     return KINDS.get(kind) or f"something else ({error['msg']})"
 
 
-def _name(given: str) -> str:
+def _name(name: str) -> str:
     rule = "lower-case letters, digits and dashes, a letter first"
-    near = re.sub(r"[^a-z0-9]+", "-", given.lower()).strip("-")
+    near = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
     return rule + (f", for example {near}" if re.fullmatch(NAME_PATTERN, near) else "")
 
 
@@ -49,7 +54,7 @@ PATTERNS: Mapping[str, Callable[[str], str]] = {
     ),
     NO_NUL: lambda _: "a text without NUL characters",
 }
-LIMITS = {  # the bound in the error's context, and what it means
+LIMITS = {  # Maps an error type to the key of its bound in the error's context, and the suggestion.
     "greater_than": ("gt", "a number greater than {}"),
     "greater_than_equal": ("ge", "a number of at least {}"),
     "less_than": ("lt", "a number less than {}"),
@@ -67,15 +72,15 @@ KINDS = {
 }
 
 
-def _list(given: Any, field: str) -> str:
+def _list(value: Any, field: str) -> str:
     if field not in ("command", "args"):
         return "a list"
-    simple = isinstance(given, str) and SIMPLE.fullmatch(given)
-    return f"a list: [{', '.join(given.split())}]" if simple else f"a list of texts, as in {EXAMPLE}"
+    simple = isinstance(value, str) and SIMPLE.fullmatch(value)
+    return f"a list: [{', '.join(value.split())}]" if simple else f"a list of texts, as in {EXAMPLE}"
 
 
-def _is_scalar(given: Any) -> bool:
-    return isinstance(given, int | float) and not isinstance(given, bool)
+def _is_scalar(value: Any) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def _number(value: float) -> str:

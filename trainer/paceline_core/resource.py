@@ -1,14 +1,14 @@
-"""How the parts of the resource are modelled: frozen, camelCase outside, and closed or open to further fields."""
+"""Base models for the resource: frozen, camelCase in manifests, and either closed or open to unknown fields."""
 
 from pydantic import BaseModel, ConfigDict
 from pydantic.alias_generators import to_camel
 
-LONGEST_SECONDS = 10 * 365 * 24 * 3600  # ten years: operating systems cannot wait for much longer
-GREATEST_COUNT = 2**31 - 1  # what Kubernetes takes for a whole number
+LONGEST_SECONDS = 10 * 365 * 24 * 3600  # Ten years; operating systems cannot wait much longer.
+GREATEST_COUNT = 2**31 - 1  # The largest int32, which Kubernetes uses for integers.
 
 
 class Strict(BaseModel):
-    """Frozen, camelCase outside, and closed: an unknown field is an error, and so is a number that is not finite."""
+    """A frozen model with camelCase aliases that rejects unknown fields and non-finite numbers."""
 
     model_config = ConfigDict(
         frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, allow_inf_nan=False

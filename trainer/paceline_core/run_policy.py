@@ -1,4 +1,4 @@
-"""The life of a training: when it ends, when it has failed, and what is removed afterwards."""
+"""The lifecycle of a training: deadlines, restarts and cleanup."""
 
 from enum import StrEnum
 
@@ -8,7 +8,7 @@ from paceline_core.resource import GREATEST_COUNT, LONGEST_SECONDS, Strict
 
 
 class CleanPodPolicy(StrEnum):
-    """Which pods are removed when a training has finished."""
+    """The policy for deleting pods when a training has finished."""
 
     NONE = "None"
     RUNNING = "Running"
@@ -16,7 +16,7 @@ class CleanPodPolicy(StrEnum):
 
 
 class RunPolicy(Strict):
-    """The life of a training."""
+    """Settings for a training's lifecycle: suspension, deadlines, restarts and cleanup."""
 
     suspend: bool = Field(default=False, description="Do not run yet. Default: false.")
     ttl_seconds_after_finished: int | None = Field(

@@ -1,4 +1,4 @@
-"""The resource `DistributedTraining`, as frozen models: the single source of validation, documentation and the CRD."""
+"""Frozen models of the `DistributedTraining` resource: the single source of validation, documentation and the CRD."""
 
 from dataclasses import replace
 from enum import StrEnum
@@ -33,36 +33,37 @@ else:
     StrategyName = Literal[tuple(STRATEGIES)]
 
 
-MOST_WORKERS = 10_000  # pods
-LEAST_REPLICATED = 2  # servers, where each holds a copy of another's shard
-LOST_SECONDS = 60.0  # for which others wait for one in a lost worker's place, if they may go on without
+MOST_WORKERS = 10_000  # Worker pods.
+LEAST_REPLICATED = 2  # Fewest servers with which each can hold a copy of another's shard.
+LOST_SECONDS = 60.0  # How long workers that may continue without a lost one first wait for its replacement.
 
 
 class Topology(StrEnum):
-    """Where the parameters live."""
+    """The layout of a training, which determines where the parameters are held."""
 
     PARAMETER_SERVER = "ParameterServer"
     ALL_REDUCE = "AllReduce"
 
 
-MEMBERS = {Topology.PARAMETER_SERVER: "parameterServer", Topology.ALL_REDUCE: "allReduce"}  # the field of each
+# The manifest field with each topology's settings.
+MEMBERS = {Topology.PARAMETER_SERVER: "parameterServer", Topology.ALL_REDUCE: "allReduce"}
 SERVERS_FIELD = MEMBERS[Topology.PARAMETER_SERVER]
 
 
 def is_ring(topology: object) -> bool:
-    """Whether workers average gradients among themselves, in a topology of this name."""
+    """Return True if workers average gradients among themselves in this topology."""
     return topology == Topology.ALL_REDUCE
 
 
 class Transport(StrEnum):
-    """How the wire is protected."""
+    """The protection of connections between processes."""
 
     TLS = "TLS"
     INSECURE = "Insecure"
 
 
 class Level(StrEnum):
-    """How many time series a training exports."""
+    """The level of detail of a training's metrics, which determines how many time series it exports."""
 
     AUTO = "Auto"
     DETAILED = "Detailed"
@@ -71,7 +72,7 @@ class Level(StrEnum):
 
 
 class OnNonFinite(StrEnum):
-    """What becomes of a training whose gradients, loss or weights are not finite."""
+    """The policy for gradients, losses or weights that are NaN or infinite."""
 
     SKIP = "Skip"
     FAIL = "Fail"
@@ -79,12 +80,12 @@ class OnNonFinite(StrEnum):
 
     @property
     def checks_gradients(self) -> bool:
-        """Whether an update of a gradient that is not finite is left out."""
+        """Return True if an update with a non-finite gradient is not applied."""
         return self is not OnNonFinite.REPORT
 
 
 class _Strategy(Strict):
-    """Which update strategy the servers follow; beside it each strategy of the table has a field for its settings."""
+    """The server count and update strategy. `_StrategySettings` adds a settings field for each strategy."""
 
     replicas: int = Field(default=1, ge=1, le=64, description="Server processes; each holds a shard. Default: 1.")
     strategy: StrategyName = Field(
@@ -108,7 +109,7 @@ else:
 
 
 class ParameterServer(_StrategySettings):
-    """Servers that hold the parameters and update them."""
+    """Settings of the servers that hold and update the parameters."""
 
     replication: int = Field(
         default=0,
@@ -136,12 +137,12 @@ class ParameterServer(_StrategySettings):
         return self
 
     def problem(self, world_size: int) -> str | None:
-        """Why the strategy cannot run with so many workers, and what to do; None when it can."""
+        """Return why the strategy cannot run with this many workers and how to fix it, or None if it can."""
         chosen = STRATEGIES[self.strategy]
         return chosen.problem(self._settings, world_size)
 
     def knobs(self, world_size: int) -> Knobs:
-        """What the strategy does, with its settings in force."""
+        """Return the strategy's knobs for its effective settings."""
         return STRATEGIES[self.strategy].knobs(self._settings, world_size)
 
     @property
@@ -149,12 +150,12 @@ class ParameterServer(_StrategySettings):
         chosen = STRATEGIES[self.strategy]
         if chosen.settings is None:
             return None
-        given: Strict | None = getattr(self, chosen.member)
-        return given or chosen.settings()
+        settings: Strict | None = getattr(self, chosen.member)
+        return settings or chosen.settings()
 
 
 class AllReduce(Strict):
-    """Every worker holds all parameters; gradients are summed in a ring."""
+    """Settings of ring all-reduce, in which every worker holds all parameters and gradients are summed in a ring."""
 
     backend: Literal["Auto", "Gloo", "NCCL"] = Field(
         default="Auto", description="Library that reduces: NCCL on GPUs, Gloo on CPUs. Default: Auto."
@@ -162,18 +163,18 @@ class AllReduce(Strict):
     template: PodTemplate | None = Field(default=None, description="Pod template of the coordinator.")
 
 
-RING = Knobs(held_by_workers=True, replaces_alone=True)  # every update is the mean of all workers
+RING = Knobs(held_by_workers=True, replaces_alone=True)  # Every update averages all workers.
 
 
 class OnLoss(StrEnum):
-    """What the others do when a worker is lost."""
+    """The policy that the remaining workers follow when a worker is lost."""
 
     WAIT = "Wait"
     CONTINUE = "Continue"
 
 
 class Workers(Strict):
-    """Processes that compute gradients."""
+    """Settings of the workers, which run the training script and compute gradients."""
 
     replicas: int = Field(default=1, ge=1, le=MOST_WORKERS, description="Worker pods. Default: 1.")
     min_replicas: int | None = Field(
@@ -202,17 +203,17 @@ class Workers(Strict):
 
     @property
     def gpus(self) -> int:
-        """GPUs of each replica: what the limits of container `trainer` ask for."""
+        """Return the GPUs per replica, from the limits of container `trainer`."""
         return gpus(self._trainer)
 
     @property
     def has_devices(self) -> bool:
-        """Whether a replica has GPUs: in its limits, or by a claim that tells how many."""
+        """Return True if a replica has GPUs, through its limits or a ResourceClaim."""
         return self.gpus > 0 or claims_devices(self._trainer)
 
     @property
     def processes(self) -> int:
-        """Worker processes in each replica."""
+        """Return the number of worker processes per replica."""
         return max(1, self.gpus) if self.processes_per_replica == "Auto" else self.processes_per_replica
 
     @property
@@ -221,7 +222,7 @@ class Workers(Strict):
 
 
 class Gradients(Strict):
-    """How gradients travel."""
+    """Settings for sending, clipping and checking gradients."""
 
     bucket_mib: float = Field(
         default=4.0, gt=0, le=1024, description="Size of a bucket, in MiB: the unit of sending. Default: 4."
@@ -256,13 +257,13 @@ class Gradients(Strict):
 
 
 class Observability(Strict):
-    """What is measured and exported."""
+    """Settings for the metrics that a training exports."""
 
     level: Level = Field(default=Level.AUTO, description="How many series to export. Default: Auto.")
 
 
 class Security(Strict):
-    """Protection of the wire."""
+    """Settings for encrypting and authenticating connections between processes."""
 
     transport: Transport = Field(
         default=Transport.TLS, description="TLS 1.3 with a certificate for each replica, or Insecure. Default: TLS."
@@ -293,20 +294,23 @@ class TrainingSpec(Strict):
 
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
-        given = {Topology.PARAMETER_SERVER: self.parameter_server, Topology.ALL_REDUCE: self.all_reduce}
-        wrong = [
+        settings = {Topology.PARAMETER_SERVER: self.parameter_server, Topology.ALL_REDUCE: self.all_reduce}
+        problems = [
             f"`{member}` is set but topology is {self.topology}: remove it, or use `{self.member}`"
             for topology, member in MEMBERS.items()
-            if given[topology] is not None and topology is not self.topology
+            if settings[topology] is not None and topology is not self.topology
         ]
         problem = None if self.ring else self.server.problem(self.world_size)
-        wrong += [it for it in (problem, self._problem_of_minimum(), self._problem_of_replication()) if it is not None]
-        if wrong:
-            raise ValueError("; ".join(wrong))
+        problems += [
+            text for text in (problem, self._problem_of_minimum(), self._problem_of_replication()) if text is not None
+        ]
+        if problems:
+            raise ValueError("; ".join(problems))
         return self
 
     def _problem_of_minimum(self) -> str | None:
-        least, knobs = self.workers.min_replicas, self._mode_knobs
+        least = self.workers.min_replicas
+        knobs = self._mode_knobs
         if least is None:
             alone = self.workers.on_loss is not OnLoss.WAIT
             return "`workers.onLoss` needs `workers.minReplicas`: how many must be left" if alone else None
@@ -337,8 +341,10 @@ class TrainingSpec(Strict):
         return None
 
     def without_templates(self) -> Self:
-        """What a process of the training needs of it: of the pod templates only how many GPUs a worker has."""
-        server = {name: given.model_copy(update={"template": None}) for name, given in self._members() if given}
+        """Return the spec that processes receive, with pod templates reduced to a worker's program and GPU limits."""
+        server = {
+            name: settings.model_copy(update={"template": None}) for name, settings in self._members() if settings
+        }
         workers = self.workers.model_copy(update={"template": training_part(self.workers.template)})
         return self.model_copy(update={**server, "workers": workers})
 
@@ -347,28 +353,29 @@ class TrainingSpec(Strict):
 
     @property
     def world_size(self) -> int:
-        """Worker processes of the whole training."""
+        """Return the total number of worker processes."""
         return self.workers.replicas * self.workers.processes
 
     @property
     def ring(self) -> bool:
-        """Whether workers average gradients among themselves; beside them is a coordinator instead of servers."""
+        """Return True if workers average gradients among themselves, with a coordinator instead of servers."""
         return is_ring(self.topology)
 
     @property
     def member(self) -> str:
-        """The field that speaks of the servers, or of the coordinator."""
+        """Return the name of the manifest field that configures the servers or the coordinator."""
         return MEMBERS[self.topology]
 
     @property
     def mode(self) -> str:
-        """How this training updates, in a word: the strategy of its servers, or else the topology."""
+        """Return the name of the update mode: the servers' strategy, or the topology for a ring."""
         return str(self.topology) if self.ring else self.server.strategy
 
     @property
     def knobs(self) -> Knobs:
-        """What this way to update does."""
-        knobs, least = self._mode_knobs, self.workers.min_replicas
+        """Return the knobs of the update mode, with `workers.minReplicas` applied."""
+        knobs = self._mode_knobs
+        least = self.workers.min_replicas
         if least is None:
             return knobs
         seconds = LOST_SECONDS if self.workers.on_loss is OnLoss.WAIT else 0.0
@@ -376,38 +383,41 @@ class TrainingSpec(Strict):
 
     @property
     def _mode_knobs(self) -> Knobs:
-        knobs, processes = RING if self.ring else self.server.knobs(self.world_size), self.workers.processes
+        knobs = RING if self.ring else self.server.knobs(self.world_size)
+        processes = self.workers.processes
         if knobs.local is None or processes == 1:
             return knobs
-        return replace(self.server.knobs(self.workers.replicas), learner=processes)  # who make steps of their own
+        # With local steps, the processes of one pod act as a single worker.
+        return replace(self.server.knobs(self.workers.replicas), learner=processes)
 
     @property
     def replaces_alone(self) -> bool:
-        """Whether a lost worker alone is started again.
+        """Return True if a lost worker is replaced without restarting the others.
 
-        One that goes on where it was needs a script that can go on from a checkpoint: of that `checkpoint` is the sign.
+        A replacement that resumes at the lost worker's step needs a resumable script; setting `checkpoint` declares
+        one.
         """
         knobs = self.knobs
         return knobs.replaces_alone and (self.checkpoint is not None or not knobs.replaced_where_it_was)
 
     @property
     def keeps_places(self) -> bool:
-        """Whether one in a lost worker's place goes on where that was, and does not begin its script anew."""
+        """Return True if a replacement resumes from the lost worker's snapshot instead of the start of the script."""
         return self.knobs.replaces_alone and self.checkpoint is not None
 
     @property
     def coordinator_returns(self) -> bool:
-        """Whether a lost coordinator is started again while workers go on."""
+        """Return True if a lost coordinator is restarted while the workers continue."""
         return self.ring and self.run_policy.backoff_limit > 0
 
     @property
     def replicated(self) -> bool:
-        """Whether each shard is held by another server too."""
+        """Return True if a second server holds a copy of each shard."""
         return not self.ring and self.server.replication > 0
 
     @property
     def server(self) -> ParameterServer:
-        """The parameter-server settings in force, defaults included."""
+        """Return the effective parameter-server settings, including defaults."""
         return self.parameter_server or ParameterServer()
 
 
@@ -423,7 +433,7 @@ class Metadata(Open):
 
 
 class DistributedTraining(Strict):
-    """One training."""
+    """A training of one PyTorch model on many machines."""
 
     api_version: Literal["paceline.dev/v1alpha1"] = Field(description="Always paceline.dev/v1alpha1.")
     kind: Literal["DistributedTraining"] = Field(description="Always DistributedTraining.")

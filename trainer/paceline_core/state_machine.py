@@ -1,8 +1,9 @@
-"""The parameter server's state machine: pure, the same for every strategy, which is a setting of its knobs.
+"""The parameter server's state machine. It is pure and shared by all strategies, which differ only in their knobs.
 
-Events come in (a worker joined or left, a push is complete on every shard), actions go out (admit, apply, reply,
-reject). Tensors, sockets and clocks stay outside. With n updates made, a gradient g computed from P(n - d) has the
-*delay* d, and applying it makes P(n + 1) = P(n) - lr * g(P(n - d)).
+It takes events (a worker joined or left, a push is complete on every shard) and returns actions (admit, apply, reply,
+reject). Tensors, sockets and clocks stay outside. After n updates, a gradient g computed from P(n - d) has *delay*
+(staleness) d, and applying it gives P(n + 1) = P(n) - lr * g(P(n - d)). A push is *decided* once it has been applied,
+postponed or rejected.
 """
 
 from collections.abc import Mapping, Sequence
@@ -34,31 +35,31 @@ from paceline_core.knobs import Knobs
 
 @dataclass(frozen=True)
 class Member:
-    """A worker that takes part."""
+    """A worker that takes part in updates."""
 
     incarnation: int
-    clock: int = 0  # pushes decided, since the start or, for one that came later, counted from the slowest
-    step: int = 0  # last step decided
-    before: int = 0  # the last that was decided of the process in whose place it is
+    clock: int = 0  # Number of decided pushes. A late joiner starts at the slowest member's clock.
+    step: int = 0  # The last decided step.
+    before: int = 0  # The last decided step of the process that this one replaces.
 
 
 @dataclass(frozen=True)
 class State:
-    """Everything the server remembers between two events."""
+    """The server's whole state between two events."""
 
     knobs: Knobs
-    expected: frozenset[int]  # nobody is admitted before all of these have joined once
+    expected: frozenset[int]  # No worker is admitted until all of these have joined.
     version: int = 0
     formed: bool = False
     members: Mapping[int, Member] = field(default_factory=dict)
-    pending: tuple[Pushed, ...] = ()  # complete, not yet applied
-    held: tuple[Reply, ...] = ()  # applied, but the worker is too far ahead to go on
-    gone: Mapping[int, Member] = field(default_factory=dict)  # those that have left, or were lost
-    gather: Mapping[int, int] = field(default_factory=dict)  # members that wait for others' values, and their call
-    called: bool = False  # those without a push, for what they have
+    pending: tuple[Pushed, ...] = ()  # Complete but not yet applied.
+    held: tuple[Reply, ...] = ()  # Applied, but the worker is too far ahead to continue.
+    gone: Mapping[int, Member] = field(default_factory=dict)  # Members that left or were lost.
+    gather: Mapping[int, int] = field(default_factory=dict)  # Call number of each member that waits in a collective.
+    called: bool = False  # Changes have been requested from the members that have not pushed.
 
     def advance(self, event: Event) -> "tuple[State, tuple[Action, ...]]":
-        """The state after `event`, and what is to be done."""
+        """Return the state after `event` and the actions to carry out."""
         match event:
             case Joined():
                 return _join(self, event)
@@ -76,17 +77,17 @@ class State:
                 return _elapsed(self, event)
 
     def local_steps(self, worker: int, step: int) -> int:
-        """How many steps of its own a worker is to bring with this push; 0: as many as its settings say."""
+        """Return the number of local steps that this push must carry; 0 means the configured number."""
         del worker, step
         return 0
 
     def last_step(self, worker: int) -> int:
-        """The last step that was decided of a worker, also of one that has left; 0 of one without."""
+        """Return a worker's last decided step, even if it has left, or 0 if it has none."""
         member = self.members.get(worker) or self.gone.get(worker)
         return (member.step or member.before) if member is not None else 0
 
     def waiting_for(self) -> tuple[int, ...]:
-        """The workers for whose push (or join) the others wait."""
+        """Return the workers whose push or join the others are waiting for."""
         if not self.formed:
             return tuple(sorted(self.expected - self.members.keys()))
         if self.held:
@@ -97,14 +98,14 @@ class State:
 
 
 def start(knobs: Knobs, world_size: int, version: int = 0) -> State:
-    """The state before anyone has joined; `version` of the parameters that a checkpoint gave."""
+    """Return the state before any worker has joined. `version` is the parameter version restored from a checkpoint."""
     return State(knobs, frozenset(knobs.members(world_size)), version)
 
 
 def _join(state: State, event: Joined) -> tuple[State, tuple[Action, ...]]:
     state = _with_returned(state, event) if event.step else state
     before = state.members.get(event.worker)
-    if before is None and event.step:  # the others have gone on without it
+    if before is None and event.step:  # The others have continued without this worker.
         return state, (Reject(event.worker, event.incarnation, event.step, GONE, state.version, 0, _lowest(state)),)
     if before is not None and before.incarnation >= event.incarnation:
         if event.step and before.incarnation == event.incarnation:
@@ -129,16 +130,17 @@ def _leave(state: State, event: Left) -> tuple[State, tuple[Action, ...]]:
     members = {w: m for w, m in state.members.items() if w != event.worker}
     gone = {**state.gone, event.worker: member}
     late = () if state.knobs.waits_for_all else tuple(p for p in state.pending if p.worker == event.worker)
-    refused = tuple(_reject(state, push, GONE, state.version - push.version) for push in late)  # it may live
+    # The worker may still be alive, so it gets an answer.
+    refused = tuple(_reject(state, push, GONE, state.version - push.version) for push in late)
     owed = () if state.knobs.waits_for_all else tuple(r for r in state.held if r.worker == event.worker)
     state, applied = _apply(replace(_without(state, event.worker), members=members, gone=gone))
     state, released = _release(state)
-    answered = tuple(replace(reply, version=state.version) for reply in owed)  # it may live, and waits for it
+    answered = tuple(replace(reply, version=state.version) for reply in owed)  # It may be alive and waiting for these.
     return state, refused + applied + released + answered
 
 
 def _gather(state: State, event: Gathers) -> tuple[State, tuple[Action, ...]]:
-    """Where one is behind, as rounds have gone on without it, those that wait for its value let it step alone."""
+    """Stop waiting for a member that entered a collective, so that a worker that is behind can catch up alone."""
     member = state.members.get(event.worker)
     if not state.knobs.waits_for_steps or member is None or member.incarnation != event.incarnation:
         return state, ()
@@ -148,7 +150,7 @@ def _gather(state: State, event: Gathers) -> tuple[State, tuple[Action, ...]]:
 
 
 def _gathered(state: State, event: Gathered) -> tuple[State, tuple[Action, ...]]:
-    """All are at the same place now, however many steps each has made since it joined."""
+    """Align the clocks of the members in a completed collective, however many steps each has made since joining."""
     met = {w for w, call in state.gather.items() if call <= event.call}
     clock = max((state.members[w].clock for w in met), default=0)
     members = {w: replace(m, clock=clock) if w in met else m for w, m in state.members.items()}
@@ -157,7 +159,8 @@ def _gathered(state: State, event: Gathered) -> tuple[State, tuple[Action, ...]]
 
 def _push(state: State, event: Pushed) -> tuple[State, tuple[Action, ...]]:
     state = _with_returned(state, event)
-    member, delay = state.members.get(event.worker), state.version - event.version
+    member = state.members.get(event.worker)
+    delay = state.version - event.version
     if not state.formed or member is None or member.incarnation != event.incarnation:
         return state, (_reject(state, event, GONE, delay),)
     if event in state.pending:
@@ -166,7 +169,7 @@ def _push(state: State, event: Pushed) -> tuple[State, tuple[Action, ...]]:
         return state, (Repeat(event.worker, event.incarnation, event.step),)
     if event.step < member.step or any(p.worker == event.worker for p in state.pending):
         return state, (_reject(state, event, "duplicate", delay),)
-    if state.gather.get(event.worker) == SILENT:  # the others have gone on: they do not wait until it has caught up
+    if state.gather.get(event.worker) == SILENT:  # The others continued and must not wait for it to catch up.
         members = {**state.members, event.worker: replace(member, clock=max(member.clock, _slowest(state)))}
         gather = {w: call for w, call in state.gather.items() if w != event.worker}
         state = replace(state, members=members, gather=gather)
@@ -175,7 +178,8 @@ def _push(state: State, event: Pushed) -> tuple[State, tuple[Action, ...]]:
         state, released = _release(replace(state, members=_decided(state.members, (event,))))
         return state, (_reject(state, event, "version" if delay < 0 else "stale", delay), *released)
     is_whole = len(state.pending) + 1 >= _present(state)
-    if state.knobs.local is not None and delay > 0 and not is_whole and not event.last:  # that might be in no update
+    # A last push is never postponed, because there may be no next update.
+    if state.knobs.local is not None and delay > 0 and not is_whole and not event.last:
         state = replace(state, members=_decided(state.members, (event,)))
         return state, (Postpone(event.worker, event.incarnation, event.step, state.version, delay),)
     state, applied = _apply(replace(state, pending=(*state.pending, event)))
@@ -184,7 +188,7 @@ def _push(state: State, event: Pushed) -> tuple[State, tuple[Action, ...]]:
 
 
 def _with_returned(state: State, event: Joined | Pushed) -> State:
-    """Where nobody waits for all, one that was taken for lost, as its network was away, is a member again."""
+    """Readmit a worker that was declared lost during a network outage, unless updates wait for all members."""
     gone = state.gone.get(event.worker)
     if state.knobs.waits_for_all or event.worker in state.members or gone is None:
         return state
@@ -195,7 +199,7 @@ def _with_returned(state: State, event: Joined | Pushed) -> State:
 
 
 def _call(state: State, saves: bool = False) -> tuple[State, tuple[Action, ...]]:
-    """Call those that make steps of their own, once in a round."""
+    """Request the workers' local-step changes, at most once per round."""
     if state.knobs.local is None or state.called or not state.formed or not state.members:
         return state, ()
     return replace(state, called=True), (RequestChanges(state.version, saves),)
@@ -210,20 +214,20 @@ def _elapsed(state: State, event: Elapsed) -> tuple[State, tuple[Action, ...]]:
 
 
 def _is_over(state: State) -> bool:
-    """Whether all updates are made that there are to be: what comes later would change what others have measured."""
+    """Return True if all configured updates are done. A later push would change weights that others have evaluated."""
     local = state.knobs.local
     return local is not None and local.updates is not None and state.version >= local.updates
 
 
 def _present(state: State) -> int:
-    """How many members have pushed, or are about to make a step."""
+    """Return the number of members that have pushed or are about to make a step."""
     return len((state.members.keys() - state.gather.keys()) | {push.worker for push in state.pending})
 
 
 def _apply(state: State, at_once: bool = False) -> tuple[State, tuple[Action, ...]]:
-    """Make an update if there is a quorum, or `at_once`; its replies are held until `_release`.
+    """Make an update if there is a quorum or `at_once` is set. Its replies are held until `_release`.
 
-    Where workers make steps of their own, all are waited for a moment: those that are not there are called.
+    With local steps, a quorum first requests the missing members' changes and waits for a grace period.
     """
     if not state.formed or not state.pending:
         return state, ()
@@ -244,29 +248,31 @@ def _apply(state: State, at_once: bool = False) -> tuple[State, tuple[Action, ..
 
 
 def _release(state: State) -> tuple[State, tuple[Action, ...]]:
-    """Let the replies go whose workers are not too far ahead of the slowest member."""
+    """Release the held replies of workers that are not too far ahead of the slowest member."""
     if not state.held:
         return state, ()
-    bound, slowest = state.knobs.clock_bound, _slowest(state)
+    bound = state.knobs.clock_bound
+    slowest = _slowest(state)
     ahead = {r.worker for r in state.held if bound is not None and state.members[r.worker].clock > slowest + bound}
     # A worker that waited gets the newest parameters, not those of the update that holds its gradient.
-    go, newest = [r for r in state.held if r.worker not in ahead], state.version
-    released = tuple(r if r.version == newest else replace(r, version=newest) for r in go)
+    ready = [r for r in state.held if r.worker not in ahead]
+    newest = state.version
+    released = tuple(r if r.version == newest else replace(r, version=newest) for r in ready)
     return replace(state, held=tuple(r for r in state.held if r.worker in ahead)), released
 
 
 def _slowest(state: State) -> int:
-    """The clock of the slowest member that is about to make a step."""
+    """Return the clock of the slowest member that is about to make a step."""
     return min((m.clock for w, m in state.members.items() if w not in state.gather), default=0)
 
 
 def _newcomers_clock(state: State) -> int:
-    """That of the slowest; not of one that evaluates, while another is about to make a step."""
+    """Return a joining worker's clock: the slowest member's, preferring members that are not in a collective."""
     return _slowest(state) or min((m.clock for m in state.members.values()), default=0)
 
 
 def _decided(members: Mapping[int, Member], pushes: Sequence[Pushed]) -> Mapping[int, Member]:
-    """The members once these pushes have been decided."""
+    """Return the members with clocks and steps advanced past these pushes."""
     decided = dict(members)
     for push in pushes:
         before = members[push.worker]
@@ -288,7 +294,11 @@ def _reject(state: State, push: Pushed, reason: str, delay: int) -> Reject:
 
 
 def _lowest(state: State) -> int:
-    """The member whose buffers count. One that rounds went on without is behind: its script is where others' were."""
+    """Return the member whose buffers are authoritative.
+
+    If rounds can continue without a worker, the member furthest ahead is chosen: one that missed rounds is at an
+    earlier point of the script.
+    """
     if state.knobs.minimum is None:
         return min(state.members, default=0)
     return min(state.members, key=lambda w: (-state.last_step(w), w), default=0)

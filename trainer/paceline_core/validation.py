@@ -1,4 +1,4 @@
-"""Turns a manifest's plain data into the model, or into problems that say how to mend it."""
+"""Convert a manifest's plain data into the model, or into problems that say how to fix it."""
 
 import difflib
 from collections.abc import Iterator, Sequence
@@ -15,28 +15,28 @@ from paceline_core.pod_template import TRAINER_CONTAINER
 from paceline_core.spec import DistributedTraining
 
 Path = tuple[str | int, ...]
-Error = dict[str, Any]  # of pydantic's
-ROUNDS = 3  # of mending
-READ = ("strategy", "replicas", "processesPerReplica", "containers", "name")  # by rules about several fields
-RIGHT: dict[str, Any] = {  # what is put in the place of a wrong value to look at the rest
+Error = dict[str, Any]  # One error of a pydantic ValidationError.
+ROUNDS = 3  # Passes of validating and patching invalid values.
+READ = ("strategy", "replicas", "processesPerReplica", "containers", "name")  # Fields that cross-field rules read.
+RIGHT: dict[str, Any] = {  # Valid placeholders that replace invalid values, so that the rest can be validated.
     "command": ["x"],
     "args": [],
     "template": {"spec": {"containers": [{"name": TRAINER_CONTAINER, "command": ["x"]}]}},
 }
-SHOWN = 60  # characters of a wrong value
-MOST = 50  # problems that are told: a file of another kind has one in each line
+SHOWN = 60  # The most characters shown of an invalid value.
+MOST = 50  # The most problems reported. A file that is not a manifest can have one on every line.
 
 
 @dataclass(frozen=True)
 class Problem:
-    """One thing that is wrong: where, and what to do."""
+    """One problem in a manifest: its path, and a message that says how to fix it."""
 
     path: Path
     message: str
 
     @property
     def field(self) -> str:
-        """The path as people write it: spec.workers.template.spec.containers[0].name."""
+        """Return the path in dotted form, such as spec.workers.template.spec.containers[0].name."""
         text = ""
         for part in self.path:
             text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else str(part)
@@ -47,46 +47,46 @@ class Problem:
 
 
 def problems(data: Any) -> list[Problem]:
-    """Everything that is wrong with the manifest; empty when it is a DistributedTraining."""
-    found = _every_error(data)
-    rest = [Problem((), f"and {len(found) - MOST:,} more problems")] if len(found) > MOST else []
-    return [*_problems(found[:MOST]), *rest]
+    """Return the manifest's problems, or an empty list if it is a valid DistributedTraining."""
+    errors = _every_error(data)
+    rest = [Problem((), f"and {len(errors) - MOST:,} more problems")] if len(errors) > MOST else []
+    return [*_problems(errors[:MOST]), *rest]
 
 
 def training(data: Any) -> DistributedTraining:
-    """The manifest as a model. Raises SpecError."""
-    found = problems(data)
-    if found:
-        raise SpecError([str(p) for p in found])
+    """Parse the manifest into the model. Raises SpecError."""
+    manifest_problems = problems(data)
+    if manifest_problems:
+        raise SpecError([str(p) for p in manifest_problems])
     return DistributedTraining.model_validate(data, by_alias=True, by_name=False)
 
 
 def _every_error(data: Any) -> list[Error]:
-    """Errors of fields hide those of rules about several fields: the former are mended in a copy, to ask again."""
-    found: list[Error] = []
-    mended: set[Path] = set()
+    """Return all errors. Field errors hide cross-field errors, so they are patched in a copy that is revalidated."""
+    errors: list[Error] = []
+    patched: set[Path] = set()
     for _ in range(ROUNDS):
-        known = {_identity(e) for e in found}
-        new = [e for e in _errors(data) if _identity(e) not in known and not _follows(e, mended)]
-        found += new
-        wrong = [e for e in new if e["type"] != "missing" and _path(e)]
-        if not wrong:
+        known = {_identity(e) for e in errors}
+        new = [e for e in _errors(data) if _identity(e) not in known and not _follows(e, patched)]
+        errors += new
+        patchable = [e for e in new if e["type"] != "missing" and _path(e)]
+        if not patchable:
             break
         data = deepcopy(data)
-        for error in wrong:
+        for error in patchable:
             _mend(data, error)
-            mended.add(_path(error))
-    return found
+            patched.add(_path(error))
+    return errors
 
 
 def _errors(data: Any) -> list[Error]:
     try:
         DistributedTraining.model_validate(data, by_alias=True, by_name=False)
     except ValidationError as error:
-        found: list[Error] = [dict(e) for e in error.errors(include_url=False)]
-        paths = [_path(e) for e in found]
-        # an element that is wrong makes pydantic find the list too short
-        return [e for e in found if e["type"] != "too_short" or not any(_within(p, e["loc"]) for p in paths)]
+        errors: list[Error] = [dict(e) for e in error.errors(include_url=False)]
+        paths = [_path(e) for e in errors]
+        # An invalid element also makes pydantic report the list as too short.
+        return [e for e in errors if e["type"] != "too_short" or not any(_within(p, e["loc"]) for p in paths)]
     return []
 
 
@@ -98,22 +98,22 @@ def _within(path: Path, outer: Path) -> bool:
     return len(path) > len(outer) and path[: len(outer)] == outer
 
 
-def _follows(error: Error, mended: set[Path]) -> bool:
-    """Whether an error comes from what was mended: something is missing there, or a rule reads it."""
+def _follows(error: Error, patched: set[Path]) -> bool:
+    """Return True if an error is a side effect of patching: it is at a patched path, or its rule reads one."""
     path = _path(error)
     if error["type"] != "value_error":
-        return any(path == p or _within(path, p) for p in mended)
-    return any(_within(p, path) and p[-1] in READ for p in mended)
+        return any(path == p or _within(path, p) for p in patched)
+    return any(_within(p, path) and p[-1] in READ for p in patched)
 
 
 def _mend(data: Any, error: Error) -> None:
-    """Put something right, or nothing, in the place of a wrong value."""
+    """Replace an invalid value with a placeholder, or remove it."""
     *outer, last = _path(error)
     for part in outer:
         try:
             data = data[part]
         except (KeyError, IndexError, TypeError):
-            return  # gone with what is around it
+            return  # The enclosing value has already been removed.
     if str(error["type"]).startswith("string"):
         data[last] = "x"
     elif isinstance(data, list):
@@ -125,7 +125,7 @@ def _mend(data: Any, error: Error) -> None:
 
 
 def _problems(errors: Sequence[Error]) -> Iterator[Problem]:
-    """One for each field: of a union pydantic has an error for each member."""
+    """Yield the problems by field, merging the errors that pydantic reports for each member of a union."""
     for path, group in groupby(errors, _path):
         same = list(group)
         union = [e for e in same if tuple(e["loc"]) != path]
@@ -143,14 +143,14 @@ def _problem(path: Path, error: Error) -> Problem:
             return Problem(path, "is required but missing")
         case "value_error":
             return Problem(path, str(error["ctx"]["error"]))
-    hidden = "env" in path and path[-1] != "name"  # values of variables may be secrets
+    hidden = "env" in path and path[-1] != "name"  # Values of environment variables may be secrets.
     shown = "its value" if hidden else _shown(error["input"])
     words = problem_words.instead(error, sorted(_names(path)), hidden)
     return Problem(path, f"{shown} is not allowed: write {words}")
 
 
 def _path(error: Error) -> Path:
-    """The path of the field, without the member of a union that pydantic adds."""
+    """Return the field's path without the union member that pydantic appends."""
     path: Path = tuple(error["loc"])
     known = error["type"] == "extra_forbidden" or not path or isinstance(path[-1], int)
     return path if known or str(path[-1]) in _names(path[:-1]) else path[:-1]
@@ -173,7 +173,7 @@ def _suggestion(path: Path) -> str:
 
 
 def _names(path: Path) -> Iterator[str]:
-    """The names of the fields at `path`."""
+    """Yield the names of the fields at `path`."""
     model: type[BaseModel] | None = DistributedTraining
     for part in path:
         if isinstance(part, int) or model is None:

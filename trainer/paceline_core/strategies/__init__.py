@@ -1,4 +1,4 @@
-"""The table of update strategies: a file and a line each. The first is the default."""
+"""The table of update strategies. Each has its own file and one entry here; the first is the default."""
 
 from collections.abc import Mapping
 

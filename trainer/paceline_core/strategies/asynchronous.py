@@ -8,18 +8,19 @@ from paceline_core.knobs import Knobs
 from paceline_core.resource import GREATEST_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
-LEAST_STALENESS = 8  # that is allowed by default: of equally fast workers each delay is their number less one
+# Floor of the default staleness limit. With N equally fast workers, each gradient has staleness N - 1.
+LEAST_STALENESS = 8
 
 
 class OnStale(StrEnum):
-    """What a worker does after its gradient was rejected as too stale."""
+    """The policy for a worker whose gradient was rejected as too stale."""
 
     RECOMPUTE = "Recompute"
     NEXT_BATCH = "NextBatch"
 
 
 class Asynchronous(Strict):
-    """Settings of the strategy Asynchronous."""
+    """Settings of the Asynchronous strategy."""
 
     max_staleness: int | None = Field(
         default=None,
@@ -37,7 +38,7 @@ class Asynchronous(Strict):
 
 
 def knobs(settings: Asynchronous, world_size: int) -> Knobs:
-    """A quorum of one, and the greatest delay that the settings allow."""
+    """Return knobs with a quorum of one and the configured staleness limit."""
     staleness = settings.max_staleness
     return Knobs(
         quorum=1,

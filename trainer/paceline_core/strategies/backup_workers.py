@@ -1,4 +1,4 @@
-"""BackupWorkers: every update is the mean of the gradients that come first; those of the slowest are left out.
+"""BackupWorkers: every update is the mean of the first gradients to arrive; the slowest workers' are dropped.
 
 J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distributed Synchronous SGD" (arXiv 1604.00981): of
 N + b workers the first N gradients of each step are applied, and those of the b stragglers are dropped.
@@ -12,7 +12,7 @@ from paceline_core.strategies.declaration import Strategy
 
 
 class BackupWorkers(Strict):
-    """Settings of the strategy BackupWorkers."""
+    """Settings of the BackupWorkers strategy."""
 
     backups: int = Field(
         default=1,
@@ -24,12 +24,12 @@ class BackupWorkers(Strict):
 
 
 def knobs(settings: BackupWorkers, world_size: int) -> Knobs:
-    """A quorum of all workers but the backups; a gradient that missed its update has a delay, and none is allowed."""
+    """Return knobs with a quorum of all but the backups. A gradient that misses its update is rejected as stale."""
     return Knobs(quorum=world_size - settings.backups, greatest_delay=0, replaces_alone=True)
 
 
 def problem(settings: BackupWorkers, world_size: int) -> str | None:
-    """An update needs one gradient at least."""
+    """Return an error message unless at least one gradient is left for each update."""
     if settings.backups < world_size:
         return None
     return (

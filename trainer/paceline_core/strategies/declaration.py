@@ -1,4 +1,4 @@
-"""How an update strategy is declared: once, in its own file. Everything else asks its knobs."""
+"""The declaration of an update strategy. Each is declared once, in its own file; all other code reads its knobs."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from paceline_core.resource import Strict
 
 
 def fits(settings: Any, world_size: int) -> None:
-    """The check of a strategy that runs with any number of workers."""
+    """Accept any number of workers. This is the default for `Strategy.problem`."""
     del settings, world_size
 
 
@@ -19,22 +19,22 @@ def fits(settings: Any, world_size: int) -> None:
 class Strategy:
     """An update strategy of the parameter servers.
 
-    `knobs(settings, world_size)` says what it does, where `settings` is an instance of the class `settings`, or None.
-    `problem(settings, world_size)` says why it cannot run with so many workers, and what to do; None when it can.
+    `knobs(settings, world_size)` returns its knobs; `settings` is an instance of the `settings` class, or None.
+    `problem(settings, world_size)` returns why it cannot run with that many workers and how to fix it, or None.
     """
 
-    name: str  # as in `parameterServer.strategy`; its settings are in the field of that name, in camelCase
-    summary: str  # what it does, after its name: "Synchronous applies the mean ..."
+    name: str  # The value of `parameterServer.strategy`. Its settings are in the camelCase field of the same name.
+    summary: str  # A phrase that follows the name: "Synchronous applies the mean ...".
     knobs: Callable[[Any, int], Knobs]
     settings: type[Strict] | None = None
     problem: Callable[[Any, int], str | None] = fits
 
     @property
     def field(self) -> str:
-        """The field of its settings, as in a manifest."""
+        """Return the name of its settings field in a manifest."""
         return self.name[0].lower() + self.name[1:]
 
     @property
     def member(self) -> str:
-        """The field of its settings, in Python."""
+        """Return the name of its settings attribute in Python."""
         return to_snake(self.name)

@@ -1,9 +1,9 @@
-"""DelayAdaptive: each gradient is applied when it arrives, the later the less.
+"""DelayAdaptive: each gradient is applied when it arrives, with a learning rate that falls with its staleness.
 
-A. Koloskova, S. Stich, M. Jaggi, "Sharper Convergence Guarantees for Asynchronous SGD for Distributed and Federated
-Learning" (arXiv 2206.08307), its delay-adaptive rate: up to a delay of the number of workers, which is that of workers
-that are equally fast, the learning rate is as given; beyond it falls with 1 / delay. So nothing is rejected, and what
-one worker that is much slower than the others brings counts less.
+This is the delay-adaptive rate of A. Koloskova, S. Stich, M. Jaggi, "Sharper Convergence Guarantees for Asynchronous
+SGD for Distributed and Federated Learning" (arXiv 2206.08307). The learning rate is unchanged up to a delay of the
+number of workers, which is about what equally fast workers have, and falls with 1 / delay beyond it. Nothing is
+rejected, but the gradients of a much slower worker count less.
 """
 
 from dataclasses import dataclass
@@ -14,17 +14,17 @@ from paceline_core.strategies.declaration import Strategy
 
 @dataclass(frozen=True)
 class FallsWithDelay:
-    """Tells the factor of the learning rate."""
+    """A learning-rate rule that scales stale gradients down."""
 
     workers: int
 
     def __call__(self, delay: int) -> float:
-        """For a delay in updates."""
+        """Return the learning-rate factor for a staleness of `delay` updates."""
         return 1.0 if delay <= self.workers else self.workers / delay
 
 
 def knobs(settings: None, world_size: int) -> Knobs:
-    """A quorum of one, whatever the delay."""
+    """Return knobs with a quorum of one and no staleness limit."""
     del settings
     return Knobs(quorum=1, learning_rate=FallsWithDelay(world_size), replaces_alone=True)
 

@@ -1,9 +1,9 @@
-"""LocalSteps: each worker makes many steps with the script's own optimizer; an update merges what a quorum changed.
+"""LocalSteps: each worker makes many steps with the script's own optimizer; an update merges a quorum's changes.
 
 A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models" (arXiv 2311.08105): with P the
-servers' parameters and P_m what worker m made of them, D = mean(P - P_m) plays the part of a gradient, to which SGD
-with Nesterov momentum is applied. Here the servers end a round, and not the worker, as in "Decoupled DiLoCo" (arXiv
-2604.21428): once a quorum has made its steps the others are called, and bring what they have.
+servers' parameters and P_m worker m's parameters after its steps, D = mean(P - P_m) is a pseudo-gradient for SGD with
+Nesterov momentum. As in "Decoupled DiLoCo" (arXiv 2604.21428), the servers end a round, not the worker: once a quorum
+has made its steps, they request the other workers' changes so far.
 """
 
 from typing import Annotated, Literal
@@ -16,9 +16,10 @@ from paceline_core.strategies.declaration import Strategy
 
 
 class Outer(Strict):
-    """The servers' optimizer, SGD, to which the merged change is what a gradient is in one process.
+    """The servers' outer optimizer: SGD that uses the workers' merged change as its gradient.
 
-    By default an update is the workers' mean. The papers' 0.7 and 0.9 need a long training, and harm a short one.
+    By default an update is the mean of the workers' parameters. The papers' learning rate of 0.7 and momentum of 0.9
+    need a long training and harm a short one.
     """
 
     learning_rate: float = Field(
@@ -35,7 +36,7 @@ class Outer(Strict):
 
 
 class LocalSteps(Strict):
-    """Settings of the strategy LocalSteps."""
+    """Settings of the LocalSteps strategy."""
 
     steps: int = Field(
         default=100,
@@ -90,7 +91,7 @@ class LocalSteps(Strict):
 
 
 def knobs(settings: LocalSteps, world_size: int) -> Knobs:
-    """Never a round that waits for one in a lost worker's place: the others go on."""
+    """Return knobs for rounds of local steps. A round never waits for a lost worker's replacement."""
     rounds = LocalRounds(
         steps=settings.steps,
         learning_rate=settings.outer.learning_rate,
@@ -107,7 +108,7 @@ def knobs(settings: LocalSteps, world_size: int) -> Knobs:
 
 
 def problem(settings: LocalSteps, world_size: int) -> str | None:
-    """One exchange is over before the next begins."""
+    """Return an error message unless each exchange ends before the next one begins."""
     del world_size
     if settings.overlap_steps < settings.steps:
         return None

@@ -1,8 +1,8 @@
 """StaleSynchronous: each gradient is applied when it arrives, and no worker gets too far ahead of the slowest.
 
 Q. Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server" (NIPS 2013): a worker
-may begin its next step while the slowest is at most `bound` steps behind. So jitter costs nothing, as long as it is
-another worker that is slow each time; one that is always slow holds up all.
+may begin its next step while the slowest is at most `bound` steps behind. Jitter costs nothing as long as a
+different worker is slow each time, but a worker that is always slow delays all the others.
 """
 
 from pydantic import Field
@@ -13,7 +13,7 @@ from paceline_core.strategies.declaration import Strategy
 
 
 class StaleSynchronous(Strict):
-    """Settings of the strategy StaleSynchronous."""
+    """Settings of the StaleSynchronous strategy."""
 
     bound: int = Field(
         default=4,
@@ -25,7 +25,7 @@ class StaleSynchronous(Strict):
 
 
 def knobs(settings: StaleSynchronous, world_size: int) -> Knobs:
-    """A quorum of one, and workers that wait for the slowest."""
+    """Return knobs with a quorum of one and a bound on how far a worker may lead the slowest."""
     del world_size
     return Knobs(quorum=1, clock_bound=settings.bound, replaces_alone=True)
 

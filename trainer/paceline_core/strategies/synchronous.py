@@ -5,7 +5,7 @@ from paceline_core.strategies.declaration import Strategy
 
 
 def knobs(settings: None, world_size: int) -> Knobs:
-    """A quorum of all members, which wait for one in a lost one's place."""
+    """Return knobs with a quorum of all members, which wait for a lost worker's replacement."""
     del settings, world_size
     return Knobs(replaces_alone=True)
 
