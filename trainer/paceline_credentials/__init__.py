@@ -1,6 +1,6 @@
-"""Credentials for one training: an authority made for it, and a certificate for each replica that names its processes.
+"""Credentials for one training: its own CA, and a certificate for each replica that names the replica's processes.
 
-The local runner writes them to a folder (paceline_credentials/files.py), the operator into a Secret; both renew them
+The local runner writes them to a folder (paceline_credentials/files.py) and the operator to a Secret. Both renew them
 while the training runs (paceline_credentials/rotation.py).
 """
 
@@ -16,37 +16,38 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 DOMAIN = "paceline"
 NAME = re.compile(rf"(?P<role>[a-z]+)-(?P<first>\d{{1,9}})(?:-(?P<last>\d{{1,9}}))?\.{DOMAIN}")
-AUTHORITY, CERTIFICATE, KEY = FILES = ("ca.pem", "cert.pem", "key.pem")  # of one process, in its TLS folder
-SECONDS = 90 * 86400.0  # how long they are valid, as `security.certificateSeconds` says by default
-# For clocks that are behind that of who made them: it may be a day ahead, until somebody mends it.
+AUTHORITY, CERTIFICATE, KEY = FILES = ("ca.pem", "cert.pem", "key.pem")  # The files in a process's TLS folder.
+SECONDS = 90 * 86400.0  # The default of `security.certificateSeconds`.
+# Certificates are backdated to tolerate clock skew: the issuer's clock may be a day ahead until it is corrected.
 EARLY = timedelta(days=365)
 
 
 def host_name(process: str) -> str:
-    """How a certificate names a process, for example worker-3, or several, worker-8-15."""
+    """Return the certificate DNS name for a process such as worker-3, or for a range such as worker-8-15."""
     return f"{process}.{DOMAIN}"
 
 
 def names(certificate: Iterable[str], role: str, ordinal: int) -> bool:
-    """Whether one of the names in a certificate is that of this process."""
-    for found in filter(None, map(NAME.fullmatch, certificate)):
-        first, last = int(found["first"]), int(found["last"] or found["first"])
-        if found["role"] == role and first <= ordinal <= last:
+    """Return True if one of a certificate's DNS names covers this process."""
+    for match in filter(None, map(NAME.fullmatch, certificate)):
+        first = int(match["first"])
+        last = int(match["last"] or match["first"])
+        if match["role"] == role and first <= ordinal <= last:
             return True
     return False
 
 
 class Authority:
-    """Signs the certificates of one training; its own key is in this object alone, and is written nowhere.
+    """The CA of one training. Its private key exists only in this object and is never written.
 
-    It is made `now`, in Unix time, and it and what it signs are valid for so many seconds.
+    The CA and the certificates that it signs expire `seconds` after `now`, which is a Unix time.
     """
 
     def __init__(self, training: str, seconds: float = SECONDS, now: float | None = None) -> None:
-        # Where two are trusted at once, each must have a name of its own: issuers are found by their names.
+        # Issuers are looked up by name, so CAs that are trusted at the same time need distinct names.
         name = _name(f"{training[:44]} authority {secrets.token_hex(4)}")
-        made = datetime.now(UTC) if now is None else datetime.fromtimestamp(now, UTC)
-        self._valid = made - EARLY, made + timedelta(seconds=seconds)
+        created = datetime.now(UTC) if now is None else datetime.fromtimestamp(now, UTC)
+        self._valid = created - EARLY, created + timedelta(seconds=seconds)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._certificate = (
             _builder(name, name, self._key, *self._valid)
@@ -56,29 +57,29 @@ class Authority:
 
     @property
     def pem(self) -> bytes:
-        """Its certificate, which is no secret."""
+        """Return the CA's public certificate as PEM."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     def issue(self, servers: Iterable[str], workers: Mapping[str, range]) -> dict[str, dict[str, bytes]]:
-        """For each server, and each replica of workers with the ranks of its processes: its FILES.
+        """Return the FILES for each server and each worker replica. `workers` maps a replica to its ranks.
 
-        A server's certificate serves as a client's too, because shards connect to one another; a worker's is a
-        client's only. All are valid for as long as the authority is.
+        A server's certificate is also valid for client authentication, because shards connect to each other. A worker's
+        is valid only for that. All of them expire with the CA.
         """
         out = {name: self._issue_one(name, True) for name in servers}
         return out | {name: self._issue_one(worker_name(ranks), False) for name, ranks in workers.items()}
 
     def _issue_one(self, name: str, serves: bool) -> dict[str, bytes]:
-        own = ec.generate_private_key(ec.SECP256R1())
+        private_key = ec.generate_private_key(ec.SECP256R1())
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else ())]
         certificate = (
-            _builder(_name(name), self._certificate.subject, own, *self._valid)
+            _builder(_name(name), self._certificate.subject, private_key, *self._valid)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(host_name(name))]), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        key = own.private_bytes(
+        key = private_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         return {AUTHORITY: self.pem, CERTIFICATE: certificate.public_bytes(serialization.Encoding.PEM), KEY: key}
@@ -87,12 +88,12 @@ class Authority:
 def issue(
     training: str, servers: Iterable[str], workers: Mapping[str, range], seconds: float = SECONDS
 ) -> dict[str, dict[str, bytes]]:
-    """The FILES of every replica, of an authority whose key is not kept; valid for so many seconds."""
+    """Return every replica's FILES, valid for `seconds` and signed by a new CA whose key is discarded."""
     return Authority(training, seconds).issue(servers, workers)
 
 
 def worker_name(ranks: range) -> str:
-    """How a certificate of these workers is named."""
+    """Return the certificate name for these worker ranks."""
     return f"worker-{ranks[0]}" if len(ranks) == 1 else f"worker-{ranks[0]}-{ranks[-1]}"
 
 

@@ -1,7 +1,7 @@
-"""Certificates in the folder of a process: written so that they can be replaced while they are read.
+"""Certificate files in a process's folder, which can be replaced while they are being read.
 
-The folder is laid out as the kubelet lays out a mounted Secret: each file is a link through the link `..data` into a
-folder with one version of all of them, and another version takes its place at once.
+The layout is the kubelet's for a mounted Secret. Each file is a symlink through the `..data` symlink into a folder with
+one version of all the files, so switching versions is atomic.
 """
 
 import os
@@ -13,23 +13,23 @@ from pathlib import Path
 from paceline_credentials import AUTHORITY, CERTIFICATE, FILES, SECONDS, issue, worker_name
 
 VERSION = "..data"
-ATTEMPTS = 5  # to read while others replace
+ATTEMPTS = 5  # Attempts to read the files while they are being replaced.
 
 
 def write(folder: Path, training: str, servers: Iterable[str], workers: int, seconds: float = SECONDS) -> None:
-    """Write folder/<process>/{ca.pem,cert.pem,key.pem}, for so many workers; keys can be read by this user only."""
+    """Write folder/<process>/{ca.pem,cert.pem,key.pem} for the servers and workers, readable only by this user."""
     for name, files in issue(training, servers, ranks(workers), seconds).items():
         (folder / name).mkdir(parents=True, mode=0o700, exist_ok=True)
         replace(folder / name, files)
 
 
 def ranks(workers: int) -> dict[str, range]:
-    """One certificate for each worker, as `issue` wants them named."""
+    """Return the `workers` argument of `issue` for one certificate per worker."""
     return {worker_name(range(rank, rank + 1)): range(rank, rank + 1) for rank in range(workers)}
 
 
 def replace(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Put files into a process's folder, all at once; those that are not given stay as they are."""
+    """Atomically replace files in a process's folder. Files that are not in `files` keep their contents."""
     before = newest(folder) if (folder / VERSION).exists() else None
     kept = {name: (before / name).read_bytes() for name in FILES if before and name not in files}
     version = Path(tempfile.mkdtemp(prefix="..", dir=folder))
@@ -49,18 +49,18 @@ def replace(folder: Path, files: Mapping[str, bytes]) -> None:
 
 
 def newest(folder: Path) -> Path:
-    """Where the files of the newest version lie, all of one version. Raises OSError."""
+    """Return the folder that holds the current version of all the files. Raises OSError."""
     return (folder / CERTIFICATE).resolve(strict=True).parent
 
 
 def state(folder: Path) -> tuple[object, ...]:
-    """Something that is another when a file is. Raises OSError."""
-    place = newest(folder)
-    found = [(place / name).stat() for name in FILES]
-    return (place, *((it.st_ino, it.st_mtime_ns, it.st_size) for it in found))
+    """Return a fingerprint that changes when any of the files changes. Raises OSError."""
+    version = newest(folder)
+    stats = [(version / name).stat() for name in FILES]
+    return (version, *((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats))
 
 
 def read_public(folder: Path) -> tuple[bytes, bytes]:
-    """The authorities that are trusted, and the certificate. Raises OSError."""
-    place = newest(folder)
-    return (place / AUTHORITY).read_bytes(), (place / CERTIFICATE).read_bytes()
+    """Return the trusted CA bundle and the certificate. Raises OSError."""
+    version = newest(folder)
+    return (version / AUTHORITY).read_bytes(), (version / CERTIFICATE).read_bytes()

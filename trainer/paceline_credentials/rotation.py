@@ -1,8 +1,8 @@
-"""How the certificates of a training are renewed while it runs, so that whoever connects is always believed.
+"""Rotate a running training's certificates so that its processes can authenticate each other throughout.
 
-A new authority is announced first: everybody trusts it beside the old one. When all have read that, the certificates
-are replaced by those of the new one. The old authority is trusted until it ends by itself: until then a process that
-has not read the new files yet is believed. What is to be done follows from the certificates there are and the time.
+First a new CA is announced, and all processes trust it alongside the old one. Once all have read it, the certificates
+are replaced with ones from the new CA. The old CA stays trusted until it expires, so a process that has not read the
+new files yet is still accepted. The next step depends only on the existing certificates and the time.
 """
 
 from collections.abc import Mapping
@@ -14,52 +14,53 @@ from cryptography.hazmat.primitives import serialization
 
 from paceline_credentials import EARLY, Authority
 
-SHARE = 2 / 3  # of their life, after which certificates are renewed
+SHARE = 2 / 3  # Certificates are renewed after this fraction of their lifetime.
 
 
 class RotationStep(StrEnum):
-    """What is to be done about the certificates of a training."""
+    """A step in the rotation of a training's certificates."""
 
     WAIT = "wait"
-    ANNOUNCE = "announce"  # another authority, to be trusted beside those there are
-    RENEW = "renew"  # all certificates, by the announced authority
-    FORGET = "forget"  # authorities that have ended
+    ANNOUNCE = "announce"  # Add a new CA to the trusted ones.
+    RENEW = "renew"  # Reissue all certificates from the announced CA.
+    FORGET = "forget"  # Remove expired CAs.
 
 
 @dataclass(frozen=True)
 class Period:
-    """When an authority was made and when it ends, in Unix time; so do the certificates that it signs."""
+    """The creation and expiry times of a CA and of the certificates that it signs, in Unix time."""
 
     made: float
     ends: float
 
     @property
     def due(self) -> float:
-        """When its certificates are to be renewed."""
+        """Return the time at which the certificates are due for renewal."""
         return self.made + SHARE * (self.ends - self.made)
 
 
 @dataclass(frozen=True)
 class Trusted:
-    """The authorities that are trusted, the oldest first; `signer` is the one whose certificates are in use."""
+    """The trusted CAs, oldest first. `signer` is the index of the CA whose certificates are in use."""
 
     authorities: tuple[Period, ...]
     signer: int
 
     @property
     def announced(self) -> bool:
-        """Whether there is an authority that has signed nothing yet."""
+        """Return True if there is a newer CA that has not signed anything yet."""
         return self.signer < len(self.authorities) - 1
 
 
 def next_step(trusted: Trusted, now: float, spread: float, may_sign: bool) -> tuple[RotationStep, float]:
-    """What is to be done now, and when to look again.
+    """Return the step to take now and the time of the next check.
 
-    `spread`: seconds until every process surely reads what was written; `may_sign`: whether the announced authority's
-    key is held by who asks.
+    `spread` is the number of seconds after which every process is sure to have read a change. `may_sign` is True if the
+    caller holds the announced CA's key.
     """
-    current, newest = trusted.authorities[trusted.signer], trusted.authorities[-1]
-    if now >= current.ends:  # nobody can connect with what there is
+    current = trusted.authorities[trusted.signer]
+    newest = trusted.authorities[-1]
+    if now >= current.ends:  # The certificates have expired, so no process can connect.
         return RotationStep.RENEW, now
     if trusted.announced and not may_sign:
         return RotationStep.ANNOUNCE, now
@@ -68,14 +69,14 @@ def next_step(trusted: Trusted, now: float, spread: float, may_sign: bool) -> tu
         return (RotationStep.RENEW if now >= at else RotationStep.WAIT), at
     if now >= current.due:
         return RotationStep.ANNOUNCE, now
-    if any(now >= it.ends for it in trusted.authorities):
+    if any(now >= period.ends for period in trusted.authorities):
         return RotationStep.FORGET, now
-    return RotationStep.WAIT, min(current.due, *(it.ends for it in trusted.authorities))
+    return RotationStep.WAIT, min(current.due, *(period.ends for period in trusted.authorities))
 
 
 @dataclass(frozen=True)
 class Change:
-    """What is to be written: the authorities for everybody and, where it is given, what was issued to each replica."""
+    """A change to write: the CA bundle for all replicas and, on renewal, each replica's new files."""
 
     step: RotationStep
     authorities: bytes
@@ -83,32 +84,36 @@ class Change:
 
 
 class Rotation:
-    """Renews the certificates of one training; holds the key of an announced authority until it has signed."""
+    """The certificate rotation of one training. It holds an announced CA's key until that CA has signed."""
 
     def __init__(
         self, training: str, servers: list[str], workers: Mapping[str, range], seconds: float, spread: float
     ) -> None:
-        self._training, self._servers, self._workers = training, servers, workers
-        self._seconds, self._spread = seconds, spread
+        self._training = training
+        self._servers = servers
+        self._workers = workers
+        self._seconds = seconds
+        self._spread = spread
         self._next: Authority | None = None
 
     def look(self, authorities: bytes, certificate: bytes, now: float) -> tuple[Change | None, float]:
-        """What is to be written now, if anything, and when to look again, in Unix time. Raises ValueError.
+        """Return the change to write now, if any, and the Unix time of the next check. Raises ValueError.
 
-        `authorities` and `certificate` (of any replica) are what is there. What could not be written is given again.
+        `authorities` is the current CA bundle, and `certificate` is any replica's current certificate. A change that
+        could not be written is returned again.
         """
-        there = x509.load_pem_x509_certificates(authorities)
-        trusted = _trusted(there, x509.load_pem_x509_certificate(certificate))
+        existing = x509.load_pem_x509_certificates(authorities)
+        trusted = _trusted(existing, x509.load_pem_x509_certificate(certificate))
         if not trusted.announced:
-            self._next = None  # it has signed
-        held = self._next is not None and authorities.endswith(self._next.pem)
-        step, at = next_step(trusted, now, self._spread, held)
+            self._next = None  # The announced CA has signed, so its key can be dropped.
+        has_key = self._next is not None and authorities.endswith(self._next.pem)
+        step, at = next_step(trusted, now, self._spread, has_key)
         if step is RotationStep.WAIT:
             return None, at
-        if step is RotationStep.ANNOUNCE or (step is RotationStep.RENEW and not held):
+        if step is RotationStep.ANNOUNCE or (step is RotationStep.RENEW and not has_key):
             self._next = Authority(self._training, self._seconds, now)
         last = trusted.signer + 1
-        kept = [it for it, of in zip(there[:last], trusted.authorities[:last], strict=True) if now < of.ends]
+        kept = [ca for ca, period in zip(existing[:last], trusted.authorities[:last], strict=True) if now < period.ends]
         bundle = b"".join(map(_pem, kept))
         if step is RotationStep.FORGET or self._next is None:
             return Change(step, bundle, {}), now
@@ -117,15 +122,15 @@ class Rotation:
 
 
 def _trusted(authorities: list[x509.Certificate], certificate: x509.Certificate) -> Trusted:
-    signers = [number for number, it in enumerate(authorities) if it.subject == certificate.issuer]
+    signers = [number for number, ca in enumerate(authorities) if ca.subject == certificate.issuer]
     if not signers:
         raise ValueError("the certificate is of none of the authorities")
     return Trusted(tuple(map(_period, authorities)), signers[-1])
 
 
-def _period(of: x509.Certificate) -> Period:
-    return Period((of.not_valid_before_utc + EARLY).timestamp(), of.not_valid_after_utc.timestamp())
+def _period(certificate: x509.Certificate) -> Period:
+    return Period((certificate.not_valid_before_utc + EARLY).timestamp(), certificate.not_valid_after_utc.timestamp())
 
 
-def _pem(of: x509.Certificate) -> bytes:
-    return of.public_bytes(serialization.Encoding.PEM)
+def _pem(certificate: x509.Certificate) -> bytes:
+    return certificate.public_bytes(serialization.Encoding.PEM)
