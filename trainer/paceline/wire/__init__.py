@@ -1,1 +1,1 @@
-"""The wire: frames of bytes between workers and servers, over TCP with TLS 1.3 unless Insecure is asked for."""
+"""The wire protocol: binary frames between workers and servers, over TCP with TLS 1.3 unless transport is Insecure."""

@@ -1,4 +1,4 @@
-"""A bound on connections that cost something before it is known who is behind them: the oldest give way."""
+"""A limit on connections that use resources before their peer is identified. The oldest are evicted."""
 
 import socket
 import threading
@@ -8,15 +8,17 @@ from contextlib import contextmanager
 
 
 class BoundedConnections:
-    """At most `most` connections, each with at least `seconds` of its own; `ended` is told of each that gave way."""
+    """A set of at most `most` connections, each kept for at least `seconds`. `ended` is called on each eviction."""
 
     def __init__(self, most: int, seconds: float, ended: Callable[[], None]) -> None:
-        self._most, self._seconds, self._ended = most, seconds, ended
-        self._since: dict[socket.socket, float] = {}  # in the order in which they came
+        self._most = most
+        self._seconds = seconds
+        self._ended = ended
+        self._since: dict[socket.socket, float] = {}  # In order of arrival.
         self._changed = threading.Condition()
 
     def add(self, connection: socket.socket) -> None:
-        """Hold a connection; without room it waits until one goes, or the oldest has had its time and is ended."""
+        """Add a connection. If the set is full, wait until one is removed or the oldest is old enough to evict."""
         with self._changed:
             while len(self._since) >= self._most:
                 oldest, since = next(iter(self._since.items()))
@@ -30,21 +32,21 @@ class BoundedConnections:
             self._since[connection] = time.monotonic()
 
     def remove(self, connection: socket.socket) -> bool:
-        """It needs to be held no longer. False when it had to give way before."""
+        """Remove a connection. Return False if it has already been evicted."""
         with self._changed:
-            held = self._since.pop(connection, None) is not None
+            was_present = self._since.pop(connection, None) is not None
             self._changed.notify_all()
-            return held
+            return was_present
 
     def end_all(self) -> None:
-        """End those that are held; whoever waits for one sees it."""
+        """Shut down all connections in the set, which wakes the threads that are blocked on them."""
         with self._changed:
             for connection in self._since:
                 _end(connection)
 
     @contextmanager
     def holding(self, connection: socket.socket) -> Iterator[None]:
-        """Hold a connection for a while."""
+        """Keep a connection in the set for the duration of the context."""
         self.add(connection)
         try:
             yield
@@ -53,8 +55,8 @@ class BoundedConnections:
 
 
 def _end(connection: socket.socket) -> None:
-    """Have its thread see its end; the thread closes it."""
+    """Shut a connection down, so that its thread wakes up and closes it."""
     try:
-        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # under TLS without a word of it, which might wait
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # Bypass TLS, whose shutdown might block.
     except OSError:
-        pass  # it is gone already
+        pass  # The connection is already closed.

@@ -1,4 +1,4 @@
-"""A channel: one connection that carries frames. Blocking, used by one thread at a time."""
+"""A channel is one connection that carries frames. It is blocking, and used by one thread at a time."""
 
 import errno
 import os
@@ -18,13 +18,16 @@ from paceline.wire.frames import HEADER_BYTES, FrameKind, Header, from_json, to_
 from paceline_core import errors, limits
 from paceline_core.errors import PeerLost, ProtocolError
 
-SENDMSG_LIMIT = 512  # buffers for one sendmsg; Linux takes 1024
+SENDMSG_LIMIT = 512  # Buffers per sendmsg call; Linux accepts 1024.
 DRAIN_MILLISECONDS = 1
-LARGE_BYTES = 256 << 10  # of a control frame that is received when there is room for it
-SMALL_BYTES = 128 << 10  # with TLS, smaller pieces are joined: each call makes at least one record
-PIECE_BYTES = 1 << 20  # with TLS, larger pieces are cut: a time-out is one of a whole call
-KEEP_IDLE_SECONDS, KEEP_INTERVAL_SECONDS, KEEP_PROBES = 10, 10, 3  # a machine that vanished is noticed after 40 s
-SOON = 2, 1, 3  # the same, where that is noticed after 5 s
+LARGE_BYTES = 256 << 10  # A larger control frame is received only when there is a free slot for it.
+SMALL_BYTES = 128 << 10  # With TLS, smaller pieces are joined, because each call produces at least one record.
+PIECE_BYTES = 1 << 20  # With TLS, larger pieces are split, because the timeout applies to a whole call.
+# These TCP keepalive settings detect a vanished machine after 40 s.
+KEEP_IDLE_SECONDS = 10
+KEEP_INTERVAL_SECONDS = 10
+KEEP_PROBES = 3
+SOON = 2, 1, 3  # The same three settings, for detection after 5 s.
 VANISHED = errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH
 if sys.platform == "darwin":
     IDLE_OPTION = socket.TCP_KEEPALIVE
@@ -33,10 +36,10 @@ else:
 
 
 class Channel:
-    """Frames over one connected socket, for one training.
+    """A connected socket that carries the frames of one training.
 
-    Payloads leave from and arrive in the caller's memory without a copy. Every call is limited by `timeout`
-    seconds without progress and raises PeerLost (gone, or too slow) or ProtocolError (not a frame of this training).
+    Payloads are sent from and received into the caller's memory without a copy. Every call times out after `timeout`
+    seconds without progress, and raises PeerLost (gone or too slow) or ProtocolError (not a frame of this training).
     """
 
     def __init__(self, connection: socket.socket, training: bytes, peer: str, timeout: float) -> None:
@@ -44,24 +47,26 @@ class Channel:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         _keep_alive(connection, KEEP_IDLE_SECONDS, KEEP_INTERVAL_SECONDS, KEEP_PROBES)
         connection.settimeout(timeout)
-        self.connection, self.training, self.peer, self.timeout = connection, training, peer, timeout
-        self.sent = self.received = 0  # payload bytes
-        self.has_vanished = False  # the peer's machine, which has not answered for as long as notice_soon() allows
-        self._opener: tuple[frozenset[FrameKind], int, int] | None = (
-            None  # frames that it may send, its ordinal, incarnation
-        )
+        self.connection = connection
+        self.training = training
+        self.peer = peer
+        self.timeout = timeout
+        self.sent = self.received = 0  # Payload bytes.
+        self.has_vanished = False  # The peer's machine stopped answering; `notice_soon` shortens the detection.
+        # The frame kinds that the connecting peer may send, its ordinal and its incarnation.
+        self._opener: tuple[frozenset[FrameKind], int, int] | None = None
         self._header = memoryview(bytearray(HEADER_BYTES))
         self._large: BoundedConnections | None = None
-        self._kept = b""  # small frames that go with the next one
+        self._kept = b""  # Small frames that are buffered until the next send.
 
     def bound(self, large: BoundedConnections) -> None:
-        """Receive large control frames only while `large` has room for this connection."""
+        """Receive large control frames only while `large` has a slot for this connection."""
         self._large = large
 
     def notice_soon(self) -> None:
-        """Break within some seconds when the peer's machine has vanished, also when something is under way to it.
+        """Break the connection within seconds if the peer's machine vanishes, even with data in flight.
 
-        Not for a connection whose peer may take its time to read: a full window that stays full counts as vanished.
+        Do not use this if the peer may be slow to read: a TCP window that stays full also counts as vanished.
         """
         idle, interval, probes = SOON
         _keep_alive(self.connection, idle, interval, probes)
@@ -70,18 +75,18 @@ class Channel:
             self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
     def bind(self, frames: frozenset[FrameKind], hello: Header) -> None:
-        """From now on take these frames only, and only from who said HELLO."""
+        """Accept only these frame kinds from now on, and only from the sender of `hello`."""
         self._opener = frames, hello.worker, hello.incarnation
 
     def patience(self, seconds: float) -> None:
-        """Change the limit of a wait."""
+        """Set the timeout."""
         self.timeout = seconds
         self.connection.settimeout(seconds)
 
     def send(self, header: Header, pieces: Sequence[memoryview] = (), more: bool = False) -> None:
         """Send one frame whose payload is the concatenation of `pieces`.
 
-        `more`: another follows at once, and a small frame may go with that.
+        Set `more` if another frame follows immediately; a small frame is then buffered and sent with it.
         """
         nbytes = sum(map(len, pieces))
         start = self._kept + header.pack_for(self.training, nbytes)
@@ -104,9 +109,9 @@ class Channel:
         self.send(header, (memoryview(to_json(value)),))
 
     def header(self, idle: bool = False) -> Header:
-        """Receive the next header; with `idle`, wait for it as long as the peer lives.
+        """Receive the next header. With `idle`, wait without a timeout as long as the peer is alive.
 
-        Raises EOFError when the peer closed between two frames.
+        Raises EOFError if the peer closed the connection between two frames.
         """
         if idle:
             wait_for_bytes(self)
@@ -136,8 +141,9 @@ class Channel:
             pass
 
     def pieces(self, header: Header) -> Iterator[memoryview]:
-        """Receive a payload piece by piece, each in the place of the one before."""
-        scratch, left = memoryview(bytearray(min(1 << 20, header.nbytes))), header.nbytes
+        """Yield a payload in pieces. Each piece overwrites the previous one's buffer."""
+        scratch = memoryview(bytearray(min(1 << 20, header.nbytes)))
+        left = header.nbytes
         while left:
             part = scratch[: min(left, len(scratch))]
             self._fill(part)
@@ -151,7 +157,7 @@ class Channel:
             return from_json(self.bytes(header), header.kind)
 
     def bytes(self, header: Header) -> bytearray:
-        """Receive a payload of any size; memory grows as bytes arrive, so that a lying header costs nothing."""
+        """Receive a payload of any size. Memory grows as bytes arrive, so a false size in the header costs nothing."""
         data = bytearray()
         while len(data) < header.nbytes:
             part = memoryview(bytearray(min(1 << 16, header.nbytes - len(data))))
@@ -172,21 +178,24 @@ class Channel:
         return header
 
     def control(self, kind: FrameKind) -> dict[str, Any]:
-        """Receive a control frame of `kind`, as `expect` does, and give its payload."""
+        """Receive a control frame of `kind`, as `expect` does, and return its payload."""
         return self.json(self.expect(kind))
 
     def introduce(
-        self, hello: Header, asked: Mapping[str, Any], told: Callable[[], Iterable[list[Any]]] = lambda: [[]]
+        self,
+        hello: Header,
+        request: Mapping[str, Any],
+        recovery_parts: Callable[[], Iterable[list[Any]]] = lambda: [[]],
     ) -> dict[str, Any]:
-        """Say HELLO and give what READY says; the connection is closed when that fails. Raises as `control` does.
+        """Send HELLO and return READY's payload. On failure, close the connection and raise as `control` does.
 
-        `told` are the parts of what a coordinator asks for that has taken a lost one's place.
+        `recovery_parts` returns the state that a replacement coordinator requests with AGAIN, one part per frame.
         """
         try:
-            self.send_json(hello, asked)
+            self.send_json(hello, request)
             while (header := self.expect(FrameKind.READY, FrameKind.AGAIN)).kind is FrameKind.AGAIN:
                 self.json(header)
-                for part in told():
+                for part in recovery_parts():
                     self.send_json(replace(hello, kind=FrameKind.AGAIN), {"told": part, "more": True})
                 self.send_json(replace(hello, kind=FrameKind.AGAIN), {"told": [], "more": False})
             return self.json(header)
@@ -195,7 +204,7 @@ class Channel:
             raise
 
     def drain(self) -> None:
-        """Wait until everything that was sent has left this machine, or the peer answers already."""
+        """Wait until all sent data has left this machine, or until the peer starts to answer."""
         try:
             poll = select.poll()
             poll.register(self.connection, select.POLLIN)
@@ -207,14 +216,14 @@ class Channel:
             raise PeerLost(f"the connection to {self.peer} was closed") from error
 
     def pace(self, bytes_per_second: float) -> None:
-        """Send no faster than this."""
+        """Limit the sending rate."""
         try:
             tcp_state.pace(self.connection, bytes_per_second)
         except OSError as error:
             raise PeerLost(f"the connection to {self.peer} was closed") from error
 
     def peer_host(self) -> str:
-        """The peer's address. Raises PeerLost."""
+        """Return the peer's address. Raises PeerLost."""
         try:
             host: str = self.connection.getpeername()[0]
             return host
@@ -222,7 +231,10 @@ class Channel:
             raise self._lost(error) from error
 
     def is_broken(self) -> bool:
-        """Whether the connection has ended, where the peer sends nothing unasked: whatever is to be read is its end."""
+        """Return True if the connection has ended.
+
+        Anything readable counts as the end, so use this only if the peer sends nothing unrequested.
+        """
         try:
             poll = select.poll()
             poll.register(self.connection, select.POLLIN)
@@ -231,20 +243,21 @@ class Channel:
             return True
 
     def end(self) -> None:
-        """End the connection; waiting calls of other threads return with PeerLost, and one of them closes it."""
+        """Shut the connection down. Calls blocked in other threads raise PeerLost, and one of them closes it."""
         try:
             self.connection.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # it is gone already
+            pass  # The connection is already closed.
 
     def close(self) -> None:
-        """End the connection and free its socket."""
+        """Shut the connection down and close its socket."""
         self.end()
         self.connection.close()
 
     def _fill(self, target: memoryview, at_start: bool = False) -> None:
-        done, size = 0, len(target)
-        # Of TLS each record is a call of its own, and recv_into() only calls read() in its turn.
+        done = 0
+        size = len(target)
+        # TLS needs one call per record, and recv_into() only wraps read(), so call read() directly.
         read: Any = self.connection.read if isinstance(self.connection, ssl.SSLSocket) else None
         receive = self.connection.recv_into
         try:
@@ -259,16 +272,17 @@ class Channel:
         except (OSError, ssl.SSLError, ValueError) as error:
             if read is None and not isinstance(error, OSError):
                 raise
-            raise self._lost(error) from _told_apart(error)  # a ValueError: of TLS that was closed here
+            # A ValueError means that the TLS socket was closed locally.
+            raise self._lost(error) from _told_apart(error)
 
     def _demand_unbroken(self) -> None:
-        """Raise why the connection broke, where TLS would only tell that it has ended."""
+        """Raise the socket's pending error, which TLS would report only as the end of the stream."""
         try:
-            number = self.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        except OSError as error:  # it was closed here
+            code = self.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        except OSError as error:  # The socket was closed locally.
             raise self._lost(error) from error
-        if number:
-            raise self._lost(OSError(number, os.strerror(number)))
+        if code:
+            raise self._lost(OSError(code, os.strerror(code)))
 
     def _lost(self, error: Exception) -> PeerLost:
         self.has_vanished = getattr(error, "errno", None) in VANISHED
@@ -278,14 +292,14 @@ class Channel:
 
 
 def _keep_alive(connection: socket.socket, idle: int, interval: int, probes: int) -> None:
-    """Ask a peer that is silent for so many seconds whether it is there, so often, before it counts as gone."""
+    """Configure TCP keepalive: after `idle` silent seconds, send up to `probes` probes, `interval` seconds apart."""
     connection.setsockopt(socket.IPPROTO_TCP, IDLE_OPTION, idle)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, probes)
 
 
 def wait_for_bytes(*channels: Channel) -> None:
-    """Wait until one of them has something to be read, its end included. Raises PeerLost when one was closed here."""
+    """Wait until one of the channels is readable or has ended. Raises PeerLost if one was closed locally."""
     if any(isinstance(c.connection, ssl.SSLSocket) and c.connection.pending() for c in channels):
         return
     try:
@@ -298,14 +312,14 @@ def wait_for_bytes(*channels: Channel) -> None:
 
 
 def _told_apart(error: Exception) -> Exception:
-    """The error; but a connection that the kernel gave up (ETIMEDOUT) is a broken one, and not a wait of ours."""
+    """Return the error, but convert a kernel ETIMEDOUT to a broken connection, to distinguish it from our timeout."""
     if isinstance(error, TimeoutError) and error.errno is not None:
         return ConnectionAbortedError(error.errno, error.strerror)
     return error
 
 
 def _joined(start: bytes, pieces: Sequence[memoryview]) -> list[memoryview]:
-    """The pieces to write, small ones copied together and large ones cut."""
+    """Return the buffers to write, with small pieces joined and large ones split."""
     out: list[memoryview] = []
     small = bytearray(start)
     for piece in pieces:
@@ -333,12 +347,12 @@ def _send_vector(connection: socket.socket, pieces: list[memoryview]) -> None:
 
 
 def error_to_wire(error: Exception) -> dict[str, Any]:
-    """An ERROR frame's payload."""
+    """Return the payload of an ERROR frame for this error."""
     return {"kind": type(error).__name__, "message": str(error)}
 
 
 def remote_error(payload: Mapping[str, Any]) -> errors.PacelineError:
-    """The exception that a peer's ERROR frame stands for."""
+    """Return the exception that a peer's ERROR frame describes."""
     kind = getattr(errors, str(payload.get("kind")), None)
     message = str(payload.get("message", "the peer reported an error"))
     known = isinstance(kind, type) and issubclass(kind, errors.PacelineError)

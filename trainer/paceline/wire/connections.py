@@ -1,6 +1,6 @@
-"""The wire's roles in one table: which connections there are, who may open each, and what the opener may send on it.
+"""The table of connection kinds: which role may open each, and which frames the opener may send on it.
 
-Everything else ends that connection, and nothing more. Each frame must be of the worker (or server) that said HELLO.
+Anything else closes that connection and has no other effect. Each frame must come from the process that sent HELLO.
 """
 
 from dataclasses import dataclass
@@ -10,9 +10,10 @@ from paceline.wire.frames import FrameKind
 from paceline_core.errors import ProtocolError
 from paceline_core.launch import Role
 
-WORKER, SERVER = "worker", "server"
-REPLICAS = {WORKER: Role.WORKER, SERVER: Role.SERVER}  # whose ordinals and certificates they have
-MOST_PAIRS = 64  # of models and optimizers in one script
+WORKER = "worker"
+SERVER = "server"
+REPLICAS = {WORKER: Role.WORKER, SERVER: Role.SERVER}  # The role in ordinals and certificates.
+MOST_PAIRS = 64  # Optimizer groups in one script.
 
 
 @dataclass(frozen=True)
@@ -20,10 +21,10 @@ class ConnectionKind:
     """One kind of connection, named by the `channel` of its HELLO."""
 
     name: str
-    role: str  # of the process that opens it
-    frames: frozenset[FrameKind]  # that it may send after HELLO
-    most: int  # at the same time, of one opener (of lanes: for each of gradients.connections), broken ones included
-    least: int = 0  # ordinal of an opener
+    role: str  # The role of the process that opens it.
+    frames: frozenset[FrameKind]  # The frames that the opener may send after HELLO.
+    most: int  # Concurrent connections per opener, including broken ones. For lanes, this is per gradients.connections.
+    least: int = 0  # The lowest ordinal that may open it.
 
 
 CONNECTIONS = {
@@ -62,7 +63,7 @@ CONNECTIONS = {
         ),
         ConnectionKind("store", WORKER, frozenset({FrameKind.STORE, FrameKind.AGAIN}), most=32),
         ConnectionKind("inquiry", WORKER, frozenset({FrameKind.WAITING}), most=16),
-        ConnectionKind("orders", SERVER, frozenset(), most=16, least=1),  # the follower hears
+        ConnectionKind("orders", SERVER, frozenset(), most=16, least=1),  # The follower only receives.
         ConnectionKind(
             "arrivals",
             SERVER,
@@ -72,7 +73,7 @@ CONNECTIONS = {
             most=16,
             least=1,
         ),
-        ConnectionKind(  # to the server that holds a copy of the opener's shard
+        ConnectionKind(  # This goes to the server that holds a copy of the opener's shard.
             "replica",
             SERVER,
             frozenset(
@@ -88,25 +89,25 @@ CONNECTIONS = {
             ),
             most=2 * MOST_PAIRS,
         ),
-        # of servers that are left, to the lowest of them
+        # This goes from the surviving servers to the one with the lowest ordinal.
         ConnectionKind("rescue", SERVER, frozenset({FrameKind.SAVED}), most=16, least=1),
     )
 }
 
 
 def opened(
-    asked: object, said: object, certificate: frozenset[str] | None, peers: dict[str, range], ordinal: int
+    channel: object, role: object, certificate: frozenset[str] | None, peers: dict[str, range], ordinal: int
 ) -> ConnectionKind:
-    """The kind of connection that a HELLO asks for. Raises ProtocolError for one that its sender may not open.
+    """Return the connection kind that a HELLO requests. Raises ProtocolError if its sender may not open it.
 
-    `said` is the role that the HELLO names, `certificate` the processes that its certificate does (None without TLS),
-    and `peers` the ordinals of each role that may connect here.
+    `channel` and `role` come from the HELLO. `certificate` holds the names in the sender's certificate (None without
+    TLS), and `peers` the ordinals of each role that may connect here.
     """
-    kind = CONNECTIONS.get(asked) if isinstance(asked, str) else None
+    kind = CONNECTIONS.get(channel) if isinstance(channel, str) else None
     if kind is None:
         raise ProtocolError("bad_channel", "HELLO for a channel that is not served here")
-    if said != kind.role:
-        raise ProtocolError("bad_channel", f"HELLO of a {str(said)[:20]} for a channel that is for a {kind.role}")
+    if role != kind.role:
+        raise ProtocolError("bad_channel", f"HELLO of a {str(role)[:20]} for a channel that is for a {kind.role}")
     if ordinal not in peers[kind.role] or ordinal < kind.least:
         raise ProtocolError(f"bad_{kind.role}", f"there is no {kind.role} {ordinal} that could connect here")
     if certificate is not None and not paceline_credentials.names(certificate, REPLICAS[kind.role], ordinal):

@@ -1,4 +1,4 @@
-"""Where processes meet: listening, connecting, and who the peer's certificate says it is."""
+"""Listen, connect, and identify a peer by its certificate."""
 
 import socket
 import ssl
@@ -12,15 +12,15 @@ from paceline_core.errors import ProtocolError, Unreachable
 from paceline_credentials import host_name
 
 RETRY_SECONDS = 0.05
-MOVED_SECONDS = 1.0  # before another look whether somebody else is still there
+MOVED_SECONDS = 1.0  # The pause before retrying an address at which a different process answered.
 HANDSHAKE_SECONDS = 10.0
 BACKLOG = 512
 
 
 def listen(address: str) -> socket.socket:
-    """A listening socket for `host:port`, or the inherited one named by `fd:N`.
+    """Return a listening socket for `host:port`, or the inherited one named by `fd:N`.
 
-    `[::]:port` takes connections to every address of this machine, of IPv4 and IPv6, as far as it has them.
+    `[::]:port` listens on all addresses of this machine, both IPv4 and IPv6 where available.
     """
     if address.startswith("fd:"):
         return socket.socket(fileno=int(address[3:]))
@@ -34,7 +34,7 @@ def listen(address: str) -> socket.socket:
 
 
 def address_of(listener: socket.socket) -> str:
-    """Where it listens, as `host:port`."""
+    """Return the listener's address as `host:port`."""
     host, port = listener.getsockname()[:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -42,10 +42,11 @@ def address_of(listener: socket.socket) -> str:
 def connect(
     address: str, training: bytes, peer: str, tls: str | None, patience: float, timeout: float, moves: bool = False
 ) -> Channel:
-    """Connect to `host:port`, trying again for `patience` seconds. Raises Unreachable.
+    """Connect to `host:port`, retrying for `patience` seconds. Raises Unreachable.
 
-    With TLS, the certificate found there must be that of `peer`, for example ps-0. Where a peer that `moves` was,
-    another may answer for a while: that one is told nothing, and the peer is looked for again.
+    With TLS, the server's certificate must name `peer`, for example ps-0. Set `moves` if the peer can change its
+    address, so that another process may answer at the old one for a while. That process is sent nothing, and the
+    connection is retried.
     """
     limit = time.monotonic() + patience
     while True:
@@ -67,18 +68,18 @@ def connect(
 
 
 def secured(raw: socket.socket, tls: ServerContext | None) -> socket.socket:
-    """An accepted connection, before anything was read from it. Raises ProtocolError."""
+    """Wrap an accepted connection in TLS, if enabled, without reading from it. Raises ProtocolError."""
     try:
         if tls is None:
             return raw
         return tls.newest().wrap_socket(raw, server_side=True, do_handshake_on_connect=False)
-    except (OSError, ValueError) as error:  # it has ended already
+    except (OSError, ValueError) as error:  # The connection has already ended.
         raw.close()
         raise ProtocolError("no_credential", f"no connection: {error}") from error
 
 
 def shake_hands(connection: socket.socket, training: bytes) -> tuple[Channel, frozenset[str] | None]:
-    """Make a channel of an accepted connection; with TLS, also the processes that its certificate names.
+    """Return a channel for an accepted connection, and the names in the peer's certificate (None without TLS).
 
     Raises ProtocolError.
     """
@@ -96,7 +97,7 @@ def shake_hands(connection: socket.socket, training: bytes) -> tuple[Channel, fr
 
 
 def _host_and_port(address: str) -> tuple[str, int]:
-    """The parts of `host:port`; an IPv6 address stands in brackets."""
+    """Split `host:port`. An IPv6 address is written in brackets."""
     host, _, port = address.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
 

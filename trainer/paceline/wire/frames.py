@@ -1,9 +1,9 @@
-"""Frames: a fixed header of 60 bytes in network order, then as many bytes of payload as it says.
+"""The frame format: a fixed 60-byte header in network byte order, followed by the payload.
 
     magic "PACE" | version u8 | kind u8 | flags u16 | training id 16 bytes | worker u32 | incarnation u32
     | step u64 | model version u64 | bucket u32 | byte count u64
 
-Anything that is not such a header ends the connection (ProtocolError) before a byte of payload is read.
+An invalid header ends the connection with a ProtocolError before any payload is read.
 """
 
 import json
@@ -21,66 +21,70 @@ MAGIC = b"PACE"
 WIRE_VERSION = 3
 LAYOUT = struct.Struct("!4sBBH16sIIQQIQ")
 HEADER_BYTES = LAYOUT.size
-CONTROL_LIMIT = 8 << 20  # bytes of JSON in one frame: a signature of about 50,000 parameters
-ELEMENT_LIMIT = 800_000  # of JSON in one frame: with its text they take less than 64 MiB
-WIDE_LIMIT, ESCAPE_SHARE = 4 << 20, 8  # bytes of JSON with a few characters that are not ASCII: they widen all others
-PLACE_LIMIT = 16 << 20  # bytes of a worker's place (KEPT): where the script's own states take more, none is kept
-REFUSED = 1  # in the flags of SNAPSHOT: instead of a state there is a text that says why it cannot be saved
-SUPERSEDES = 1  # in the flags of KEPT: another cannot go on from places before this one
-VALUE_LIMIT = 1 << 20  # characters of one value that workers exchange: small things, as JSON
+CONTROL_LIMIT = 8 << 20  # Bytes of JSON per frame, enough for the signature of about 50,000 parameters.
+ELEMENT_LIMIT = 800_000  # JSON elements per frame. Together with their text, they take less than 64 MiB.
+# One non-ASCII character widens a whole Python string, so JSON with sparse Unicode escapes (fewer than one per
+# ESCAPE_SHARE bytes) is limited to WIDE_LIMIT bytes.
+WIDE_LIMIT = 4 << 20
+ESCAPE_SHARE = 8
+PLACE_LIMIT = 16 << 20  # Bytes of a worker's snapshot (KEPT). If the script's state is larger, no snapshot is kept.
+REFUSED = 1  # SNAPSHOT flag: the payload is the reason why the state cannot be saved.
+SUPERSEDES = 1  # KEPT flag: a replacement cannot resume from earlier snapshots.
+VALUE_LIMIT = 1 << 20  # Characters of JSON in one value that workers exchange.
 
 
 class FrameKind(IntEnum):
-    """What a frame means. Comments: sender -> receiver, payload."""
+    """The type of a frame. Each comment gives the sender, the receiver and the payload."""
 
     HELLO = 1  # any -> server, JSON: role, channel, signature
     READY = 2  # server -> any, JSON: the connection is accepted
-    INITIAL = 3  # worker -> server, bytes of one bucket of parameters: worker 0's first ones, or what a script set
-    JOIN = 4  # worker -> server: everything sent, let me in
-    PUSH = 5  # worker -> server, bytes of one bucket of gradients; may be sent again before COMMIT
+    INITIAL = 3  # worker -> server, bytes of one parameter bucket: worker 0's initial values, or the script's changes
+    JOIN = 4  # worker -> server: everything is sent; requests admission
+    PUSH = 5  # worker -> server, bytes of one gradient bucket; may be resent before COMMIT
     COMMIT = 6  # worker -> server, JSON: the push is complete
     APPLIED = 7  # server -> worker, JSON: accepted (or admitted); PARAMETERS follow
     REJECTED = 8  # server -> worker, JSON: reason; PARAMETERS follow
     PARAMETERS = 9  # server -> worker, bytes of one bucket
-    STATICS = 10  # bytes: buffers and frozen parameters that changed, both ways
-    REPORT = 11  # worker -> server 0 or coordinator, JSON: rows of steps; `step` numbers the reports. READY answers
-    LEAVE = 12  # worker -> server 0 or coordinator: this worker is done. READY answers
+    STATICS = 10  # both directions, bytes: buffers and frozen parameters that changed
+    REPORT = 11  # worker -> server 0 or coordinator, JSON: step rows; `step` numbers the reports. Reply: READY
+    LEAVE = 12  # worker -> server 0 or coordinator: this worker is done. Reply: READY
     ERROR = 13  # any -> any, JSON: kind, message
-    ARRIVED = 14  # server k -> server 0, JSON: a worker's push or join is complete here
+    ARRIVED = 14  # server k -> server 0, JSON: a worker's push or join is complete on this shard
     ORDER = 15  # server 0 -> server k, JSON: actions to carry out
-    STORE = 16  # worker -> server 0 or coordinator, JSON: an operation on the store
-    VALUE = 17  # server 0 or coordinator -> worker, JSON: its result
-    CLOCK = 18  # worker -> server 0 or coordinator: what time is it? A VALUE answers
-    WAITING = 19  # coordinator -> worker: do you wait for others? The same back, JSON: in which step.
-    # server -> worker, in place of an answer for now: it may take longer than the worker's own limit
-    END = 20  # server 0 -> server k: the training is over, nothing more will come; the same back: it was heard
-    ASK_STATE = 21  # worker -> server: the optimizer's state, please; a STATE answers
-    STATE = 22  # bytes of a safetensors file: the optimizer's state of one shard, both ways
-    NORM = 23  # server k -> server 0, JSON: the squared norm of an update's gradient here; back: of the whole
-    # worker -> server 0, bytes: its state for the checkpoint of update `step`, READY answers; with no bytes: the state
-    # to go on from, please, a SNAPSHOT answers
+    STORE = 16  # worker -> server 0 or coordinator, JSON: an operation on the key-value store
+    VALUE = 17  # server 0 or coordinator -> worker, JSON: the operation's result
+    CLOCK = 18  # worker -> server 0 or coordinator: requests the time. Reply: VALUE
+    # coordinator -> worker: asks whether it is waiting for others. Reply: WAITING, JSON: the step that it waits in
+    # server -> worker: the reply is still pending, and may take longer than the worker's own timeout
+    WAITING = 19
+    END = 20  # server 0 -> server k: the training is over and nothing more follows. Reply: END
+    ASK_STATE = 21  # worker -> server: requests the optimizer state. Reply: STATE
+    STATE = 22  # both directions, bytes of a safetensors file: one shard's optimizer state
+    NORM = 23  # server k -> server 0, JSON: this shard's squared gradient norm for an update. Reply: the total
+    # worker -> server 0, bytes: its resume state for the checkpoint of update `step`. Reply: READY
+    # An empty payload requests the state to resume from. Reply: SNAPSHOT, or KEPT for a replacement
     SNAPSHOT = 24
-    SAVED = 25  # server k -> server 0, JSON: this shard's files of a checkpoint are written
-    # worker -> server 0, bytes: where it is after `step` updates of `bucket` optimizers, for one in its place; without
-    # any it is not kept any more. READY answers
+    SAVED = 25  # server k -> server 0, JSON: this shard's checkpoint files are written
+    # worker -> server 0, bytes: its snapshot after `step` updates of `bucket` optimizers, for a replacement.
+    # An empty payload discards the worker's snapshots. Reply: READY
     KEPT = 26
-    # server k -> server 0: this shard was told to end, save a checkpoint; back: it need not wait (any more)
+    # server k -> server 0: this shard is terminating and requests a checkpoint. server 0 -> server k: it may exit
     ENDING = 27
-    # server k -> server k + 1, JSON: what makes an update of k's shard, or something else that is kept for it; what it
-    # says of follows. READY answers
+    # server k -> server k + 1, JSON: describes an update of k's shard, or other state to replicate. The data follows
+    # in further frames. Reply: READY
     REPLICA = 28
-    RESCUE = 29  # server 0 -> server k, JSON: this server is lost, what it held is saved
-    # coordinator -> worker, before READY: this one has taken a lost one's place, tell it what that knew; the same back,
-    # JSON: `told`, and whether there is `more`
+    RESCUE = 29  # server 0 -> server k, JSON: the named server is lost; save what it held
+    # coordinator -> worker, before READY: a replacement coordinator requests what the lost one knew. Reply: AGAIN,
+    # JSON: one part in `told`, and whether `more` follow
     AGAIN = 30
 
 
-# With the texts at least one for each element, and more for what takes more memory.
+# These marks plus the strings count each JSON element at least once, and memory-hungry elements more than once.
 MARKS = (b",", b"[", b"{", b"{", b":")
-HALF_CHARACTER = re.compile(rb"\\u[dD][89a-fA-F]")  # two make one; alone it is none, and cannot be written
+HALF_CHARACTER = re.compile(rb"\\u[dD][89a-fA-F]")  # An escaped UTF-16 surrogate. A lone one cannot be encoded.
 NOT_FINITE = ("nan", "inf", "-inf")
-SMALL = (1 << 16, 1000)  # bytes and elements
-LIMITS = {  # of control frames that are not large by their nature
+SMALL = (1 << 16, 1000)  # (bytes, elements)
+LIMITS = {  # The (bytes, elements) limits of particular control frames; the others get the defaults.
     FrameKind.JOIN: SMALL,
     FrameKind.LEAVE: SMALL,
     FrameKind.ERROR: SMALL,
@@ -95,7 +99,7 @@ LIMITS = {  # of control frames that are not large by their nature
     FrameKind.REPORT: (CONTROL_LIMIT, ELEMENT_LIMIT),
     FrameKind.STORE: (CONTROL_LIMIT, 200_000),
 }
-UNREADABLE = (LookupError, TypeError, ValueError, AttributeError, OverflowError)  # what reading a wrong payload raises
+UNREADABLE = (LookupError, TypeError, ValueError, AttributeError, OverflowError)  # Raised by a malformed payload.
 BULK = {
     FrameKind.SNAPSHOT,
     FrameKind.KEPT,
@@ -109,7 +113,7 @@ BULK = {
 
 @dataclass(frozen=True)
 class Header:
-    """One frame's header; `nbytes` counts the payload."""
+    """The header of one frame. `nbytes` is the size of the payload."""
 
     kind: FrameKind
     training: bytes
@@ -122,19 +126,28 @@ class Header:
     flags: int = 0
 
     def pack(self) -> bytes:
-        """The header's 60 bytes."""
+        """Return the header's 60 bytes."""
         return self.pack_for(self.training, self.nbytes)
 
     def pack_for(self, training: bytes, nbytes: int) -> bytes:
-        """The bytes of this header, but of a training and with a payload of so many bytes."""
+        """Return the header's bytes with the given training ID and payload size."""
         return LAYOUT.pack(
-            MAGIC, WIRE_VERSION, self.kind, self.flags, training, self.worker, self.incarnation,
-            self.step, self.version, self.bucket, nbytes,
-        )  # fmt: skip
+            MAGIC,
+            WIRE_VERSION,
+            self.kind,
+            self.flags,
+            training,
+            self.worker,
+            self.incarnation,
+            self.step,
+            self.version,
+            self.bucket,
+            nbytes,
+        )
 
     @classmethod
     def unpack(cls, data: bytes | memoryview) -> "Header":
-        """Read a header. Raises ProtocolError for a wrong magic, version or kind, or too large a control frame."""
+        """Parse a header. Raises ProtocolError for a wrong magic, version or kind, or an oversized control frame."""
         magic, wire_version, kind, flags, training, worker, incarnation, step, version, bucket, nbytes = LAYOUT.unpack(
             data
         )
@@ -155,23 +168,23 @@ class Header:
 
 
 def to_json(value: Mapping[str, Any]) -> bytes:
-    """A control frame's payload; a number that is not finite is spelled, and `number` reads it."""
+    """Encode a control frame's payload. Non-finite numbers become strings, which `number` converts back."""
     try:
         text = ENCODER.encode(value)
-    except ValueError:  # there is one, which is rare: only then everything is walked through
+    except ValueError:  # Non-finite numbers are rare, so the value is traversed only after encoding fails.
         text = ENCODER.encode(_spelled(value))
     return text.encode()
 
 
 def number(value: Any) -> Any:
-    """The value, or the number that is not finite that it spells."""
+    """Convert the string form of a non-finite number to a float, and return any other value unchanged."""
     return float(value) if value in NOT_FINITE else value
 
 
 def from_json(data: bytes | bytearray, kind: FrameKind = FrameKind.HELLO) -> dict[str, Any]:
-    """Read a control frame's payload. Raises ProtocolError when it is not a JSON object, or has too many elements.
+    """Decode a control frame's payload. Raises ProtocolError if it is not a JSON object or has too many elements.
 
-    They are counted before anything is built: a megabyte of empty lists takes sixty of memory.
+    Elements are counted before parsing, because 1 MB of empty lists takes 60 MB of memory.
     """
     most = LIMITS.get(kind, (0, ELEMENT_LIMIT))[1]
     if sum(data.count(mark) for mark in MARKS) + data.count(b'"') // 2 > most:
@@ -193,9 +206,9 @@ def _spelled(value: Any) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else str(value)
     if isinstance(value, Mapping):
-        return {key: _spelled(each) for key, each in value.items()}
+        return {key: _spelled(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_spelled(each) for each in value]
+        return [_spelled(item) for item in value]
     return value
 
 

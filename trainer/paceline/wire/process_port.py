@@ -1,11 +1,10 @@
-"""Whether a process has ended, as its machine tells: nobody listens any more at a port that it had opened.
+"""Detect that a process has exited: its machine refuses connections to a port that the process had opened.
 
-That its connections have ended says less: the network may have been cut, and the process come back. (A firewall that
-refuses connections in the machine's place looks like the end of the process.)
+Closed connections prove less, because the network may have been cut and the process may return. (A firewall that
+refuses connections on the machine's behalf looks like an exit.)
 
-The kernel closes the files of a process that is killed when it has freed its memory, which takes 0.1 s where torch was
-imported. But a thread that shares its files with no other ends, and closes them, within milliseconds. So the port
-belongs to such a thread.
+The kernel closes a killed process's files only after freeing its memory, which takes 0.1 s once torch is imported. A
+thread with its own file table exits and closes its files within milliseconds, so such a thread owns the port.
 """
 
 import ctypes
@@ -17,23 +16,27 @@ import sys
 import threading
 from contextlib import suppress
 
-ANSWER_SECONDS = 0.1  # for a machine in the same cluster
-MOST_WAITING = 1024  # connections, of which none is accepted
-CLOSE_RANGE, UNSHARE, LAST = 436, 1 << 1, (1 << 31) - 1  # close_range(2), since Linux 5.9; its flag; the last file
+ANSWER_SECONDS = 0.1  # The connect timeout for a machine in the same cluster.
+MOST_WAITING = 1024  # The listen backlog. No connection is ever accepted.
+CLOSE_RANGE = 436  # The syscall number of close_range(2), which needs Linux 5.9.
+UNSHARE = 1 << 1  # CLOSE_RANGE_UNSHARE
+LAST = (1 << 31) - 1  # The highest file descriptor.
 
 
 class ProcessPort:
-    """Opened by the process that others ask about, at an address of its machine. Who connects is told nothing."""
+    """A port that a process opens so that others can check whether it is alive. It never sends data."""
 
     def __init__(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=MOST_WAITING)
         self.number: int = listener.getsockname()[1]
-        os.register_at_fork(after_in_child=listener.close)  # else the port outlived the process
-        self._held, self._alone = threading.Event(), False
+        # A forked child would keep the port open after this process exits.
+        os.register_at_fork(after_in_child=listener.close)
+        self._held = threading.Event()
+        self._alone = False
         if sys.platform == "linux":
             collects = gc.isenabled()
-            gc.disable()  # what is collected in that thread could not close its files
+            gc.disable()  # An object collected in that thread could not close its files.
             threading.Thread(target=self._hold, args=(listener.fileno(),), name="process-port", daemon=True).start()
             self._held.wait()
             if collects:
@@ -43,11 +46,12 @@ class ProcessPort:
         self._listener = listener
 
     def _hold(self, port: int) -> None:
-        """Have this thread close all files but the port, for itself alone, and wait in C until the process ends."""
+        """Give this thread its own file table with only the port in it, and block in C until the process exits."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             library = ctypes.CDLL(None)
-            call, wait = library.syscall, library.pause
+            call = library.syscall
+            wait = library.pause
             self._alone = call(CLOSE_RANGE, port + 1, LAST, UNSHARE) == 0 and call(CLOSE_RANGE, 0, port - 1, 0) == 0
         finally:
             self._held.set()
@@ -56,14 +60,14 @@ class ProcessPort:
 
 
 def checked(port: object) -> int:
-    """The number of a port, or 0. Raises ValueError."""
+    """Return `port` if it is a valid port number or 0. Raises ValueError otherwise."""
     if type(port) is not int or not 0 <= port < 1 << 16:
         raise ValueError(f"{str(port)[:20]} is no port")
     return port
 
 
 def is_open(host: str, port: int) -> bool | None:
-    """Whether a process listens there; None where the machine does not say."""
+    """Return True if a process listens on the port, False if the connection is refused, and None if that is unknown."""
     try:
         socket.create_connection((host, port), ANSWER_SECONDS).close()
     except ConnectionRefusedError:
@@ -74,9 +78,9 @@ def is_open(host: str, port: int) -> bool | None:
 
 
 def has_ended(host: str, port: int) -> bool:
-    """Wait until a connection to a process ends, and tell whether the process has."""
-    with suppress(OSError), socket.create_connection((host, port), ANSWER_SECONDS) as line:
-        line.settimeout(None)
-        line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        line.recv(1)
+    """Wait until a connection to the process's port ends, and return True if the process has exited."""
+    with suppress(OSError), socket.create_connection((host, port), ANSWER_SECONDS) as connection:
+        connection.settimeout(None)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.recv(1)
     return is_open(host, port) is False

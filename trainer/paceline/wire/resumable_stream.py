@@ -1,8 +1,8 @@
-"""Control frames that survive their connection: numbered from 1, kept until the peer has them, sent again if need be.
+"""Control frames that survive a reconnect: they are numbered from 1, kept until acknowledged, and resent if needed.
 
-Two peers have a stream each way, over a connection each. A frame's header carries its number as `step` and, as
-`version`, the number of the last frame that its sender has received on the stream the other way (a cumulative
-acknowledgement, as TCP's). When a connection is made anew, HELLO or READY says the same of the stream that it carries.
+Two peers have one stream in each direction, each on its own connection. A frame's header carries its number in `step`.
+`version` carries the number of the last frame that the sender received on the opposite stream, a cumulative
+acknowledgement as in TCP. On a reconnect, HELLO or READY acknowledges the connection's own stream in the same way.
 """
 
 import threading
@@ -14,21 +14,22 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import FrameKind, Header
 from paceline_core.errors import PacelineError, ProtocolError
 
-RECEIVED = "received"  # in HELLO and READY: the number of the last frame that was received
+RECEIVED = "received"  # The key in HELLO and READY for the number of the last frame received.
 
 
 class ResumableSender:
-    """One stream's sending side. Sending never fails: what a broken connection did not carry, the next one does.
+    """The sending side of one stream. Sending never fails: frames lost with a connection are resent on the next.
 
-    `ordinal` stands in each header, `received` gives the number of the last frame of the stream the other way.
+    `ordinal` goes into each header. `received` returns the number of the last frame received on the opposite stream.
     """
 
     def __init__(self, ordinal: int, received: Callable[[], int]) -> None:
-        self._ordinal, self._received = ordinal, received
-        self._kept: deque[tuple[int, FrameKind, Mapping[str, Any]]] = deque()  # sent, and perhaps lost
-        self._last = 0  # number of the last frame
+        self._ordinal = ordinal
+        self._received = received
+        self._kept: deque[tuple[int, FrameKind, Mapping[str, Any]]] = deque()  # Not yet acknowledged.
+        self._last = 0  # The number of the last frame.
         self._channel: Channel | None = None
-        self._lock = threading.Lock()  # one frame at a time, in the order of numbers
+        self._lock = threading.Lock()  # Frames are written one at a time, in order.
 
     def send(self, kind: FrameKind, value: Mapping[str, Any]) -> None:
         """Send a frame now, or over the next connection."""
@@ -38,7 +39,7 @@ class ResumableSender:
             self._write(self._last, kind, value)
 
     def resume(self, channel: Channel, received: Any) -> None:
-        """Go on over this connection, to a peer that has the frames up to number `received`. Raises ProtocolError."""
+        """Continue on this connection with a peer that has the frames up to `received`. Raises ProtocolError."""
         with self._lock:
             kept_from = self._last - len(self._kept)
             if type(received) is not int or not kept_from <= received <= self._last:
@@ -47,11 +48,11 @@ class ResumableSender:
             if self._channel is not None:
                 self._channel.end()
             self._channel = channel
-            for kept in tuple(self._kept):
-                self._write(*kept)
+            for frame in tuple(self._kept):
+                self._write(*frame)
 
     def acknowledged(self, received: int) -> None:
-        """The peer has the frames up to number `received`. Raises ProtocolError when there are not so many."""
+        """Drop the frames up to `received`, which the peer has. Raises ProtocolError if fewer were sent."""
         with self._lock:
             if received > self._last:
                 raise ProtocolError("bad_step", f"the peer has {received} frames of {self._last}")
@@ -59,7 +60,7 @@ class ResumableSender:
 
     @property
     def delivered(self) -> int:
-        """How many frames the peer has for sure."""
+        """Return the number of frames that the peer has acknowledged."""
         with self._lock:
             return self._last - len(self._kept)
 
@@ -74,19 +75,19 @@ class ResumableSender:
         try:
             self._channel.send_json(header, value)
         except PacelineError:
-            self._channel.end()  # who waits on it hears of it
+            self._channel.end()  # This wakes any thread that is blocked on the connection.
             self._channel = None
 
 
 class ResumableReceiver:
-    """One stream's receiving side: each frame is carried out once, in order, whichever connection it comes on."""
+    """The receiving side of one stream. Each frame is handled once and in order, whichever connection carries it."""
 
     def __init__(self) -> None:
-        self.received = 0  # number of the last frame
-        self.lock = threading.Lock()  # held while a frame is carried out
+        self.received = 0  # The number of the last frame.
+        self.lock = threading.Lock()  # Held while a frame is handled.
 
     def take(self, header: Header, carry_out: Callable[[], None]) -> None:
-        """Carry out a frame, unless it came before. Raises ProtocolError when one before it is missing."""
+        """Call `carry_out` unless the frame is a duplicate. Raises ProtocolError if an earlier frame is missing."""
         with self.lock:
             if header.step > self.received + 1:
                 raise ProtocolError("bad_step", f"frame {header.step} came after {self.received}")

@@ -1,4 +1,4 @@
-"""Trying again over a new connection when one breaks."""
+"""Retry a request on a new connection when its connection breaks."""
 
 import math
 import time
@@ -8,27 +8,32 @@ from typing import TypeVar
 from paceline_core.errors import PeerLost, ProtocolError, Unreachable
 
 T = TypeVar("T")
-ATTEMPTS = 5  # at least, however short the timeout
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0  # between two attempts, from the second failure on
-LASTED_SECONDS = 1.0  # a connection that breaks after so long was a good one: failures before it are another matter
+ATTEMPTS = 5  # The minimum, however short the timeout.
+# The exponential backoff between attempts, which starts at the second failure.
+FIRST_PAUSE_SECONDS = 0.05
+LONGEST_PAUSE_SECONDS = 1.0
+LASTED_SECONDS = 1.0  # A connection that lasted this long resets the count of failures.
 
 
 class Attempts:
-    """Counts failures in a row, and gives up once they have lasted for `seconds`."""
+    """A count of consecutive failures that gives up once they have lasted for `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._failures, self._until = 0, 0.0
+        self._failures = 0
+        self._until = 0.0
 
     def failed(self, error: PeerLost | ProtocolError) -> None:
-        """An attempt has failed. Raises its error when another is no use."""
-        self._failures, self._until = self._failures + 1, self._until or time.monotonic() + self._seconds
+        """Record a failed attempt, and raise its error if it should not be retried."""
+        self._failures = self._failures + 1
+        self._until = self._until or time.monotonic() + self._seconds
         if _is_final(error) or (self._failures >= ATTEMPTS and time.monotonic() > self._until):
             raise error
 
     def succeeded(self) -> None:
-        """An attempt has not failed: the next failure is the first of its row."""
-        self._failures, self._until = 0, 0.0
+        """Reset the count of consecutive failures."""
+        self._failures = 0
+        self._until = 0.0
 
     def pause(self) -> None:
         """Wait before the next attempt."""
@@ -45,8 +50,8 @@ def persist(
 
     `failed` is called before each retry.
 
-    For an answer that may take hours, as while others are waited for, in which connections break now and then: `since`
-    tells when that was open over which it was last asked (time.monotonic; infinity where none was).
+    `since` is for replies that may take hours, such as a wait for other workers, during which connections occasionally
+    break. It returns the time.monotonic() at which the last attempt's connection was open, or infinity if none was.
     """
     attempts = Attempts(seconds)
     while True:
@@ -61,8 +66,9 @@ def persist(
 
 
 def _is_final(error: PeerLost | ProtocolError) -> bool:
-    """Whether another connection is no use: the peer said so, is away, too slow, or does not speak our protocol."""
-    slow, cut = isinstance(error.__cause__, TimeoutError), isinstance(error, PeerLost) or error.reason == "truncated"
+    """Return True if retrying cannot help: the peer sent an error, is unreachable or slow, or broke the protocol."""
+    slow = isinstance(error.__cause__, TimeoutError)
+    cut = isinstance(error, PeerLost) or error.reason == "truncated"
     return error.from_peer or isinstance(error, Unreachable) or slow or not cut
 
 

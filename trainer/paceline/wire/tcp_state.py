@@ -1,26 +1,30 @@
-"""The state of a TCP connection's sending side, as the kernel tells it (Linux; elsewhere nothing is known)."""
+"""The kernel's view of a TCP connection's sending side. It is available only on Linux."""
 
 import socket
 import struct
 import sys
 
-TCP_INFO_BYTES, NOTSENT_OFFSET = 192, 144  # of struct tcp_info in linux/tcp.h
-ESTABLISHED, LISTEN = 1, 10  # of the states in include/net/tcp_states.h
+# The layout of struct tcp_info in linux/tcp.h.
+TCP_INFO_BYTES = 192
+NOTSENT_OFFSET = 144
+# States from include/net/tcp_states.h.
+ESTABLISHED = 1
+LISTEN = 10
 SO_MAX_PACING_RATE = 47
 KNOWN = sys.platform == "linux"
 
 
 def unsent(connection: socket.socket) -> int:
-    """Bytes that were given to the kernel and have not left this machine yet. Raises OSError."""
+    """Return the bytes that are queued in the kernel and have not been sent yet. Raises OSError."""
     if not KNOWN:
         return 0
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
-    found: int = struct.unpack_from("=I", info, NOTSENT_OFFSET)[0]
-    return found
+    nbytes: int = struct.unpack_from("=I", info, NOTSENT_OFFSET)[0]
+    return nbytes
 
 
 def has_ended(connection: socket.socket) -> bool:
-    """Whether either end has closed it, or it broke. Raises OSError."""
+    """Return True if either side has closed the connection, or it broke. Raises OSError."""
     if not KNOWN:
         return False
     state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
@@ -28,6 +32,6 @@ def has_ended(connection: socket.socket) -> bool:
 
 
 def pace(connection: socket.socket, bytes_per_second: float) -> None:
-    """Send no faster than this. Raises OSError."""
+    """Limit the sending rate. Raises OSError."""
     rate = max(1, min(int(bytes_per_second), 2**31 - 1))
     connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, rate)
