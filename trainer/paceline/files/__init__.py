@@ -1,1 +1,1 @@
-"""Files that come from outside are read within limits; files of a run are written for its owner alone."""
+"""Read untrusted files within limits, and write a run's files so that only their owner can access them."""

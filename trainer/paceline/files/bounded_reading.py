@@ -1,7 +1,7 @@
-"""Reads files that others may have made: never more than a limit, never waiting for ever, never through a link.
+"""Read untrusted files with a size limit, without blocking forever, and without following links in a run folder.
 
-A *given* file is one that the user named: it may be a link, a pipe, or what a shell makes of `<(...)`. A file *of a run
-folder* is a plain file in it: a link there could show, or change, what its maker may not see.
+A *given* file is one that the user named; it may be a symlink, a pipe or a shell's `<(...)`. A file in a *run folder*
+must be a regular file, because a symlink there could expose or change files that its creator cannot access.
 """
 
 import json
@@ -17,22 +17,22 @@ from paceline_core.errors import SpecError
 
 MIB = 1 << 20
 CHUNK = 64 << 10
-FIRST_SECONDS = 1.0  # until somebody opens a pipe to write to it
-PIPE_SECONDS = 30.0  # until a pipe that somebody writes to has given everything: `helm template` takes its time
+FIRST_SECONDS = 1.0  # How long to wait for a writer to open a pipe.
+PIPE_SECONDS = 30.0  # How long to wait for a pipe's writer to finish; `helm template` can be slow.
 MOST_JSON = 64 * MIB
-MOST_VALUES = 600_000  # in a JSON file: what memory follows from, for `[]` is two bytes there and sixty here
-MOST_TRACED = 3 * MOST_VALUES  # in what a process tells of its steps
-LAST_BYTES = 4 * CHUNK  # of a log, that are shown at most
-MOST_LINE = CHUNK  # bytes of a line of a CSV file
+MOST_VALUES = 600_000  # Values in a JSON file. They determine memory use: `[]` is 2 bytes on disk and 60 in memory.
+MOST_TRACED = 3 * MOST_VALUES  # Values in a process's trace of its steps.
+LAST_BYTES = 4 * CHUNK  # The most bytes shown from the end of a log.
+MOST_LINE = CHUNK  # Bytes per line of a CSV file.
 
 
 def given(path: Path, most: int) -> bytes:
-    """All bytes of a file or pipe that the user named. Raises SpecError, also when there are more than `most`."""
+    """Read a whole file or pipe that the user named. Raises SpecError on failure or if it exceeds `most` bytes."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY)
     except FileNotFoundError:
         raise SpecError([f"{path}: there is no such file"]) from None
-    except (OSError, ValueError) as error:  # ValueError: a name with a NUL
+    except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
         raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
     try:
         return _all(descriptor, path, most)
@@ -43,11 +43,11 @@ def given(path: Path, most: int) -> bytes:
 
 
 def opened(folder: Path, name: str) -> BinaryIO | None:
-    """A plain file of a run folder, `name` relative to it; None when there is none. Raises SpecError."""
+    """Open the regular file `name` under a run folder, or return None if it is missing. Raises SpecError."""
     path = folder / name
     try:
         descriptor = _descend(folder, Path(name).parts)
-    except (OSError, ValueError) as error:  # ValueError: a name with a NUL
+    except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
         if any(folder.joinpath(*Path(name).parts[: i + 1]).is_symlink() for i in range(len(Path(name).parts))):
             raise SpecError([f"{path}: is a link, and none is followed in a run folder"]) from None
         if isinstance(error, FileNotFoundError | NotADirectoryError):
@@ -60,7 +60,7 @@ def opened(folder: Path, name: str) -> BinaryIO | None:
 
 
 def whole(folder: Path, name: str, most: int) -> bytes | None:
-    """All bytes of a file of a run folder; None when there is none. Raises SpecError, also when there are too many."""
+    """Read a whole file in a run folder, or return None if it is missing. Raises SpecError, also above `most` bytes."""
     file = opened(folder, name)
     if file is None:
         return None
@@ -75,7 +75,7 @@ def whole(folder: Path, name: str, most: int) -> bytes | None:
 
 
 def end(folder: Path, name: str, most: int = LAST_BYTES) -> str:
-    """The end of a log in a run folder; empty when there is none. Raises SpecError."""
+    """Return the tail of a log in a run folder, or an empty string if it is missing. Raises SpecError."""
     file = opened(folder, name)
     if file is None:
         return ""
@@ -85,21 +85,21 @@ def end(folder: Path, name: str, most: int = LAST_BYTES) -> str:
 
 
 def json_object(folder: Path, name: str, most: int = MOST_VALUES) -> dict[str, Any] | None:
-    """The JSON object in a file of a run folder; None when there is no file. Raises SpecError."""
+    """Return the JSON object in a run folder's file, or None if the file is missing. Raises SpecError."""
     data = whole(folder, name, MOST_JSON)
     if data is None:
         return None
     try:
-        found = json_value(data, most)
+        value = json_value(data, most)
     except ValueError as error:
         raise SpecError([f"{folder / name}: cannot be read: {error}"]) from None
-    if not isinstance(found, dict):
+    if not isinstance(value, dict):
         raise SpecError([f"{folder / name}: should hold a JSON object"])
-    return found
+    return value
 
 
 def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
-    """What JSON says. Raises ValueError when it is none, or one that would fill the memory."""
+    """Parse JSON. Raises ValueError if it is invalid or would use too much memory."""
     if sum(data.count(mark) for mark in (b",", b"[", b"{")) > most:
         raise ValueError(f"it holds more than {most:,} values")
     try:
@@ -109,7 +109,7 @@ def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
 
 
 def lines(file: BinaryIO) -> Iterator[str | None]:
-    """The lines of a text file, without their ends; None for one that is longer than any that Paceline writes."""
+    """Yield a text file's lines without line endings, and None for a line longer than any that Paceline writes."""
     while line := file.readline(MOST_LINE):
         if line.endswith(b"\n") or len(line) < MOST_LINE:
             yield line.decode(errors="replace").rstrip("\r\n")
@@ -120,17 +120,18 @@ def lines(file: BinaryIO) -> Iterator[str | None]:
 
 
 def _all(descriptor: int, path: Path, most: int) -> bytes:
-    data, until = bytearray(), time.monotonic() + PIPE_SECONDS
+    data = bytearray()
+    deadline = time.monotonic() + PIPE_SECONDS
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     while len(data) <= most:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise SpecError([f"{path}: is a pipe that has not ended within {PIPE_SECONDS:g} s"])
         ready = poll.poll(FIRST_SECONDS * 1e3)
         try:
             chunk = os.read(descriptor, CHUNK)
         except BlockingIOError:
-            continue  # somebody holds the other end
+            continue  # A writer has the pipe open.
         if not chunk and not ready:
             raise SpecError([f"{path}: is a pipe that nobody writes to"])
         if not chunk:
@@ -140,16 +141,16 @@ def _all(descriptor: int, path: Path, most: int) -> bytes:
 
 
 def _descend(folder: Path, parts: tuple[str, ...]) -> int:
-    """Open a file part by part, so that no part of its name is a link."""
-    at = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    """Open a file one path component at a time, so that no symlink is followed."""
+    parent = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for part in parts[:-1]:
-            below = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=at)
-            os.close(at)
-            at = below
-        return os.open(parts[-1], os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=at)
+            child = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            os.close(parent)
+            parent = child
+        return os.open(parts[-1], os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=parent)
     finally:
-        os.close(at)
+        os.close(parent)
 
 
 def _too_large(most: int) -> str:

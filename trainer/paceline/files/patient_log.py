@@ -1,4 +1,4 @@
-"""A log on a disk that may be full for a while, as when checkpoints lie beside it: what cannot be written waits."""
+"""A log that buffers writes while the disk is temporarily full, for example because checkpoints share it."""
 
 import csv
 import errno
@@ -10,39 +10,43 @@ from typing import Any, TypeVar
 
 from paceline import standard_streams
 
-PATIENCE_SECONDS, MOST_BYTES = 600.0, 16 << 20  # for which a full disk is waited for, and how much may wait
-PAUSE_SECONDS = 0.2  # between two attempts
+PATIENCE_SECONDS = 600.0  # How long to wait for a full disk.
+MOST_BYTES = 16 << 20  # The most data to buffer meanwhile.
+PAUSE_SECONDS = 0.2  # The pause between attempts.
 FULL = errno.ENOSPC, errno.EDQUOT
 T = TypeVar("T")
 
 
 def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
-    """What it gives, tried again while the disk is full, for as long as a log waits or until it `is_over`.
+    """Return the result of `action`, retrying on a full disk for PATIENCE_SECONDS or until `is_over` returns True.
 
     Raises OSError.
     """
-    until, said = time.monotonic() + PATIENCE_SECONDS, False
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    warned = False
     while True:
         try:
             return action()
         except OSError as error:
-            if error.errno not in FULL or time.monotonic() > until or is_over():
+            if error.errno not in FULL or time.monotonic() > deadline or is_over():
                 raise
-            if not said:
+            if not warned:
                 standard_streams.say(f"{error}; the run waits for {PATIENCE_SECONDS / 60:.0f} min")
-        said = True
+        warned = True
         time.sleep(PAUSE_SECONDS)
 
 
 class PatientLog:
-    """A file that is written anew, or `appends`. Every method raises OSError; for a full disk only if it stays so."""
+    """A log file, truncated unless `appends` is set. Methods raise OSError, but for a full disk only if it persists."""
 
     def __init__(self, path: Path, appends: bool = False) -> None:
-        self._path, self._file = path, path.open("ab" if appends else "wb", buffering=0)
-        self._waiting, self._since = bytearray(), 0.0  # the latter: when the disk was found full
+        self._path = path
+        self._file = path.open("ab" if appends else "wb", buffering=0)
+        self._waiting = bytearray()
+        self._since = 0.0  # When the disk was found to be full.
 
     def write(self, data: bytes) -> None:
-        """Add this, after what waits."""
+        """Append `data` after any buffered data."""
         self._waiting += data
         try:
             self._write_waiting()
@@ -52,13 +56,13 @@ class PatientLog:
             self._since = 0.0
 
     def write_rows(self, rows: Iterable[Iterable[Any]]) -> None:
-        """Add these as lines of CSV."""
+        """Append the rows as CSV lines."""
         text = io.StringIO(newline="")
         csv.writer(text).writerows(rows)
         self.write(text.getvalue().encode())
 
     def close(self) -> None:
-        """Write what waits, and close."""
+        """Write the buffered data and close the file."""
         with self._file:
             patiently(self._write_waiting, self._has_waited_enough)
 

@@ -1,4 +1,4 @@
-"""Writes files of a run for its owner alone, and never through a link that somebody left in its place."""
+"""Write a run's files with owner-only permissions, and never through a symlink planted at their path."""
 
 import errno
 import os
@@ -7,13 +7,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-FOLDER, FILE, USUAL = 0o700, 0o600, 0o666  # modes; the last one less the user's umask
+FOLDER = 0o700
+FILE = 0o600
+USUAL = 0o666  # The default file mode, which the user's umask reduces.
 CHMOD_REFUSED = (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 @contextmanager
 def owner_only() -> Iterator[int]:
-    """While this lasts, what this process and its children make is for its user alone; gives the umask before."""
+    """Make the files that this process and its children create owner-only in this context. Yield the previous umask."""
     before = os.umask(0o077)
     try:
         yield before
@@ -22,15 +24,15 @@ def owner_only() -> Iterator[int]:
 
 
 def replace(path: Path, data: bytes, mode: int = FILE) -> None:
-    """Write a file whole: beside it first, so that a link of its name is replaced and not followed. Raises OSError."""
-    beside = path.with_name(f".paceline-{secrets.token_hex(8)}")
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
+    """Write a file atomically by renaming, so that a symlink at `path` is replaced, not followed. Raises OSError."""
+    temporary = path.with_name(f".paceline-{secrets.token_hex(8)}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
-        beside.replace(path)
+        temporary.replace(path)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 
@@ -44,12 +46,12 @@ def set_mode(path: Path, mode: int = FILE) -> None:
 
 
 def is_plain_file(path: Path) -> bool:
-    """Whether it is one, and not another name of an open file, as /dev/stdout is of what a shell has opened."""
+    """Return True for a regular file, but not for an alias of an open descriptor, such as a redirected /dev/stdout."""
     return path.is_file() and not (path.is_symlink() and path.readlink().is_relative_to("/proc"))
 
 
 def write_asked(path: Path, data: bytes) -> None:
-    """Write where the user asked for it: also into a device or a pipe, such as /dev/stdout. Raises OSError."""
+    """Write to a path that the user chose, which may be a device or a pipe such as /dev/stdout. Raises OSError."""
     if path.exists() and not is_plain_file(path):
         path.write_bytes(data)
     else:

@@ -1,4 +1,4 @@
-"""What the system refuses safetensors, as the OSError that it is: the library has one error for everything."""
+"""Recover the OSError behind a safetensors failure, because the library raises one error type for everything."""
 
 import os
 import re
@@ -13,11 +13,11 @@ NUMBER = re.compile(r"\(os error (\d+)\)")
 
 @contextmanager
 def as_system_errors(path: Path) -> Iterator[None]:
-    """While this file is written. Raises OSError, which who waits for a full disk knows."""
+    """Convert system errors from writing `path` to OSError, so that callers can recognise a full disk."""
     try:
         yield
     except SafetensorError as error:
-        found = NUMBER.search(str(error))
-        if found is None:
+        match = NUMBER.search(str(error))
+        if match is None:
             raise
-        raise OSError(int(found[1]), os.strerror(int(found[1])), str(path)) from error
+        raise OSError(int(match[1]), os.strerror(int(match[1])), str(path)) from error
