@@ -1,1 +1,1 @@
-"""Runs a training on this machine: one process for each replica, as a cluster would run one pod."""
+"""Run a training on this machine, with one process per replica where a cluster would run a pod."""

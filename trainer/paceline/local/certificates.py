@@ -1,4 +1,4 @@
-"""The certificates of a run: made at its start, and renewed while it lasts."""
+"""A local run's TLS certificates, issued at its start and renewed while it runs."""
 
 import time
 from collections.abc import Iterable
@@ -8,29 +8,32 @@ from paceline_core.spec import TrainingSpec
 from paceline_credentials import AUTHORITY, files
 from paceline_credentials.rotation import Rotation
 
-SPREAD_SECONDS = 10.0  # at most, until every process surely reads new files: they are read for each connection
+SPREAD_SECONDS = 10.0  # Upper bound for all processes to see new files, which they read for each connection.
 RETRY_SECONDS = 5.0
 
 
 class RunCertificates:
-    """In folder/<process>; nothing of a key is kept here but that of an authority that has yet to sign."""
+    """One run's certificates, in folder/<process>. The only key kept in memory is that of a CA that has yet to sign."""
 
     def __init__(self, folder: Path, training: str, servers: Iterable[str], spec: TrainingSpec) -> None:
-        self._folder, self._training, self._seconds = folder, training, spec.security.certificate_seconds
-        self._servers, self._workers = list(servers), spec.world_size
-        # the first server's folder alone is read to see what is due: it is the last to be written
+        self._folder = folder
+        self._training = training
+        self._seconds = spec.security.certificate_seconds
+        self._servers = list(servers)
+        self._workers = spec.world_size
+        # Write the first server's folder last, because it alone is read to decide what is due.
         self._names = (*files.ranks(self._workers), *reversed(self._servers))
-        self._at = 0.0  # when to look, in Unix time
+        self._at = 0.0  # Unix time of the next check.
         spread = min(SPREAD_SECONDS, self._seconds / 12)
         self._rotation = Rotation(training, self._servers, files.ranks(self._workers), self._seconds, spread)
 
     def write(self) -> None:
-        """Make them. Raises OSError."""
+        """Issue and write the certificates. Raises OSError."""
         files.write(self._folder, self._training, self._servers, self._workers, self._seconds)
 
     def renew(self) -> str | None:
-        """Take the next step, if one is due; gives what went wrong, and tries again later."""
-        now = time.time()  # as in certificates
+        """Take the next rotation step if one is due. On failure, return an error message and retry later."""
+        now = time.time()  # Certificates use the wall clock.
         if now < self._at:
             return None
         try:

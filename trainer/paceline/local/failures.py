@@ -1,4 +1,4 @@
-"""Why a run failed, of all that its processes told."""
+"""Find the root cause of a failed run among the failures that its processes reported."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -9,7 +9,7 @@ from paceline_core.errors import BatchNeeded
 
 
 def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
-    """The earliest failure that is not a consequence of another; the other failures are its victims."""
+    """Return the earliest failure that no other failure caused, with the other failed replicas as its victims."""
     failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
     failures = [(r, r.failure()) for r in failed if not r.stopped_by_us]
     if not failures:
@@ -17,17 +17,17 @@ def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
     replica, failure = next(((r, f) for r, f in failures if not f["victim"]), failures[0])
     kind = failure["kind"]
     message = failure["message"] if not kind else f"{kind}: {failure['message']}"
-    is_new_each_time = killed(replica) or bool(failure["victim"])  # not what a script did, which it would do again
+    is_transient = killed(replica) or bool(failure["victim"])  # A script's own error would recur after a restart.
     return {
         "replica": replica.name,
         "message": message,
         "traceback": failure["traceback"],
         "victims": [r.name for r in replicas if r is not replica and r.code() != 0],
         "kind": kind,
-        "restart": is_new_each_time or kind == BatchNeeded.__name__,
+        "restart": is_transient or kind == BatchNeeded.__name__,
     }
 
 
 def own_failure(replica: str, message: str) -> dict[str, Any]:
-    """A failure that the runner itself found."""
+    """Return the record of a failure that the runner itself detected."""
     return {"replica": replica, "kind": "", "message": message, "traceback": "", "victims": [], "restart": False}

@@ -1,8 +1,7 @@
-"""What a run uses of its machine, about once a second: machine.csv, beside the steps.
+"""Sample a run's resource usage about once a second into machine.csv, next to steps.csv.
 
-Of each process of the run, with those that it started: processors and memory. Of the machine: the network. Of each
-GPU, through NVML if it is there: the share of the time in which it worked, and its memory. Reads /proc: elsewhere
-than on Linux only GPUs are found.
+It records the CPU and memory use of each process, including its descendants; the machine's network traffic; and, if
+NVML is available, each GPU's utilization and memory. It reads /proc, so only GPUs are sampled outside Linux.
 """
 
 import csv
@@ -14,23 +13,25 @@ from pathlib import Path
 from typing import Any
 
 FILE = "machine.csv"
-COLUMNS = ("time", "name", "processors", "memory", "network")  # Unix time; how many; bytes; bytes a second, in and out
+# Units: time in Unix time, processors in CPUs, memory in bytes, network in bytes per second (in plus out).
+COLUMNS = ("time", "name", "processors", "memory", "network")
 SAMPLE_SECONDS = 1.0
 MACHINE = "machine"
-TICKS, PAGE = os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
+TICKS = os.sysconf("SC_CLK_TCK")
+PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 class MachineLog:
-    """Writes until that fails: no run ends for it."""
+    """The writer of one run's machine.csv. Write errors are ignored, so that they never end a run."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
-        self._used: dict[str, tuple[float, float]] = {}  # what had been used of each, and when (time.monotonic)
+        self._used: dict[str, tuple[float, float]] = {}  # name -> (cumulative usage, time.monotonic)
         self._sampled = float("-inf")
         self._gpus = _gpus()
 
     def sample(self, processes: Mapping[str, int]) -> None:
-        """Write what these processes, by name, and the machine have used since the last time, about once a second."""
+        """Log the usage of `processes` (name -> PID) and of the machine since the last sample, if one is due."""
         now = time.monotonic()
         if now < self._sampled + SAMPLE_SECONDS:
             return
@@ -45,7 +46,7 @@ class MachineLog:
 
     def _of_processes(self, processes: Mapping[str, int], now: float) -> Iterator[tuple[Any, ...]]:
         for name, pid in processes.items():
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # The process has exited.
                 seconds, memory = _usage(pid)
                 rate = self._rate(name, seconds, now)
                 if rate is not None:
@@ -55,30 +56,32 @@ class MachineLog:
         with suppress(OSError):
             lines = Path("/proc/net/dev").read_text().splitlines()[2:]
             fields = [line.partition(":")[2].split() for line in lines]
-            rate = self._rate(MACHINE, sum(float(it[0]) + float(it[8]) for it in fields), now)
+            rate = self._rate(MACHINE, sum(float(counters[0]) + float(counters[8]) for counters in fields), now)
             if rate is not None:
                 yield MACHINE, "", "", f"{rate:.0f}"
 
     def _rate(self, name: str, used: float, now: float) -> float | None:
-        """What is used a second; None of what has begun just now, or anew."""
+        """Return the usage per second, or None for the first sample after a start or restart."""
         before = self._used.get(name)
         self._used[name] = used, now
         return None if before is None or used < before[0] else (used - before[0]) / (now - before[1])
 
 
 def _usage(pid: int) -> tuple[float, int]:
-    """Seconds of processors, and bytes of memory, of a process and of all that it started and that still run."""
-    fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()  # from the third on
-    seconds, memory = sum(map(int, fields[11:15])) / TICKS, int(fields[21]) * PAGE
+    """Return the CPU seconds and memory bytes of a process and its running descendants."""
+    fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()  # Fields 3 and up.
+    seconds = sum(map(int, fields[11:15])) / TICKS
+    memory = int(fields[21]) * PAGE
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         with suppress(OSError):
-            more, larger = _usage(int(child))
-            seconds, memory = seconds + more, memory + larger
+            child_seconds, child_memory = _usage(int(child))
+            seconds = seconds + child_seconds
+            memory = memory + child_memory
     return seconds, memory
 
 
 def _gpus() -> list[Any]:
-    """NVIDIA's, as its library knows them; none without it."""
+    """Return the NVML handles of the NVIDIA GPUs, or an empty list without NVML."""
     try:
         import pynvml
     except ImportError:
@@ -96,6 +99,6 @@ def _of_gpus(gpus: Sequence[Any]) -> Iterator[tuple[Any, ...]]:
     import pynvml as nvml
 
     for number, gpu in enumerate(gpus):
-        with suppress(nvml.NVMLError):  # parts of a GPU (MIG) do not tell
+        with suppress(nvml.NVMLError):  # MIG instances do not report usage.
             share = nvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100
             yield f"gpu-{number}", f"{share:.2f}", nvml.nvmlDeviceGetMemoryInfo(gpu).used, ""

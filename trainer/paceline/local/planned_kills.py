@@ -1,4 +1,4 @@
-"""Processes that are killed on purpose while a run goes on, by `paceline run --kill`: so anybody sees what it costs."""
+"""Fault injection for `paceline run --kill`, which kills processes on a schedule to show what a failure costs."""
 
 import re
 import time
@@ -12,7 +12,7 @@ FORM = re.compile(r"([a-z]+-\d+)@(\d+(?:\.\d+)?)s(?:\+(\d+(?:\.\d+)?)s)?")
 
 @dataclass(frozen=True)
 class PlannedKill:
-    """`replica` is killed so many seconds `after` the first update, and another started once it was `away` so long."""
+    """A plan to kill `replica` `after` seconds after the first update, and to replace it `away` seconds later."""
 
     replica: str
     after: float
@@ -20,40 +20,40 @@ class PlannedKill:
 
     @classmethod
     def parse(cls, text: str) -> "PlannedKill":
-        """Read `worker-1@45s` or `worker-1@45s+15s`. Raises SpecError."""
-        found = FORM.fullmatch(text)
-        if found is None:
+        """Parse `worker-1@45s` or `worker-1@45s+15s`. Raises SpecError."""
+        match = FORM.fullmatch(text)
+        if match is None:
             raise SpecError([f"--kill {text}: write who, when and for how long, as in worker-1@45s+15s"])
-        replica, after, away = found.groups()
+        replica, after, away = match.groups()
         return cls(replica, float(after), float(away or 0))
 
 
 class PlannedKills:
-    """Those of one run, whose clock begins with its first update."""
+    """The kill schedule of one run, timed from its first update."""
 
     def __init__(self, planned: Sequence[PlannedKill]) -> None:
-        self._planned = sorted(planned, key=lambda it: it.after)
+        self._planned = sorted(planned, key=lambda kill: kill.after)
         self._began: float | None = None
-        self._back: dict[str, float] = {}  # when another may be started in a process's place
+        self._back: dict[str, float] = {}  # name -> earliest time to start its replacement
 
     def updated(self) -> None:
-        """An update was made."""
+        """Start the clock at the first update."""
         self._began = self._began or time.monotonic()
 
     def due(self) -> list[str]:
-        """Who is to be killed now; said once."""
+        """Return the replicas to kill now. Each planned kill is returned only once."""
         if self._began is None:
             return []
         now = time.monotonic()
-        due = [it for it in self._planned if now >= self._began + it.after]
+        due = [kill for kill in self._planned if now >= self._began + kill.after]
         self._planned = self._planned[len(due) :]
-        self._back |= {it.replica: now + it.away for it in due}
-        return [it.replica for it in due]
+        self._back |= {kill.replica: now + kill.away for kill in due}
+        return [kill.replica for kill in due]
 
     def with_it(self, replica: str, other: str) -> None:
-        """Another process ends with this one: it stays away for as long."""
+        """Delay the replacement of `other`, which exits with `replica`, at least as long as that of `replica`."""
         self._back[other] = max(self._back.get(other, 0.0), self._back[replica])
 
     def keeps_away(self, replica: str) -> bool:
-        """Whether nobody is to take its place yet."""
+        """Return True if the replica must not be replaced yet."""
         return time.monotonic() < self._back.get(replica, 0.0)

@@ -1,4 +1,4 @@
-"""Sockets of the run: bound by the runner, so that a port in use is an error before anything starts."""
+"""A run's listening sockets. The runner binds them, so that a port in use is reported before any process starts."""
 
 import errno
 import socket
@@ -9,7 +9,7 @@ HOST = "127.0.0.1"
 
 
 def bind(port: int, option: str) -> socket.socket:
-    """A listening socket that children inherit, on `port` (0: any). Raises SpecError naming the option."""
+    """Return an inheritable listening socket on `port`, or on any port for 0. Raises SpecError naming `option`."""
     try:
         listener = socket.create_server((HOST, port), backlog=512)
     except OSError as error:
@@ -24,7 +24,7 @@ def bind(port: int, option: str) -> socket.socket:
 
 
 def bind_again(port: int) -> socket.socket:
-    """A socket on the port that an earlier one had; on any other where that is taken by now."""
+    """Return a listening socket on a previously used port, or on any free port if that one is now taken."""
     try:
         return bind(port, "")
     except SpecError:
@@ -32,5 +32,5 @@ def bind_again(port: int) -> socket.socket:
 
 
 def address(listener: socket.socket) -> str:
-    """Where it listens, as host:port."""
+    """Return the socket's address as host:port."""
     return f"{HOST}:{listener.getsockname()[1]}"

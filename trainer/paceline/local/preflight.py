@@ -1,4 +1,4 @@
-"""What is to be run, and every reason not to begin that can be known before."""
+"""The request for a local run, and the checks that are made before it starts."""
 
 import os
 import re
@@ -26,77 +26,78 @@ from paceline_core.spec import DistributedTraining, TrainingSpec
 from paceline_core.timeouts import Timeouts
 
 ARRIVALS = "arrivals-ps-0.csv"
-PYTHON_OPTION = re.compile(r"-[a-zA-Z]*?([cmWX])(.*)")  # that has a value, there or in the next argument
-FIRST_ENTRIES = 10_000  # of the arrivals, looked at before anything starts; the server reads the rest
+PYTHON_OPTION = re.compile(r"-[a-zA-Z]*?([cmWX])(.*)")  # An option whose value is attached or in the next argument.
+FIRST_ENTRIES = 10_000  # Arrival log entries to check before starting; the server reads the rest.
 
 
 @dataclass(frozen=True)
 class Request:
-    """One `paceline run`."""
+    """The inputs of one `paceline run`."""
 
     file: Path
-    written: str  # what the file says
+    written: str  # The file's text.
     training: DistributedTraining
     folder: Path
     replay: Path | None = None
-    resume: CheckpointPlace | None = None  # the checkpoint to go on from
+    resume: CheckpointPlace | None = None  # The checkpoint to resume from.
     slow: dict[int, str] = field(default_factory=dict)  # worker -> slowdown
     kills: tuple[PlannedKill, ...] = ()
-    port: int = 0  # first port of the servers; 0: any
-    metrics_port: int = 0  # first port for metrics; 0: any
-    rehearses: bool = False  # whether the script needs a batch of each epoch that passes
+    port: int = 0  # First port for the servers; 0 means any.
+    metrics_port: int = 0  # First port for metrics; 0 means any.
+    rehearses: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
     timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
     def container(self) -> Container:
-        """The container whose command each worker runs."""
+        """Return the container whose command each worker runs."""
         containers = self.training.spec.workers.template.spec.containers
         return next(c for c in containers if c.name == TRAINER_CONTAINER)
 
     @property
     def resumed_step(self) -> int | None:
-        """The step of the checkpoint to go on from. Raises CheckpointDamaged."""
-        found = self.resume.manifest() if self.resume else None
-        return found.step if found else None
+        """Return the step of the checkpoint to resume from, if any. Raises CheckpointDamaged."""
+        saved = self.resume.manifest() if self.resume else None
+        return saved.step if saved else None
 
     @property
     def command(self) -> list[str]:
-        """Program and arguments."""
-        here = {name: os.environ[name] for name in self.unknown_variables if name in os.environ}
-        return [expanded(text, here | self.variables) for text in (*self.container.command, *self.container.args)]
+        """Return the program and its arguments, with variables expanded."""
+        inherited = {name: os.environ[name] for name in self.unknown_variables if name in os.environ}
+        return [expanded(text, inherited | self.variables) for text in (*self.container.command, *self.container.args)]
 
     @property
     def variables(self) -> dict[str, str]:
-        """What the file sets in the workers' environment; a value that only a cluster knows is left out."""
-        found: dict[str, str] = {}
+        """Return the environment variables that the manifest sets for workers, except those that use `valueFrom`."""
+        values: dict[str, str] = {}
         for variable in self.container.env:
             if variable.name not in self.unknown_variables:
-                found[variable.name] = expanded(variable.value, found)
-        return found
+                values[variable.name] = expanded(variable.value, values)
+        return values
 
     @property
     def unknown_variables(self) -> list[str]:
-        """Names of the variables whose values a cluster would look up."""
+        """Return the names of the variables that use `valueFrom`, which only a cluster can resolve."""
         return [v.name for v in self.container.env if "valueFrom" in (v.model_extra or {})]
 
     @property
     def folders(self) -> list[Path]:
-        """Where the workers may run: here, or else beside the file."""
-        places = [Path(), self.file.parent] if self.file.is_file() else [Path()]
-        return [place.joinpath(self.container.working_dir or ".").resolve() for place in places]
+        """Return the candidate working directories, relative to the current directory and then to the manifest."""
+        bases = [Path(), self.file.parent] if self.file.is_file() else [Path()]
+        return [base.joinpath(self.container.working_dir or ".").resolve() for base in bases]
 
     @property
     def working_folder(self) -> Path:
-        """Where the workers run: the first folder in which there is what they shall run."""
+        """Return the first candidate directory in which the workers' command is found, or else the first one."""
         return next((f for f in self.folders if not _command_problems(self, f)), self.folders[0])
 
 
 def check(request: Request) -> None:
-    """Raise SpecError with everything that keeps the training from beginning."""
-    spec, wrong = request.training.spec, []
+    """Raise SpecError listing every problem that prevents the training from starting."""
+    spec = request.training.spec
+    problems = []
     if spec.run_policy.suspend:
-        wrong.append("spec.runPolicy.suspend: the training is suspended; set it to false to run it")
-    wrong += [
+        problems.append("spec.runPolicy.suspend: the training is suspended; set it to false to run it")
+    problems += [
         f"env: the value of {name} was left out of this copy of a manifest: set it, or run the original"
         for name, value in request.variables.items()
         if value == HIDDEN
@@ -104,26 +105,27 @@ def check(request: Request) -> None:
     folder, *others = request.folders
     if request.working_folder == folder:
         elsewhere = [f", nor beside the file in {other}" for other in others if other != folder]
-        wrong += [problem + "".join(elsewhere) for problem in _command_problems(request, folder)]
+        problems += [problem + "".join(elsewhere) for problem in _command_problems(request, folder)]
     for worker in request.slow:
         if worker >= spec.world_size:
-            wrong.append(f"--slow worker-{worker}: there are only {spec.world_size} workers, from worker-0")
+            problems.append(f"--slow worker-{worker}: there are only {spec.world_size} workers, from worker-0")
     names = [f"{role}-{ordinal}" for role, ordinal in replicas(spec)]
-    wrong += [
-        f"--kill {it.replica}: there is no such process, only {', '.join(names)}"
-        for it in request.kills
-        if it.replica not in names
+    problems += [
+        f"--kill {kill.replica}: there is no such process, only {', '.join(names)}"
+        for kill in request.kills
+        if kill.replica not in names
     ]
     if request.replay is not None:
-        wrong += _replay_problems(request, request.replay)
-    wrong += _checkpoint_problems(request)
-    if wrong:
-        raise SpecError([f"{request.file}: {text}" for text in wrong])
+        problems += _replay_problems(request, request.replay)
+    problems += _checkpoint_problems(request)
+    if problems:
+        raise SpecError([f"{request.file}: {text}" for text in problems])
 
 
 def cluster_only(request: Request) -> list[str]:
-    """Fields that are set but mean nothing on one machine."""
-    spec, out = request.training.spec, []
+    """Return the fields that are set but have no effect in a local run."""
+    spec = request.training.spec
+    ignored = []
     policy = spec.run_policy.model_fields_set
     for name, field_name in (
         *([] if spec.checkpoint or spec.replaces_alone else [("backoff_limit", "backoffLimit")]),
@@ -132,28 +134,28 @@ def cluster_only(request: Request) -> list[str]:
         ("managed_by", "managedBy"),
     ):
         if name in policy:
-            out.append(f"spec.runPolicy.{field_name}")
+            ignored.append(f"spec.runPolicy.{field_name}")
     servers = spec.all_reduce if spec.ring else spec.server
     if servers is not None and servers.template is not None:
-        out.append(f"spec.{spec.member}.template")
+        ignored.append(f"spec.{spec.member}.template")
     if len(spec.workers.template.spec.containers) > 1:
-        out.append("further containers of spec.workers.template")
+        ignored.append("further containers of spec.workers.template")
     if request.unknown_variables:
-        out.append(f"valueFrom of the variables {', '.join(request.unknown_variables)}")
-    return out
+        ignored.append(f"valueFrom of the variables {', '.join(request.unknown_variables)}")
+    return ignored
 
 
 def earlier_checkpoints(training: DistributedTraining) -> CheckpointPlace | None:
-    """The place whose newest checkpoint the training goes on from by itself; None when it begins at its beginning."""
-    asked = training.spec.checkpoint
-    if asked is None or asked.to is None or asked.resume is not Resume.AUTO:
+    """Return the checkpoint location to resume from automatically, or None if the training starts from scratch."""
+    policy = training.spec.checkpoint
+    if policy is None or policy.to is None or policy.resume is not Resume.AUTO:
         return None
-    place = finding.place_of(asked.to).inside(training.metadata.name)
-    return place if place.complete() else None
+    location = finding.place_of(policy.to).inside(training.metadata.name)
+    return location if location.complete() else None
 
 
 def parse_slow(texts: Sequence[str]) -> dict[int, str]:
-    """Read `worker-2=30ms`. Raises SpecError."""
+    """Parse `--slow` values such as `worker-2=30ms`. Raises SpecError."""
     slow = {}
     for text in texts:
         name, _, amount = text.partition("=")
@@ -169,12 +171,13 @@ def parse_slow(texts: Sequence[str]) -> dict[int, str]:
 
 
 def search_path() -> str:
-    """PATH for the workers: this environment's programs first, so that `python` is the one that has Paceline."""
+    """Return the workers' PATH, with this interpreter's directory first so that `python` can import Paceline."""
     return os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
 
 
 def _command_problems(request: Request, folder: Path) -> list[str]:
-    where, command = "spec.workers.template.spec.containers: trainer", request.command
+    where = "spec.workers.template.spec.containers: trainer"
+    command = request.command
     if not folder.is_dir():
         return [f"{where}: workingDir {folder} does not exist"]
     problem = _program_problem(command[0], folder, request.variables.get("PATH", search_path()))
@@ -185,44 +188,44 @@ def _command_problems(request: Request, folder: Path) -> list[str]:
     module, script = _run_by_python(command[1:])
     if module is not None and not _has_module(module, folder):
         return [f"{where}: there is no module {module!r}"]
-    if script is not None and not (folder / script).exists():  # a folder, too, may be run
+    if script is not None and not (folder / script).exists():  # Python can also run a directory.
         return [f"{where}: there is no script {script!r} in {folder}"]
     return []
 
 
 def _run_by_python(arguments: Sequence[str]) -> tuple[str | None, str | None]:
-    """The module or the script that Python is to run; neither where it is given a text."""
+    """Return the (module, script) that Python's arguments select. Both are None for `-c`."""
     rest = list(arguments)
     while rest and rest[0].startswith("-"):
-        if found := PYTHON_OPTION.fullmatch(rest.pop(0)):
-            value = found[2] or (rest.pop(0) if rest else None)
-            if found[1] in "cm":
-                return value if found[1] == "m" else None, None
+        if match := PYTHON_OPTION.fullmatch(rest.pop(0)):
+            value = match[2] or (rest.pop(0) if rest else None)
+            if match[1] in "cm":
+                return value if match[1] == "m" else None, None
     return None, rest[0] if rest else None
 
 
 def _without_secrets(written: str, path: Path) -> TrainingSpec:
-    """The specification as the copy in a run folder has it. Raises SpecError."""
-    manifest.one(written, path)  # what is wrong is told with the file's own lines
+    """Return the spec with secrets masked, as in a run folder's copy of the manifest. Raises SpecError."""
+    manifest.one(written, path)  # Parse the original first, so that errors refer to its own lines.
     return manifest.one(masked(written), path).spec
 
 
 def _program_problem(name: str, folder: Path, path: str) -> str | None:
-    """Why a program is not found, or may not be executed, in the places where the system looks: as `execvpe` does."""
-    places = [folder / name] if "/" in name else [folder / each / name for each in path.split(os.pathsep)]
-    if any(p.is_file() and os.access(p, os.X_OK) for p in places):
+    """Return why a program is missing or not executable, or None. The search follows `execvpe`."""
+    candidates = [folder / name] if "/" in name else [folder / directory / name for directory in path.split(os.pathsep)]
+    if any(p.is_file() and os.access(p, os.X_OK) for p in candidates):
         return None
-    found = next((p for p in places if p.exists()), None)
-    if found is None:
+    existing = next((p for p in candidates if p.exists()), None)
+    if existing is None:
         hint = f" on PATH; for the one in the folder write './{name}'" if (folder / name).is_file() else ""
         return f"there is no program {name!r}{hint}"
-    if found.is_dir():
+    if existing.is_dir():
         return f"{name!r} is a folder"
     return f"{name!r} may not be executed: chmod +x it, or write what runs it before it, as in [sh, {name}]"
 
 
 def _has_module(name: str, folder: Path) -> bool:
-    """Whether `python -m name` would find it, without importing anything."""
+    """Return True if `python -m name` would find the module. Nothing is imported."""
     path: list[str] | None = [str(folder), *sys.path]
     for part in name.split("."):
         spec = PathFinder.find_spec(part, path)
@@ -233,54 +236,58 @@ def _has_module(name: str, folder: Path) -> bool:
 
 
 def _checkpoint_problems(request: Request) -> list[str]:
-    spec, wrong = request.training.spec, []
+    spec = request.training.spec
+    problems = []
     if request.resume is not None and request.replay is not None:
-        wrong.append("--resume: a replay follows a whole run from its beginning; leave out one of the two")
+        problems.append("--resume: a replay follows a whole run from its beginning; leave out one of the two")
     if spec.checkpoint is not None and spec.checkpoint.to is not None:
-        place = finding.place_of(spec.checkpoint.to).inside(request.training.metadata.name)
-        wrong += _place_problems(place, own=request.resume is not None) or _newer_problems(place, request)
-    return wrong
+        location = finding.place_of(spec.checkpoint.to).inside(request.training.metadata.name)
+        problems += _place_problems(location, own=request.resume is not None) or _newer_problems(location, request)
+    return problems
 
 
-def _newer_problems(place: CheckpointPlace, request: Request) -> list[str]:
-    """Why a run that goes on from elsewhere, or from an older checkpoint, cannot save there: it would lose its own."""
+def _newer_problems(location: CheckpointPlace, request: Request) -> list[str]:
+    """Return a problem if the save location has a checkpoint newer than the one to resume from.
+
+    That checkpoint would take precedence over the ones that this run saves.
+    """
     step = request.resumed_step
     if step is None:
         return []
     try:
-        is_newer = any(step_of(it.name) > step for it in place.complete())
-        found = finding.newest(place) if is_newer else None
+        is_newer = any(step_of(checkpoint.name) > step for checkpoint in location.complete())
+        saved = finding.newest(location) if is_newer else None
     except (OSError, PacelineError) as error:
         return [f"spec.checkpoint.to: {error}"]
-    if found is None or found[1].step <= step:
+    if saved is None or saved[1].step <= step:
         return []
     return [
-        f"spec.checkpoint.to: {found[0]} is newer than step {step}, from which --resume goes on, and would be taken in "
+        f"spec.checkpoint.to: {saved[0]} is newer than step {step}, from which --resume goes on, and would be taken in "
         "place of what this run saves: move it away, or choose another folder"
     ]
 
 
-def _place_problems(place: CheckpointPlace, own: bool) -> list[str]:
-    """What keeps a run from saving there; `own`: the checkpoints that are there are its own."""
-    if isinstance(place, Folder):
-        there = next(path for path in (place.path, *place.path.parents) if os.path.exists(path))
-        if not (own or os.path.isdir(there)):
-            return [f"spec.checkpoint.to: {there} is not a folder"]
+def _place_problems(location: CheckpointPlace, own: bool) -> list[str]:
+    """Return the problems that prevent saving to `location`. `own` means that its checkpoints are this run's."""
+    if isinstance(location, Folder):
+        existing = next(path for path in (location.path, *location.path.parents) if os.path.exists(path))
+        if not (own or os.path.isdir(existing)):
+            return [f"spec.checkpoint.to: {existing} is not a folder"]
     try:
-        place.demand_usable()
-        found = () if own else place.complete()
+        location.demand_usable()
+        checkpoints = () if own else location.complete()
     except OSError as error:
-        return [f"spec.checkpoint.to: {place} cannot be read: {error.strerror}"]
+        return [f"spec.checkpoint.to: {location} cannot be read: {error.strerror}"]
     except PacelineError as error:
         return [f"spec.checkpoint.to: {error}"]
-    if found:
+    if checkpoints:
         return [
-            f"spec.checkpoint.to: {place} has checkpoints of another run: go on from them (--resume {place}, or "
+            f"spec.checkpoint.to: {location} has checkpoints of another run: go on from them (--resume {location}, or "
             "spec.checkpoint.resume: Auto), or choose another folder"
         ]
     try:
         if not own:
-            folder_probe.check_writable(place, "paceline")
+            folder_probe.check_writable(location, "paceline")
     except UsageError as error:
         return [str(error)]
     return []
@@ -289,8 +296,8 @@ def _place_problems(place: CheckpointPlace, own: bool) -> list[str]:
 def _replay_problems(request: Request, run: Path) -> list[str]:
     spec = request.training.spec
     if not spec.knobs.order_matters:
-        those = modes.either(lambda it: it.knobs.order_matters)
-        return [f"--replay: only {those} runs need it; the others give the same weights each time"]
+        names = modes.either(lambda mode: mode.knobs.order_matters)
+        return [f"--replay: only {names} runs need it; the others give the same weights each time"]
     if not (run / ARRIVALS).is_file() or not (run / MANIFEST).is_file():
         return [f"--replay {run}: is not the folder of a run (it has no {ARRIVALS} or no {MANIFEST})"]
     recorded = manifest.decoded(bounded_reading.whole(run, MANIFEST, manifest.MOST_BYTES) or b"", run / MANIFEST)
@@ -302,9 +309,9 @@ def _replay_problems(request: Request, run: Path) -> list[str]:
     if result.resumed_from is not None:
         return [f"--replay {run}: went on from {result.resumed_from}, so its order is not that of a whole run"]
     try:
-        begins_at = next((entry.version for entry in read_arrivals(run / ARRIVALS, FIRST_ENTRIES)), 0)
+        first_version = next((entry.version for entry in read_arrivals(run / ARRIVALS, FIRST_ENTRIES)), 0)
     except ReplayError as error:
         return [f"--replay {run}: {error}"]
-    if begins_at:
+    if first_version:
         return [f"--replay {run}: began anew from a checkpoint, so its order is not that of a whole run"]
     return []

@@ -1,4 +1,4 @@
-"""One process of the run: started in a session of its own, its output kept and shown line by line."""
+"""One process of a local run. It runs in its own session, and its output is logged and displayed line by line."""
 
 import os
 import re
@@ -19,40 +19,43 @@ from paceline.local.output.output_lines import UNENDED_SECONDS, OutputLines
 from paceline.stopped_processes import behind_shells
 from paceline_core.errors import SpecError
 
-TAIL_LINES, TAIL_BYTES = 15, 256 << 10  # of a log that may have gigabytes
-SIGNALLED = 128  # a shell's exit code beyond it: what it ran was ended by a signal
-CHUNK = 64 << 10  # bytes that are read at once
-# What Python writes of a script that it cannot read, without a traceback: place, line, mark, and the error at the end.
+TAIL_LINES = 15
+TAIL_BYTES = 256 << 10  # Only the tail is read, because a log can be gigabytes long.
+SIGNALLED = 128  # A shell exits with this plus the number of the signal that killed its command.
+CHUNK = 64 << 10  # Bytes per read.
+# Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
 ShowLine = Callable[[str, str], None]
 
 
 @dataclass(frozen=True)
 class Start:
-    """How to start a replica."""
+    """The parameters for starting one replica's process."""
 
     name: str
     command: Sequence[str]
     environment: Mapping[str, str]
-    folder: Path  # to run in
+    folder: Path  # The working directory.
     log: Path
-    failure: Path  # where the process says why it died
+    failure: Path  # The file to which the process writes its termination message.
     descriptors: tuple[int, ...]
-    umask: int = -1  # that it begins with; -1: the runner's
-    appends: bool = False  # to the log of the process in whose place it is started
+    umask: int = -1  # -1 inherits the runner's umask.
+    appends: bool = False  # Append to the log of the process that this one replaces.
 
 
 class Replica:
-    """A running process. `ended` is when it was seen to have ended (time.monotonic).
+    """A started process. `ended` is the time.monotonic() at which its exit was first observed.
 
-    Raises SpecError when the system does not start it.
+    The constructor raises SpecError if the process cannot be started.
     """
 
     def __init__(self, start: Start, show: ShowLine) -> None:
-        self.name, self._start, self._show = start.name, start, show
+        self.name = start.name
+        self._start = start
+        self._show = show
         self.ended: float | None = None
         self.stopped_by_us = False
-        self.needs_nothing = False  # however it ended, or will: another need not be started in its place
+        self.needs_nothing = False  # If set, the process needs no replacement, however it exits.
         self._why_killed = ""
         self.log_problem: Exception | None = None
         self._shows = True
@@ -63,68 +66,70 @@ class Replica:
 
     @property
     def is_worker(self) -> bool:
-        """Whether it runs the user's script."""
+        """Return True if this process runs the user's script."""
         return self.name.startswith("worker-")
 
     @property
     def ordinal(self) -> int:
-        """Its number among its kind."""
+        """Return this replica's index within its role."""
         return int(self.name.rpartition("-")[2])
 
     def code(self) -> int | None:
-        """Its exit code (negative: the signal that ended it), or None while it runs; 0 once it `was_done`."""
+        """Return the exit code (negative for a signal), or None while running. After `was_done`, any exit gives 0."""
         code = self.process.poll()
         if code is not None and self.ended is None:
             self.ended = time.monotonic()
         return 0 if code and self.needs_nothing else code
 
     def was_done(self, needless: bool = False) -> str:
-        """It ended, or is ended, but what it was there for had come to its end before; gives the words for it."""
-        how, scripts = self._how_it_ended(), "its script had" if self.is_worker else "all scripts had"
+        """Mark the process's exit as harmless, because its work is complete. Return a message that says so."""
+        how = self._how_it_ended()
+        scripts = "its script had" if self.is_worker else "all scripts had"
         after = f", after {scripts} come to {'its' if self.is_worker else 'their'} end: nothing is lost"
         self.needs_nothing = True
         return f"{self.name} {how}{'' if needless else after}"
 
     def signal(self, number: int, alone: bool = False) -> None:
-        """Send a signal to the process and those it started, or `alone` to it, or to what it waits for as a shell."""
+        """Send a signal to the process group. With `alone`, signal only the process or, for a shell, its command."""
         self.stopped_by_us = self.stopped_by_us or self.code() is None
         self._send((lambda pid, number: os.kill(behind_shells(pid), number)) if alone else os.killpg, number)
 
     def kill(self, why: str) -> None:
-        """End the process and those it started, so that the run goes on as if another had done it."""
+        """Kill the process group. The run handles this like a kill from outside, and reports `why` as the reason."""
         if self.code() is None:
             self._why_killed = why
             self._send(os.killpg, signal.SIGKILL)
 
     def drain(self, seconds: float) -> None:
-        """Wait for the rest of its output."""
+        """Wait up to `seconds` for the remaining output to be read."""
         self._reader.join(seconds)
 
     def failure(self) -> dict[str, Any]:
-        """Why it died: kind, message, traceback, victim."""
-        told = failure.read(self._start.failure)
-        if told is None:
+        """Return the process's failure record, with the keys kind, message, traceback and victim."""
+        record = failure.read(self._start.failure)
+        if record is None:
             output = self._last_output()
-            is_told = output.startswith("Traceback ") or UNREADABLE.search(output) is not None
+            has_traceback = output.startswith("Traceback ") or UNREADABLE.search(output) is not None
             code = self.code() or 0
-            raised = is_told and (code == 1 or code > SIGNALLED)  # else it was caught, or is of a process of its own
+            # With any other exit code, the exception was caught or came from a child process.
+            raised = has_traceback and (code == 1 or code > SIGNALLED)
             last = output.rpartition("\n")[2] if raised else ""
-            aborted = self.code() in (-signal.SIGABRT, SIGNALLED + signal.SIGABRT)  # as NCCL does when another is lost
-            told = {"kind": "", "message": last or self._how_it_ended(), "traceback": output, "victim": aborted}
-        hint = shadowed_modules.hint(told["message"], self._start.folder, self._start.command)
-        return {**told, "message": told["message"] + (f"; {hint}" if hint else "")}
+            aborted = self.code() in (-signal.SIGABRT, SIGNALLED + signal.SIGABRT)  # NCCL aborts on a lost peer.
+            record = {"kind": "", "message": last or self._how_it_ended(), "traceback": output, "victim": aborted}
+        hint = shadowed_modules.hint(record["message"], self._start.folder, self._start.command)
+        return {**record, "message": record["message"] + (f"; {hint}" if hint else "")}
 
-    def _send(self, how: Callable[[int, int], None], number: int) -> None:
+    def _send(self, send: Callable[[int, int], None], number: int) -> None:
         try:
-            how(self.process.pid, number)
+            send(self.process.pid, number)
         except (ProcessLookupError, PermissionError):
-            pass  # it has ended
+            pass  # The process has exited.
 
     def _how_it_ended(self) -> str:
         if self._why_killed:
             return self._why_killed
         code = self.code() or 0
-        if code == SIGNALLED + signal.SIGTERM:  # it has saved a checkpoint before
+        if code == SIGNALLED + signal.SIGTERM:  # It handled SIGTERM by saving a checkpoint before exiting.
             code = -signal.SIGTERM
         if code >= 0:
             return f"exited with code {code}"
@@ -132,7 +137,7 @@ class Replica:
         return text + (" (out of memory?)" if -code == signal.SIGKILL else "")
 
     def _last_output(self) -> str:
-        """The last traceback in its output, or else the last lines."""
+        """Return the last traceback in the log, or else the last lines."""
         try:
             with self._start.log.open("rb") as log:
                 log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
@@ -147,14 +152,15 @@ class Replica:
         try:
             self._pass_on(self.process.stdout.fileno())
             self._log.close()
-        except (OSError, ValueError) as error:  # the run ends because of it
+        except (OSError, ValueError) as error:  # The monitor fails the run for this.
             self.log_problem = self.log_problem or error
         finally:
-            self.process.stdout.close()  # a process that nobody reads would wait for ever
+            self.process.stdout.close()  # Otherwise the process would block forever on a full pipe.
 
     def _pass_on(self, descriptor: int) -> None:
-        """Keep the bytes as they come, and show the lines that they make."""
-        poll, lines = select.poll(), OutputLines(time.monotonic())
+        """Log the output as it arrives, and display it line by line."""
+        poll = select.poll()
+        lines = OutputLines(time.monotonic())
         poll.register(descriptor, select.POLLIN)
         while True:
             data = b""
@@ -167,7 +173,7 @@ class Replica:
         self._show_lines(lines.end())
 
     def _show_lines(self, lines: list[str]) -> None:
-        """Whatever is wrong with showing, the output has to be read: the process would wait for ever."""
+        """Display lines. An error only disables the display, because the process blocks if its output is not read."""
         try:
             for line in lines if self._shows else ():
                 self._show(self.name, line)
@@ -181,7 +187,7 @@ class Replica:
         try:
             self._log.write(data)
         except OSError as error:
-            self.log_problem = error  # the run ends because of it, but the output is still read
+            self.log_problem = error  # The monitor fails the run for this, but reading must continue.
 
 
 def _process(start: Start) -> subprocess.Popen[bytes]:
@@ -197,5 +203,5 @@ def _process(start: Start) -> subprocess.Popen[bytes]:
             umask=start.umask,
             start_new_session=True,
         )
-    except OSError as error:  # it is no program, or its first line names none
+    except OSError as error:  # The file is not a program, or its shebang line names none.
         raise SpecError([f"{start.command[0]!r} cannot be run: {error.strerror}"]) from error

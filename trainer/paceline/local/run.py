@@ -1,6 +1,6 @@
-"""`paceline run`: prepare the folder, start the processes, and follow them to the end, as often as they begin anew.
+"""`paceline run`: prepare the run folder, start the processes and monitor them to the end, across restarts.
 
-The processes of a run that were killed are started again (paceline/local/restarts.py).
+The restart policy for killed processes is in paceline/local/restarts.py.
 """
 
 import secrets
@@ -26,20 +26,22 @@ BAD_INPUT = 2
 
 
 def run(request: Request, display: Display) -> int:
-    """Run a training; gives the exit code. Raises SpecError when it cannot begin."""
+    """Run a training and return the exit code. Raises SpecError if it cannot start."""
     check(request)
     _make_folder(request)
     with private_writing.owner_only() as umask:
         try:
             return _run(request, display, umask)
-        except SpecError:  # as for a port that is taken: nothing has begun
+        except SpecError:  # Nothing has started, for example because a port is in use.
             shutil.rmtree(request.folder / LOGS, ignore_errors=True)
             (request.folder / MANIFEST).unlink(missing_ok=True)
             raise
 
 
 def _run(request: Request, display: Display, umask: int) -> int:
-    history, processes, own_path = RunHistory(request), RunProcesses(request, umask), secrets.token_urlsafe(12)
+    history = RunHistory(request)
+    processes = RunProcesses(request, umask)
+    own_path = secrets.token_urlsafe(12)
     display.start(_info(request, processes, own_path))
     ignored = cluster_only(request)
     if ignored:
@@ -52,11 +54,12 @@ def _run(request: Request, display: Display, umask: int) -> int:
             try:
                 patiently(
                     partial(_write_endpoints, history.request, processes, own_path),
-                    is_over=lambda: not history.restarts or interrupts.once(),  # what never began has nothing to lose
+                    # Wait for disk space only after a restart, when there is progress to lose.
+                    is_over=lambda: not history.restarts or interrupts.once(),
                 )
                 processes.start(display.line)
                 monitor.until_end()
-            except (SpecError, OSError) as error:  # found out by trying
+            except (SpecError, OSError) as error:  # Problems that the preflight checks cannot detect.
                 if isinstance(error, SpecError) and not history.restarts:
                     display.failure(own_failure("paceline", str(error)))
                     return BAD_INPUT
@@ -85,7 +88,8 @@ def _make_folder(request: Request) -> None:
 
 
 def _info(request: Request, processes: RunProcesses, own_path: str) -> dict[str, Any]:
-    spec, metrics = request.training.spec, processes.metrics()
+    spec = request.training.spec
+    metrics = processes.metrics()
     servers = f"{spec.server.replicas} servers" if spec.server.replicas > 1 else "1 server"
     if spec.ring:
         servers = "1 coordinator"
@@ -103,13 +107,11 @@ def _info(request: Request, processes: RunProcesses, own_path: str) -> dict[str,
 
 
 def _watch(processes: RunProcesses, own_path: str) -> str:
-    """Where a browser shows the run, with its logs: a path that others on this machine cannot guess."""
+    """Return the URL of the live page. It includes logs, so other users of this machine must not guess its path."""
     return f"{processes.status_url.removesuffix('status')}{own_path}/"
 
 
 def _write_endpoints(request: Request, processes: RunProcesses, own_path: str) -> None:
-    """Where to ask the processes, for who looks at the run while it goes on."""
-    endpoints = {
-        "watch": _watch(processes, own_path), "status": processes.status_url, "metrics": processes.metrics()
-    }  # fmt: skip
+    """Write the processes' addresses to endpoints.json, for tools that inspect the running training."""
+    endpoints = {"watch": _watch(processes, own_path), "status": processes.status_url, "metrics": processes.metrics()}
     (request.folder / ENDPOINTS).write_text(json_text.dumps(endpoints, indent=1) + "\n")

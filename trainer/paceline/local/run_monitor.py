@@ -1,4 +1,4 @@
-"""Follows the processes of one attempt of a run to their end, and writes down what came of it."""
+"""Monitor the processes of one attempt of a run until they exit, and record the result."""
 
 import json
 import os
@@ -25,10 +25,12 @@ from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, Sto
 
 TICK_SECONDS = 0.1
 POLL_SECONDS = 0.5
-STATUS_SECONDS = 5.0  # for server 0 to say whether a worker can be replaced alone
-FIRST_STATUS_SECONDS = 60.0  # from the beginning, while it begins itself
-# after the last worker, for servers to end; longer if workers had come to them, for then they have weights to write
-UNJOINED_SECONDS, SAVING_SECONDS = 60.0, 3600.0
+STATUS_SECONDS = 5.0  # Timeout for server 0 to report whether a worker can be replaced individually.
+FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, measured from its start.
+# Timeouts for the servers to exit after the last worker. The longer one applies if all workers joined, because the
+# servers then have weights to write.
+UNJOINED_SECONDS = 60.0
+SAVING_SECONDS = 3600.0
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 NEVER_JOINED = "ended without ever calling paceline.distribute(): add the call to the script"
 NOT_TOLD = (
@@ -38,32 +40,37 @@ NOT_TOLD = (
 
 
 class RunMonitor:
-    """Follows one attempt of a run: polls its status, notices failures, interruptions and limits."""
+    """The monitor of one attempt. It polls the status and detects failures, interrupts and exceeded limits."""
 
     def __init__(self, history: RunHistory, processes: RunProcesses, display: Display, interrupts: Interrupts) -> None:
-        self._history, self._request = history, history.request
-        self._processes, self._display, self._interrupts = processes, display, interrupts
+        self._history = history
+        self._request = history.request
+        self._processes = processes
+        self._display = display
+        self._interrupts = interrupts
         self._status: dict[str, Any] | None = None
-        self._began = time.monotonic()  # it, or a coordinator in a lost one's place
-        self._polled = 0.0  # when the request for the last status was sent
+        self._began = time.monotonic()  # Start of the attempt, or of the latest replacement coordinator.
+        self._polled = 0.0  # When the request for the latest status was sent.
         self._over = threading.Event()
         self._failure: dict[str, Any] | None = None
-        self._not_finite: str | None = None  # a tensor of the weights
-        self._not_renewed: str | None = None  # why the certificates are not
-        self._said = ""  # why progress could not be shown
-        self._stopped, self._told = StoppedProcesses(self._request.timeouts.stopped), set[int]()
+        self._not_finite: str | None = None  # The name of a non-finite weight tensor.
+        self._not_renewed: str | None = None  # The latest certificate renewal error.
+        self._said = ""  # The latest error from displaying progress.
+        self._stopped = StoppedProcesses(self._request.timeouts.stopped)
+        self._told = set[int]()
 
     def until_end(self) -> None:
-        """Return when every process has ended or has been told to."""
+        """Block until every process has exited or has been stopped."""
         poller = threading.Thread(target=self._poll, name="status", daemon=True)
         poller.start()
         try:
             while not self._interrupts.count:
-                over = self._have_ended()  # asked before: who ends during the look below has not been looked at
+                # Check this first, because `_failed` may miss a process that exits while it runs.
+                over = self._have_ended()
                 if self._failed() or (over and self._have_ended()):
                     break
                 self._renew_certificates()
-                if self._status is None:  # said here, since a question to a process that begins takes seconds
+                if self._status is None:  # The poller cannot do this: a request to a starting process takes seconds.
                     self._display.waits()
                 time.sleep(TICK_SECONDS)
             if any(r.code() is None for r in self._processes.replicas):
@@ -82,21 +89,21 @@ class RunMonitor:
         self._not_renewed = problem
 
     def _stop(self) -> None:
-        """End the processes; of an interrupted run that saves, after a checkpoint."""
+        """Stop the processes. An interrupted run with checkpointing saves a checkpoint first."""
         saves = self._request.training.spec.checkpoint is not None
         if saves and self._interrupts.count:
             self._display.note("saving a checkpoint after the next update, before ending; Ctrl-C again ends at once")
         self._processes.stop(self._interrupts, saves)
 
     def begin_anew(self) -> bool:
-        """Whether another attempt is to be made; then it is prepared."""
+        """Prepare a full restart and return True, or return False if there will be no further attempt."""
         if self._interrupts.count or not self._history.goes_on(self._failure):
             return False
         assert self._failure is not None, "nothing else is a reason"
         try:
             with slow_work.told("reading the checkpoints", self._display.note):
-                said = self._history.begin_anew(self._failure, self._last_status(), self._interrupts.once)
-            self._display.note(said)
+                message = self._history.begin_anew(self._failure, self._last_status(), self._interrupts.once)
+            self._display.note(message)
         except OSError as error:
             self._failure = own_failure("paceline", f"{self._request.folder} cannot be written: {error}")
         except CheckpointDamaged as error:
@@ -110,34 +117,37 @@ class RunMonitor:
         return False
 
     def fail(self, message: str) -> None:
-        """The run cannot begin anew."""
+        """Record a failure that rules out a restart."""
         self._failure = own_failure("paceline", message)
 
     def conclude(self) -> int:
-        """Write result.json, show the end, and give the exit code."""
+        """Write result.json, display the result and return the exit code."""
         status = self._last_status()
         if status:
             self._show_progress(status)
-        result, weights = self._outcome(), None
+        result = self._outcome()
+        weights = None
         if result != "Failed":
             try:
                 with slow_work.told("the servers' parts of the weights are put into one file", self._display.note):
                     weights, self._not_finite = patiently(
                         partial(_weights, self._request.folder), self._interrupts.once
                     )
-            except (OSError, ValueError) as error:  # the latter: a server has not written its part
+            except (OSError, ValueError) as error:  # ValueError means that a server has not written its shard.
                 why = f"the weights were not written: {error}"
                 if result == "Interrupted":
                     self._display.note(why)
                 else:
-                    result, self._failure = "Failed", own_failure("paceline", why)
-        if result == "Interrupted" and (how := self._history.how_to_go_on()):
-            self._display.note(how)
+                    result = "Failed"
+                    self._failure = own_failure("paceline", why)
+        if result == "Interrupted" and (resume_hint := self._history.how_to_go_on()):
+            self._display.note(resume_hint)
         if self._failure and result == "Failed":
             self._display.failure(self._failure)
         summary = self._summary(result, status or {}, weights)
         try:
-            text, path = json_text.dumps(summary, indent=1) + "\n", self._request.folder / "result.json"
+            text = json_text.dumps(summary, indent=1) + "\n"
+            path = self._request.folder / "result.json"
             patiently(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
         except OSError as error:
             summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
@@ -151,23 +161,24 @@ class RunMonitor:
         return "Failed" if self._failure else "Succeeded"
 
     def _failed(self) -> bool:
-        """Whether something went wrong that ends this attempt; remembers what."""
+        """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
         self._end_stopped()
-        replicas, kills = self._processes.replicas, self._history.kills
+        replicas = self._processes.replicas
+        kills = self._history.kills
         for name in kills.due():
-            asked = next(it for it in replicas if it.name == name)
-            asked.kill("was killed, as --kill asks")
-            for other in self._history.together(asked, replicas):
+            target = next(candidate for candidate in replicas if candidate.name == name)
+            target.kill("was killed, as --kill asks")
+            for other in self._history.together(target, replicas):
                 kills.with_it(name, other.name)
         for replica in replicas:
             if replica.is_worker and self._is_needless(replica):
                 replica.kill("is not needed any more, because the others have ended the training")
                 self._display.note(replica.was_done(needless=True))
-        # who ends from here on is looked at the next time
-        ended = [it for it in replicas if it.code() and not kills.keeps_away(it.name)]
+        # A process that exits after this point is handled on the next call.
+        ended = [candidate for candidate in replicas if candidate.code() and not kills.keeps_away(candidate.name)]
         for replica in ended:
             if replica not in replicas:
-                continue  # it was replaced with another of its learner
+                continue  # It was already replaced along with another member of its learner.
             if killed(replica) and self._was_done(replica):
                 self._display.note(replica.was_done())
             if self._history.coordinator_returns(replica, replicas):
@@ -175,11 +186,13 @@ class RunMonitor:
             elif self._history.goes_on_alone(replica, replicas, self._ask_status):
                 lost = self._history.together(replica, replicas)
                 self._display.note(self._history.replaced(lost[0]))
-                for each in lost:
-                    self._processes.start_again(each, self._display.line)
-        if self._failure is None and any(self._history.coordinator_returns(it, replicas) for it in replicas):
-            return False  # it was lost meanwhile: it is started first, because it is asked about lost workers
-        is_crash = any(it.code() for it in ended if it in replicas)
+                for member in lost:
+                    self._processes.start_again(member, self._display.line)
+        if self._failure is None and any(
+            self._history.coordinator_returns(candidate, replicas) for candidate in replicas
+        ):
+            return False  # Restart the just-lost coordinator first, because it is queried about lost workers.
+        is_crash = any(candidate.code() for candidate in ended if candidate in replicas)
         self._failure = self._failure or (self._crash() if is_crash else None) or self._broken_rule()
         return self._failure is not None
 
@@ -189,30 +202,33 @@ class RunMonitor:
         self._began = time.monotonic()
         try:
             self._processes.start_again(replica, self._display.line)
-        except SpecError as error:  # another process has taken its port
+        except SpecError as error:  # Another process has taken the coordinator's port.
             self._failure = own_failure(replica.name, str(error)) | {"restart": True}
 
     def _was_done(self, replica: Replica) -> bool:
         if not replica.is_worker:
             return self._request.training.spec.ring and self._workers_ended_well()
         status = self._ask_status() or self._last_status() or {"workers": ()}
-        return any(it["worker"] == replica.ordinal and it.get("done") for it in status["workers"])
+        return any(worker["worker"] == replica.ordinal and worker.get("done") for worker in status["workers"])
 
     def _is_needless(self, replica: Replica) -> bool:
-        """Whether it was started in a lost worker's place, and the others came to the end of the training meanwhile."""
-        servers = [it.code() for it in self._processes.replicas if not it.is_worker]
+        """Return True if this is a replacement, or is due for one, but the others have already finished training."""
+        servers = [other.code() for other in self._processes.replicas if not other.is_worker]
         replaces = self._history.has_replaced(replica) or is_to_be_replaced(replica)
         if any(code != 0 for code in servers) or not replaces:
             return False
         workers = (self._last_status() or {}).get("workers", ())
-        done = any(it["worker"] == replica.ordinal and it["done"] and it["state"] != "finished" for it in workers)
+        done = any(
+            worker["worker"] == replica.ordinal and worker["done"] and worker["state"] != "finished"
+            for worker in workers
+        )
         return done and not replica.needs_nothing and replica.code() != 0
 
     def _workers_ended_well(self) -> bool:
-        return all(it.code() == 0 for it in self._processes.replicas if it.is_worker)
+        return all(replica.code() == 0 for replica in self._processes.replicas if replica.is_worker)
 
     def _end_stopped(self) -> None:
-        """What was stopped (SIGSTOP), and stays so, is ended where the run can go on without it."""
+        """Kill processes that stay stopped (SIGSTOP) if the run can recover from that; otherwise warn once."""
         replicas = {r.process.pid: r for r in self._processes.replicas if r.code() is None}
         for group, pid in self._stopped.overdue(replicas, time.monotonic()).items():
             replica = replicas[group]
@@ -251,7 +267,10 @@ class RunMonitor:
         return self._servers_linger()
 
     def _failure_on_its_way(self) -> dict[str, Any] | None:
-        """The failure of another process, if one ends with it: a server answers others for some seconds before that."""
+        """Wait for another process to fail, and return that failure.
+
+        A failed server keeps answering requests for a few seconds before it exits.
+        """
         limit = time.monotonic() + self._request.timeouts.refusal + self._request.timeouts.settle
         replicas = self._processes.replicas
         while time.monotonic() < limit and not self._interrupts.count and not any(r.code() for r in replicas):
@@ -259,14 +278,14 @@ class RunMonitor:
         return self._crash()
 
     def _ended_in_silence(self) -> dict[str, Any] | None:
-        """A worker that has ended well, but was not done in what was asked for after its end."""
+        """Return a failure if a worker exited with code 0, but a later status does not show it as finished."""
         for replica in self._processes.replicas:
             if not replica.is_worker or replica.code() != 0 or replica.ended is None or self._status is None:
                 continue
             states = {w["worker"]: w["state"] for w in self._status["workers"]}
             state = states[replica.ordinal] if replica.ended < self._polled else "finished"
             if state == "waiting" and self._processes.in_place:
-                continue  # it had told the coordinator before
+                continue  # It reported to the previous coordinator.
             if state != "finished":
                 return own_failure(replica.name, NEVER_JOINED if state == "waiting" else NOT_TOLD)
         return None
@@ -285,46 +304,52 @@ class RunMonitor:
         return None
 
     def _nobody_came_back(self) -> bool:
-        """Whether all workers had told a lost coordinator of their end; the one in its place is ended, unheard."""
+        """Kill the replacement coordinator and return True if no worker has connected to it.
+
+        In that case, all workers had already reported their exit to the lost coordinator.
+        """
         status = self._ask_status()
-        unheard = status is not None and len(status["missing"]) == len(status["workers"])
-        for replica in self._processes.replicas if unheard else ():
+        all_missing = status is not None and len(status["missing"]) == len(status["workers"])
+        for replica in self._processes.replicas if all_missing else ():
             if not replica.is_worker:
                 replica.signal(signal.SIGKILL)
-        return unheard
+        return all_missing
 
     def _poll(self) -> None:
         machine = MachineLog(self._request.folder)
         while not self._over.wait(POLL_SECONDS):
-            asked = time.monotonic()
-            machine.sample({it.name: it.process.pid for it in self._processes.replicas if it.ended is None})
+            requested_at = time.monotonic()
+            machine.sample(
+                {replica.name: replica.process.pid for replica in self._processes.replicas if replica.ended is None}
+            )
             try:
                 status = local_process.get(self._processes.status_url)
             except local_process.NoAnswer:
-                continue  # not there yet, or gone already
+                continue  # The server has not started yet or has already exited.
             if self._processes.in_place and len(status["missing"]) == len(status["workers"]):
-                continue  # workers come back soon, or had ended before
-            self._status, self._polled = status, asked
+                continue  # The workers will reconnect soon or have already exited.
+            self._status = status
+            self._polled = requested_at
             if status["version"]:
                 self._history.kills.updated()
             self._show_progress(status)
 
     def _ask_status(self) -> dict[str, Any] | None:
-        """What server 0 says now; None when a server has ended, or it does not answer for some seconds."""
+        """Fetch server 0's current status. Return None if a server has exited or the request times out."""
         servers = [r for r in self._processes.replicas if not r.is_worker]
         limit = time.monotonic() + STATUS_SECONDS
         if self._polled < self._began:
             limit = max(limit, self._began + FIRST_STATUS_SECONDS)
         while time.monotonic() < limit and not self._interrupts.count and all(r.code() is None for r in servers):
             try:
-                found: dict[str, Any] = local_process.get(self._processes.status_url)
-                return found
+                status: dict[str, Any] = local_process.get(self._processes.status_url)
+                return status
             except local_process.NoAnswer:
                 time.sleep(TICK_SECONDS)
         return None
 
     def _show_progress(self, status: dict[str, Any]) -> None:
-        """Whatever is wrong with showing: the run goes on, and its end is still seen."""
+        """Display progress. A display error must not stop the run or its monitoring."""
         try:
             self._display.progress(status)
         except Exception as error:
@@ -333,17 +358,18 @@ class RunMonitor:
                 self._display.note(f"the progress cannot be shown: {error!r}")
 
     def _last_status(self) -> dict[str, Any] | None:
-        """What server 0 wrote at its end, or else what it last told."""
+        """Return the status that server 0 wrote on exit, or else the last one polled."""
         try:
-            found: dict[str, Any] = json.loads((self._request.folder / "status.json").read_text())
+            status: dict[str, Any] = json.loads((self._request.folder / "status.json").read_text())
         except (OSError, ValueError):
             return self._status
-        return found
+        return status
 
     def _summary(self, result: str, status: dict[str, Any], weights: str | None) -> dict[str, Any]:
-        request, resumed = self._request, self._history.first_request.resume
+        request = self._request
+        resumed = self._history.first_request.resume
         workers = status.get("workers", [])
-        if result == "Succeeded":  # what a coordinator that was lost at the end has last told may be older
+        if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
             workers = [{**worker, "state": "finished"} for worker in workers]
         return {
             "result": result,
@@ -373,10 +399,10 @@ class RunMonitor:
 
 
 def _weights(folder: Path) -> tuple[str | None, str | None]:
-    """The weights' SHA-256 and, if there is one, the first tensor that is not finite."""
+    """Merge the weights. Return their SHA-256 and the name of the first non-finite tensor, if any."""
     if not (folder / "signature.json").exists() and not (folder / "weights.safetensors").exists():
         return None, None
-    from paceline.merged_weights import merge  # late: it needs numpy
+    from paceline.merged_weights import merge  # Imported late, because it needs NumPy.
 
     return merge(folder)
 

@@ -1,4 +1,4 @@
-"""All processes of a run: started together, ended in order, and never left behind."""
+"""Start a run's processes together, stop them in order, and make sure that none outlives the run."""
 
 import fcntl
 import os
@@ -27,51 +27,54 @@ from paceline_core.errors import BatchNeeded, SpecError
 from paceline_core.launch import SUPERVISOR, Launch, Role, replicas
 from paceline_core.spec import Transport
 
-Ports = Mapping[tuple[str, str], int]  # by what the socket is for, and whose it is
-LISTEN, METRICS = "port", "metrics-port"  # what a socket is for, as the options name it
+Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
+LISTEN, METRICS = "port", "metrics-port"  # Socket purposes, named after their command-line options.
 ELSEWHERE = "name a folder that has room in the variable TMPDIR"
 
 
 class RunProcesses:
-    """The processes of one attempt of a run, their sockets, their credentials and their watchdog.
+    """The processes of one attempt of a run, with their sockets, credentials and watchdog.
 
-    `before` are the ports of the attempt before, to be used again: for metrics, and to be called at. For a disk that is
-    full they wait, unless that `is_over`.
+    `before` holds the previous attempt's listening and metrics ports, which are reused. Writes are retried on a full
+    disk unless `is_over` returns True.
     """
 
     def __init__(
         self, request: Request, umask: int, before: Ports | None = None, is_over: Callable[[], bool] = lambda: True
     ) -> None:
         self._is_over = is_over
-        self._umask = umask  # of the user's scripts; what the servers write is for the user alone
-        self.request, self.spec = request, request.training.spec
-        self.training_id, self.began = secrets.token_hex(16), time.time()
+        self._umask = umask  # For the user's script only; the servers' files are private to the user.
+        self.request = request
+        self.spec = request.training.spec
+        self.training_id = secrets.token_hex(16)
+        self.began = time.time()
         self.replicas: list[Replica] = []
         self._members = replicas(self.spec)
         self._listeners: dict[str, socket.socket] = {}
         self._metrics: dict[str, socket.socket] = {}
         self._watchdog: subprocess.Popen[str] | None = None
-        self._incarnations: Counter[str] = Counter()  # of those that were started again
+        self._incarnations: Counter[str] = Counter()  # Restarts per replica.
         self._gpus = gpus(os.environ | request.variables)
         self._bind(before or {})
         self.ports = {(kind, name): socket_.getsockname()[1] for kind, name, socket_ in self._sockets()}
         role, first = self._members[0]
-        self.addresses = {name: ports.address(s) for name, s in self._metrics.items()}  # of each process's metrics
-        self.status_url = f"http://{self.addresses[f'{role}-{first}']}/status"  # tells how far the training is
+        self.addresses = {name: ports.address(s) for name, s in self._metrics.items()}  # Metrics addresses.
+        self.status_url = f"http://{self.addresses[f'{role}-{first}']}/status"  # Reports the training's progress.
         self._private = _private_folder(is_over)
         self._kept = _keep(self._private)
-        name, secure = request.training.metadata.name, self.spec.security.transport is Transport.TLS
+        name = request.training.metadata.name
+        secure = self.spec.security.transport is Transport.TLS
         self._certificates = RunCertificates(self._private, name, self._listeners, self.spec) if secure else None
 
     @property
     def in_place(self) -> bool:
-        """Whether a coordinator has taken the place of a lost one."""
+        """Return True if the coordinator is a replacement for a lost one."""
         return any(
             self._incarnations[f"{role}-{ordinal}"] for role, ordinal in self._members if role is not Role.WORKER
         )
 
     def metrics(self) -> dict[str, str]:
-        """Where each process serves its metrics."""
+        """Return each process's metrics URL."""
         return {name: f"http://{address}/metrics" for name, address in self.addresses.items()}
 
     def start(self, show: ShowLine) -> None:
@@ -84,15 +87,15 @@ class RunProcesses:
             self.replicas.append(replica)
             self._tell_watchdog(str(replica.process.pid))
         for _, _, listener in self._sockets():
-            listener.close()  # the children have them
+            listener.close()  # The children have inherited them.
 
     def start_again(self, replica: Replica, show: ShowLine) -> None:
-        """Start another process in the place of a worker or a coordinator that was killed.
+        """Start a replacement for a killed worker or coordinator.
 
-        Raises SpecError when a coordinator's port is taken by now: workers know no other.
+        Raises SpecError if the coordinator's port is now taken, because the workers know only that port.
         """
-        watchdog.end_group(replica.process.pid)  # what it started
-        self._tell_watchdog(f"-{replica.process.pid}")  # its number may be another's soon
+        watchdog.end_group(replica.process.pid)  # Kill any children that it left behind.
+        self._tell_watchdog(f"-{replica.process.pid}")  # Its PID may be reused soon.
         replica.drain(1)
         name = replica.name
         if replica.failure()["kind"] == BatchNeeded.__name__:
@@ -100,70 +103,70 @@ class RunProcesses:
         (self._private / f"{name}.json").unlink(missing_ok=True)
         self._incarnations[name] += 1
         if name in self._listeners:
-            (self.request.folder / "status.json").unlink(missing_ok=True)  # of one that was told to end
+            (self.request.folder / "status.json").unlink(missing_ok=True)  # Left by a coordinator that got SIGTERM.
             self._listeners[name] = ports.bind(self.ports[LISTEN, name], "--port")
         self._metrics[name] = ports.bind_again(self.ports[METRICS, name])
         role = Role.WORKER if replica.is_worker else Role.COORDINATOR
         plan = replace(self._plan(role, replica.ordinal, self._threads), appends=True)
-        self.replicas[self.replicas.index(replica)] = again = Replica(plan, show)
-        self._tell_watchdog(str(again.process.pid))
+        self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show)
+        self._tell_watchdog(str(replacement.process.pid))
         for listener in (self._metrics[name], self._listeners.get(name)):
             if listener is not None:
                 listener.close()
 
     def renew_certificates(self) -> str | None:
-        """Renew the certificates where it is time for it; gives what is wrong with that."""
+        """Renew the certificates if that is due. Return an error message on failure."""
         return self._certificates.renew() if self._certificates else None
 
     def stop(self, interrupts: "Interrupts", saves: bool = False) -> None:
-        """End every process: workers first, then servers, which write what they have; at once after a second Ctrl-C.
+        """Stop the workers and then the servers, which write their state. A second Ctrl-C kills them immediately.
 
-        Workers of a run that `saves` are told alone: the processes of their DataLoaders have to go on until a
-        checkpoint is whole, for which a run waits that was interrupted, or whose time is over. Servers may need time to
-        write large weights, and those that hold each other's shards to save what a lost one held.
+        With `saves`, SIGTERM goes only to the main processes, because DataLoader workers must keep running until the
+        checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers may
+        need time to write large weights, or to save a lost server's shard that they replicate.
         """
         can_save = interrupts.count or not any(r.code() for r in self.replicas)
-        longest = self._grace if saves and can_save else self.request.timeouts.worker_exit
-        servers = max(self.request.timeouts.server_exit, self._grace)
-        for chosen, limit in ((True, longest), (False, servers)):
-            group = [r for r in self.replicas if r.is_worker is chosen and r.code() is None]
+        worker_timeout = self._grace if saves and can_save else self.request.timeouts.worker_exit
+        server_timeout = max(self.request.timeouts.server_exit, self._grace)
+        for is_worker, limit in ((True, worker_timeout), (False, server_timeout)):
+            group = [r for r in self.replicas if r.is_worker is is_worker and r.code() is None]
             for replica in group:
                 replica.signal(signal.SIGTERM, alone=saves)
-            until = time.monotonic() + limit
-            while time.monotonic() < until and not interrupts.twice() and any(r.code() is None for r in group):
+            deadline = time.monotonic() + limit
+            while time.monotonic() < deadline and not interrupts.twice() and any(r.code() is None for r in group):
                 time.sleep(0.05)
             for replica in group:
                 if replica.code() is None:
                     replica.signal(signal.SIGKILL)
 
     def close(self) -> None:
-        """Make sure that nothing of the run lives on, and remove its credentials."""
+        """Kill any remaining processes of the run, and remove its credentials."""
         watchdog.end([r.process.pid for r in self.replicas if r.code() is None], self.training_id)
         for replica in self.replicas:
             replica.process.wait()
             replica.drain(2)
         for _, _, listener in self._sockets():
             listener.close()
-        if (told := self._watchdog) is not None:
+        if (watchdog_process := self._watchdog) is not None:
             self._tell_watchdog("bye")
-            told.communicate()
+            watchdog_process.communicate()
         shutil.rmtree(self._private, ignore_errors=True)
         os.close(self._kept)
 
     @property
     def _grace(self) -> float:
-        """Seconds that a process may take after SIGTERM to save what is reached."""
+        """Return the grace period: the seconds that a process has after SIGTERM to save its progress."""
         return self.spec.workers.template.spec.grace_seconds
 
     @property
     def _threads(self) -> int:
-        """Threads for PyTorch in each process."""
+        """Return the number of PyTorch threads per process."""
         return max(1, _processors() // len(self._members))
 
     def _sockets(self) -> list[tuple[str, str, socket.socket]]:
-        """What for, whose, and the socket."""
-        listening = [(LISTEN, name, it) for name, it in self._listeners.items()]
-        return listening + [(METRICS, name, it) for name, it in self._metrics.items()]
+        """Return (purpose, replica name, socket) for every socket."""
+        listening = [(LISTEN, name, listener) for name, listener in self._listeners.items()]
+        return listening + [(METRICS, name, listener) for name, listener in self._metrics.items()]
 
     def _bind(self, before: Ports) -> None:
         def bound(kind: str, name: str, first: int, number: int) -> socket.socket:
@@ -189,7 +192,8 @@ class RunProcesses:
             raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
 
     def _plan(self, role: Role, ordinal: int, threads: int) -> Start:
-        name, request = f"{role}-{ordinal}", self.request
+        name = f"{role}-{ordinal}"
+        request = self.request
         sockets = [s for s in (self._metrics[name], self._listeners.get(name)) if s]
         failure = self._private / f"{name}.json"
         worker = role is Role.WORKER
@@ -209,14 +213,15 @@ class RunProcesses:
         )
 
     def _environment(self, role: Role, threads: int) -> dict[str, str]:
-        """This process's environment, with our Python first, output as we read it and the thread budget."""
-        output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # whatever the runner's own output can show
+        """Return the runner's environment with its Python first on PATH, unbuffered UTF-8 output and a thread limit."""
+        output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
         own = {"PATH": search_path(), "OMP_NUM_THREADS": str(threads), SUPERVISOR: str(os.getpid())} | output
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
         return inherited | own | (self.request.variables if role is Role.WORKER else {})
 
     def _launch(self, role: Role, ordinal: int, failure: Path) -> Launch:
-        name, request = f"{role}-{ordinal}", self.request
+        name = f"{role}-{ordinal}"
+        request = self.request
         listener = self._listeners.get(name)
         return Launch(
             role,
@@ -249,30 +254,36 @@ class RunProcesses:
                 self._watchdog.stdin.write(line + "\n")
                 self._watchdog.stdin.flush()
             except BrokenPipeError:
-                self._watchdog = None  # somebody killed it; the run goes on without
+                self._watchdog = None  # The watchdog was killed; the run continues without it.
 
 
 def _processors() -> int:
-    """Those that this process may use: in a container, or a job of Slurm, fewer than the machine has."""
+    """Return the number of CPUs available to this process, which a container or a Slurm job may restrict."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def gpus(environment: Mapping[str, str], devices: Path = Path("/dev")) -> list[str]:
-    """What CUDA calls the GPUs that this run may use."""
+    """Return the CUDA device IDs of the GPUs that this run may use."""
     allowed = environment.get("CUDA_VISIBLE_DEVICES")
     if allowed is not None:
         return [name.strip() for name in allowed.split(",") if name.strip()]
     return [str(number) for number, _ in enumerate(devices.glob("nvidia[0-9]*"))]
 
 
-def gpus_of(worker: int, workers: int, held: Sequence[str]) -> Sequence[str]:
-    """Those that one of so many workers sees, as in a pod of its own; it shares one where there are too few."""
-    each = len(held) // workers
-    return held[worker * each : (worker + 1) * each] if each else held[worker % len(held) :][:1] if held else ()
+def gpus_of(worker: int, workers: int, available: Sequence[str]) -> Sequence[str]:
+    """Return the GPUs visible to one worker, as if it had its own pod. Workers share GPUs if there are too few."""
+    per_worker = len(available) // workers
+    return (
+        available[worker * per_worker : (worker + 1) * per_worker]
+        if per_worker
+        else available[worker % len(available) :][:1]
+        if available
+        else ()
+    )
 
 
 def _private_folder(is_over: Callable[[], bool]) -> Path:
-    """A folder of mode 0700 for the credentials and for why processes fail. Raises SpecError."""
+    """Create a folder with mode 0700 for credentials and termination messages. Raises SpecError."""
     try:
         return Path(patiently(lambda: tempfile.mkdtemp(prefix="paceline-"), is_over))
     except OSError as error:
@@ -280,9 +291,9 @@ def _private_folder(is_over: Callable[[], bool]) -> Path:
 
 
 def _keep(folder: Path) -> int:
-    """Hold a lock on it: what removes old files from /tmp leaves out what is locked (tmpfiles.d(5)).
+    """Lock the folder so that /tmp cleanup skips it (see tmpfiles.d(5)), and return the locked descriptor.
 
-    For weeks nobody may read the credentials that are there, until a process is started in a lost one's place.
+    The credentials in it may go unread for weeks, until a replacement process needs them.
     """
     descriptor = os.open(folder, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -290,36 +301,38 @@ def _keep(folder: Path) -> int:
 
 
 class Interrupts:
-    """Ctrl-C while a run lasts: once to end in order, twice to end at once."""
+    """A counter of interrupts during a run. The first Ctrl-C stops it gracefully, and the second immediately."""
 
     def __init__(self) -> None:
-        self.count, self._first = 0, 0.0  # and when that was
-        self._before: dict[int, Any] = {}  # the handlers
+        self.count = 0
+        self._first = 0.0  # Time of the first interrupt.
+        self._before: dict[int, Any] = {}  # The previous signal handlers.
 
     def once(self) -> bool:
-        """Whether to end."""
+        """Return True if the run should stop."""
         return self.count > 0
 
     def twice(self) -> bool:
-        """Whether to end at once."""
+        """Return True if the run should stop immediately."""
         return self.count > 1
 
     def __enter__(self) -> Self:
-        """Count signals instead of dying of them; ignored ones stay so, as under nohup, or in a script's background."""
+        """Install handlers that count signals. Ignored signals stay ignored, as under nohup or in a background job."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 self._before[number] = signal.signal(number, self._count)
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Of a run that was told to end nothing is left to be interrupted: its exit code is to say so."""
+        """Restore the handlers. After an interrupt, ignore further signals so that they cannot change the exit code."""
         for number, handler in self._before.items():
             signal.signal(number, signal.SIG_IGN if self.count else handler)
 
     def _count(self, number: int, _: object) -> None:
-        """Of a terminal that is closed SIGHUP comes twice: from the shell, and from the system."""
+        """Count a signal. SIGHUP is never a second interrupt: closing a terminal sends it from shell and kernel."""
         now = time.monotonic()
         if not self.count:
-            self._first, self.count = now, 1
+            self._first = now
+            self.count = 1
         elif number != signal.SIGHUP and now > self._first + limits.SAME_ORDER_SECONDS:
             self.count += 1

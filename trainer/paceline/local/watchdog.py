@@ -1,9 +1,8 @@
-"""A small process that ends a run's processes when the runner itself is gone.
+"""A small process that kills a run's processes if the runner dies. It runs with `python -I -S`.
 
-The runner holds the other end of its standard input and writes one process group a line, with a minus for one that has
-ended, then `bye` at an orderly end. When the pipe closes without it, the runner was killed: every group is killed, and
-every process that carries the run's id in its environment, which finds those that made sessions of their own. Runs with
-`python -I -S`.
+The runner writes one process group ID per line to the watchdog's standard input, negated once that group has exited,
+and `bye` on a clean shutdown. If the pipe closes without `bye`, the runner was killed. The watchdog then kills every
+group, and every process with the run's ID in its environment, which catches those that started their own sessions.
 """
 
 import os
@@ -18,46 +17,47 @@ ROUND_SECONDS = 0.05
 
 
 def end(groups: Sequence[int], training_id: str) -> None:
-    """Kill the process groups and everything that was started in this training."""
+    """Kill the process groups and every other process that this training started."""
     for group in groups:
         end_group(group)
     for _ in range(ROUNDS):
-        found = members(training_id)
-        for pid in found:
+        pids = members(training_id)
+        for pid in pids:
             _kill(os.kill, pid)
-        if not found:
+        if not pids:
             return
         time.sleep(ROUND_SECONDS)
 
 
 def end_group(group: int) -> None:
-    """Kill what is left of a process group."""
+    """Kill any remaining processes of a process group."""
     _kill(os.killpg, group)
 
 
 def members(training_id: str) -> list[int]:
-    """The living processes (Linux only) whose environment names this training."""
-    mark, found = f"PACELINE_TRAINING_ID={training_id}".encode(), []
+    """Return the PIDs of the live processes whose environment has this training's ID. Linux only."""
+    mark = f"PACELINE_TRAINING_ID={training_id}".encode()
+    pids = []
     for entry in os.listdir("/proc") if os.path.isdir("/proc") else []:
         if entry.isdigit() and int(entry) != os.getpid():
             try:
                 with open(f"/proc/{entry}/environ", "rb") as file:
                     if mark in file.read().split(b"\0"):
-                        found.append(int(entry))
+                        pids.append(int(entry))
             except OSError:
-                continue  # it has ended, or is another user's
-    return found
+                continue  # The process has exited or belongs to another user.
+    return pids
 
 
-def _kill(how: Callable[[int, int], None], target: int) -> None:
+def _kill(send: Callable[[int, int], None], target: int) -> None:
     try:
-        how(target, signal.SIGKILL)
+        send(target, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):
-        pass  # it has ended
+        pass  # The target has exited.
 
 
 def main() -> None:
-    """Wait for the runner's end."""
+    """Wait for the runner to exit, and clean up after it if it was killed."""
     training_id, private = sys.argv[1:]
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)

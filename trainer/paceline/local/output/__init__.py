@@ -1,1 +1,1 @@
-"""What `paceline run` shows: progress, results, and the output of the processes."""
+"""The output of `paceline run`: progress, results and the processes' own output."""

@@ -1,4 +1,4 @@
-"""A text stream for what is shown of a run: writing to it neither waits nor fails, whatever becomes of the output."""
+"""A text stream for a run's output. Writes never block or fail, whatever happens to the reader."""
 
 import io
 import os
@@ -9,17 +9,19 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-MOST_BYTES = 1 << 20  # that wait for a slow reader; what comes then is left out
-PATIENT_SECONDS = 0.5  # after which the reader takes its time, as `less` does
+MOST_BYTES = 1 << 20  # Buffer limit for a slow reader; further output is dropped.
+PATIENT_SECONDS = 0.5  # A reader that takes longer is assumed to be a pager, such as `less`.
 ENDED = "the output cannot be written"
 SLOW = "the output is read too slowly, and parts of it are left out"
 
 
 class BackgroundOutput(io.TextIOBase):
-    """Passes on what it is given in a thread of its own. The first trouble is told to `say`, in words."""
+    """A stream that writes from a background thread. Each kind of problem is reported to `say` once."""
 
     def __init__(self, descriptor: int, encoding: str, say: Callable[[str], None]) -> None:
-        self._descriptor, self._encoding, self._say = descriptor, encoding, say
+        self._descriptor = descriptor
+        self._encoding = encoding
+        self._say = say
         self._news = threading.Condition()
         self._waiting = bytearray()
         self._over = self._slow = self._broken = False
@@ -27,37 +29,38 @@ class BackgroundOutput(io.TextIOBase):
         self._thread.start()
 
     @property
-    def encoding(self) -> str:  # type: ignore[override]  # typeshed has a plain attribute
-        """How the characters are written."""
+    def encoding(self) -> str:  # type: ignore[override]  # Typeshed declares a plain attribute.
+        """Return the character encoding."""
         return self._encoding
 
     def fileno(self) -> int:
-        """Where it goes."""
+        """Return the underlying file descriptor."""
         return self._descriptor
 
     def isatty(self) -> bool:
-        """Whether it goes to a terminal."""
+        """Return True if the output is a terminal."""
         return os.isatty(self._descriptor)
 
     def writable(self) -> bool:
-        """It is."""
+        """Return True."""
         return True
 
     def write(self, text: str) -> int:
-        """Leave a text to be written, whole or, when too much waits already, not at all."""
+        """Queue `text` for writing, or drop all of it if it does not fit in the buffer."""
         data = text.encode(self._encoding, "backslashreplace")
         with self._news:
             fits = len(self._waiting) + len(data) <= MOST_BYTES
             if fits and not self._broken:
                 self._waiting += data
-            tell, self._slow = not (fits or self._slow or self._broken), self._slow or not fits
+            should_warn = not (fits or self._slow or self._broken)
+            self._slow = self._slow or not fits
             self._news.notify_all()
-        if tell:
+        if should_warn:
             self._say(SLOW)
         return len(text)
 
     def finish(self, seconds: float | None = None) -> bool:
-        """Wait until everything is written, or for so long; whether it is. KeyboardInterrupt ends the wait."""
+        """Wait up to `seconds` for all output to be written; return True if it was. KeyboardInterrupt ends the wait."""
         with self._news:
             self._over = True
             self._news.notify_all()
@@ -86,33 +89,33 @@ class BackgroundOutput(io.TextIOBase):
         while rest:
             try:
                 rest = rest[os.write(self._descriptor, rest) :]
-            except BlockingIOError:  # somebody who shares it has set O_NONBLOCK
+            except BlockingIOError:  # Another process that shares the descriptor has set O_NONBLOCK.
                 select.select([], [self._descriptor], [])
 
 
 @contextmanager
 def in_background(say: Callable[[str], None]) -> Iterator[None]:
-    """While this lasts, standard output is one that never keeps a run from going on.
+    """Replace standard output, within this context, with a stream that never blocks the run.
 
-    At the end what is left is written, however long that takes; Ctrl-C ends it, also where the run has ignored others.
+    On exit, wait without a timeout for the remaining output. Ctrl-C ends the wait, even if the run now ignores SIGINT.
     """
-    usual = sys.stdout
-    usual.flush()
+    original = sys.stdout
+    original.flush()
     try:
-        descriptor = usual.fileno()
-    except io.UnsupportedOperation:  # a notebook's, which is memory
+        descriptor = original.fileno()
+    except io.UnsupportedOperation:  # An in-memory stream, as in a notebook.
         yield
         return
-    output = BackgroundOutput(descriptor, usual.encoding, say)
+    output = BackgroundOutput(descriptor, original.encoding, say)
     sys.stdout = output
     try:
         yield
     finally:
         with suppress(KeyboardInterrupt):
             if not output.finish(PATIENT_SECONDS):
-                before = signal.signal(signal.SIGINT, signal.default_int_handler)
+                previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
                 try:
                     output.finish()
                 finally:
-                    signal.signal(signal.SIGINT, before)
-        sys.stdout = usual
+                    signal.signal(signal.SIGINT, previous_handler)
+        sys.stdout = original

@@ -1,4 +1,4 @@
-"""What a person (or a program) sees of a run: a live table, plain lines, or JSON lines."""
+"""Display a run as a live table, plain lines or JSON lines."""
 
 import shlex
 import sys
@@ -21,39 +21,42 @@ from paceline.views.standard_console import standard_console
 from paceline.views.worker_table import legend, table
 from paceline_core.errors import SpecError
 
-# between two lines of progress when the output is not a terminal: first, at most, and a second more in so many
-PLAIN_SECONDS, MOST_PLAIN_SECONDS, GROWS_SECONDS = 1.0, 60.0, 60.0
-LONGEST = 5000  # characters of a line of ours
-MOST_ADDRESSES = 8  # of metrics, that are shown
+# When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
+# every GROWS_SECONDS, up to MOST_PLAIN_SECONDS.
+PLAIN_SECONDS = 1.0
+MOST_PLAIN_SECONDS = 60.0
+GROWS_SECONDS = 60.0
+LONGEST = 5000  # Maximum characters in a line that Paceline prints.
+MOST_ADDRESSES = 8  # Maximum number of metrics addresses to list.
 
 
 class Display(Protocol):
-    """Where a run shows itself. Called from several threads."""
+    """A destination for a run's output. Its methods are called from several threads."""
 
     def start(self, info: Mapping[str, Any]) -> None:
-        """The processes are being started."""
+        """Announce that the processes are starting."""
 
     def note(self, text: str) -> None:
-        """Something worth knowing."""
+        """Show an informational message."""
 
     def line(self, name: str, line: str) -> None:
-        """A line of output of one process."""
+        """Show one line of a process's output."""
 
     def waits(self) -> None:
-        """The processes do not answer yet."""
+        """Show that the processes do not respond yet."""
 
     def progress(self, status: Mapping[str, Any]) -> None:
-        """The state of the workers: what /status answers."""
+        """Show the workers' state, as returned by /status."""
 
     def failure(self, failure: Mapping[str, Any]) -> None:
-        """Why the run failed."""
+        """Show why the run failed."""
 
     def result(self, result: Mapping[str, Any]) -> None:
-        """The end."""
+        """Show the final result."""
 
 
 class TextDisplay:
-    """For people: a live table on a terminal, lines otherwise."""
+    """A human-readable display: a live table on a terminal, and plain lines otherwise."""
 
     def __init__(self) -> None:
         self._console = standard_console()
@@ -61,10 +64,10 @@ class TextDisplay:
         self._live: Live | None = None
         self._last: Status | None = None
         self._began = self._shown = time.monotonic()
-        self._waits_since: float | None = self._began  # until the processes answer
+        self._waits_since: float | None = self._began  # None while the processes respond.
 
     def start(self, info: Mapping[str, Any]) -> None:
-        """Name the run, and where its metrics are."""
+        """Print the run's name, folder and addresses."""
         self._print(f"[bold]{escape(info['training'])}[/]: {escape(info['summary'])}")
         self._print(f"run folder {_shown(info['folder'])}")
         if info["resumed_from"]:
@@ -75,30 +78,30 @@ class TextDisplay:
             self._print(f"metrics    {address} ({name})")
         if len(info["metrics"]) > MOST_ADDRESSES:
             self._print(f"metrics    of all {len(info['metrics'])} processes: {_shown(info['folder'])}/endpoints.json")
-        begins = f"{len(info['metrics'])} processes begin: each imports torch, which takes seconds"
+        starting = f"{len(info['metrics'])} processes begin: each imports torch, which takes seconds"
         if not self._console.is_interactive:
-            self._print(begins)
+            self._print(starting)
         else:
-            self._live = Live(Spinner("dots", begins), console=self._console, refresh_per_second=4, transient=True)
+            self._live = Live(Spinner("dots", starting), console=self._console, refresh_per_second=4, transient=True)
             self._live.start()
 
     def note(self, text: str) -> None:
-        """Print a remark."""
+        """Print an informational message."""
         self._print(f"[dim]{_shown(text)}[/]")
 
     def line(self, name: str, line: str) -> None:
-        """Print a process's line behind its name. It is the user's own, with colours if it has any."""
+        """Print a line of a process's output after its name, keeping any colours in it."""
         self._print(f"[cyan]{escape(f'[{name}]')}[/] {escape(line)}")
 
     def waits(self) -> None:
-        """Say so now and then; on a terminal something turns."""
+        """Print a waiting message periodically. A terminal shows a spinner instead."""
         if self._waits_since is None:
-            self._waits_since = time.monotonic()  # all begin anew
+            self._waits_since = time.monotonic()  # All processes are restarting.
         if not self._live and self._is_due():
             self._print(f"torch is being imported ({self._shown - self._waits_since:.0f} s)")
 
     def _is_due(self) -> bool:
-        """Whether to print a line: often at first, and seldom in a log of days."""
+        """Return True if a progress line is due. The interval grows, to keep the log of a long run short."""
         now = time.monotonic()
         if now - self._shown < min(MOST_PLAIN_SECONDS, PLAIN_SECONDS + (now - self._began) / GROWS_SECONDS):
             return False
@@ -106,20 +109,20 @@ class TextDisplay:
         return True
 
     def progress(self, status: Mapping[str, Any]) -> None:
-        """Renew the table, or print a line now and then."""
+        """Refresh the table, or print a progress line if one is due."""
         self._waits_since = None
         try:
-            self._last = found = answers.read(status, "the training")
+            self._last = parsed = answers.read(status, "the training")
         except SpecError:
-            return  # showing is not worth the run
-        here = len(found.workers) - len(found.missing)
-        begins = f"{here} of {len(found.workers)} workers have called paceline.distribute()"
-        begins += "" if found.missing else ", and make their first step"
-        is_beginning = bool(found.missing) and not found.finished
+            return  # A display problem must not fail the run.
+        joined = len(parsed.workers) - len(parsed.missing)
+        starting = f"{joined} of {len(parsed.workers)} workers have called paceline.distribute()"
+        starting += "" if parsed.missing else ", and make their first step"
+        is_starting = bool(parsed.missing) and not parsed.finished
         if self._live:
-            self._live.update(Spinner("dots", begins) if is_beginning else self._table(found))
+            self._live.update(Spinner("dots", starting) if is_starting else self._table(parsed))
         elif self._is_due():
-            self._print(escape(one_line(found) if any(w.step for w in found.workers) else begins))
+            self._print(escape(one_line(parsed) if any(w.step for w in parsed.workers) else starting))
 
     def failure(self, failure: Mapping[str, Any]) -> None:
         """Show the root cause with its traceback, then the victims."""
@@ -133,7 +136,7 @@ class TextDisplay:
             self._print(f"[dim]ended because of it: {', '.join(failure['victims'])}[/]")
 
     def result(self, result: Mapping[str, Any]) -> None:
-        """The final table and the summary."""
+        """Print the final table and the summary."""
         self._end_live()
         if self._last and any(w.step for w in self._last.workers):
             self._print("")
@@ -143,7 +146,7 @@ class TextDisplay:
             self._print(_shown(line))
 
     def _table(self, status: Status, final: bool = False) -> Group:
-        """The workers in their order; of very many only the worst."""
+        """Return the table of workers in rank order, limited to the worst if there are too many."""
         shown, rest = selection(status.workers, by_lag=False)
         return Group(
             table(status, self._console.width, shown, title(status, final)),
@@ -162,36 +165,36 @@ class TextDisplay:
 
 
 class JsonDisplay:
-    """For programs: one JSON object a line on standard output."""
+    """A machine-readable display: one JSON object per line on standard output."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
 
     def start(self, info: Mapping[str, Any]) -> None:
-        """Event `start`."""
+        """Emit a `start` event."""
         self._emit("start", info)
 
     def note(self, text: str) -> None:
-        """Event `note`."""
+        """Emit a `note` event."""
         self._emit("note", {"text": text})
 
     def line(self, name: str, line: str) -> None:
-        """Event `log`."""
+        """Emit a `log` event."""
         self._emit("log", {"replica": name, "line": line})
 
     def waits(self) -> None:
-        """Nothing is known that a program could use."""
+        """Emit nothing, because there is no data yet."""
 
     def progress(self, status: Mapping[str, Any]) -> None:
-        """Event `progress`."""
+        """Emit a `progress` event."""
         self._emit("progress", status)
 
     def failure(self, failure: Mapping[str, Any]) -> None:
-        """Event `failure`."""
+        """Emit a `failure` event."""
         self._emit("failure", failure)
 
     def result(self, result: Mapping[str, Any]) -> None:
-        """Event `result`."""
+        """Emit a `result` event."""
         self._emit("result", result)
 
     def _emit(self, event: str, value: Mapping[str, Any]) -> None:
@@ -201,12 +204,12 @@ class JsonDisplay:
 
 
 def _shown(text: str) -> str:
-    """A text from outside, with nothing in it that a terminal, or rich, would obey."""
+    """Escape untrusted text, so that neither the terminal nor rich interprets it."""
     return escape(printable(text.expandtabs(), LONGEST))
 
 
 def title(status: Status, final: bool = False) -> str:
-    """What stands above the table."""
+    """Return the title of the worker table."""
     parts = [f"{status.training}: {status.strategy}", f"{status.version} updates"]
     if status.updates_a_second is not None and not final:
         parts[-1] += f", {status.updates_a_second:.3g} a second"
@@ -219,7 +222,7 @@ def title(status: Status, final: bool = False) -> str:
 
 
 def one_line(status: Status) -> str:
-    """All workers in a line."""
+    """Summarize all workers in one line."""
     workers = status.workers
     losses = [w.loss for w in workers if w.loss is not None]
     parts = [formatting.steps(status)]
@@ -236,7 +239,7 @@ def one_line(status: Status) -> str:
 
 
 def summary(result: Mapping[str, Any]) -> list[str]:
-    """The last lines of a run."""
+    """Return the lines that are printed at the end of a run."""
     when = "in" if result["result"] == "Succeeded" else "after"
     lines = [f"{result['result']} {when} {result['duration_seconds']:.1f} s"]
     reported = {k: v for k, v in result["reported"].items() if k != "loss"}
@@ -245,15 +248,15 @@ def summary(result: Mapping[str, Any]) -> list[str]:
         f"{worker}: gradients were not finite in {steps} steps, whose updates were left out"
         for worker, steps in (result.get("gradients_not_finite") or {}).items()
     ]
-    odd = result.get("loss_not_finite")
-    loss = OddLossAnswer.model_validate(odd) if odd else None
+    non_finite = result.get("loss_not_finite")
+    loss = OddLossAnswer.model_validate(non_finite) if non_finite else None
     lines += formatting.not_finite(loss, result.get("weights_not_finite"))
-    lines += [it["message"] for it in result.get("quarantined") or ()]
+    lines += [entry["message"] for entry in result.get("quarantined") or ()]
     if result["verdict"]:
         lines.append(formatting.waiting(VerdictAnswer.model_validate(result["verdict"]), past=True))
     elif result["result"] == "Succeeded":
         workers = result["workers"]
-        rounds = sum(it.get("last_arrivals") or 0 for it in workers)
+        rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
         lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))
     if result["weights_sha256"]:
         lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")

@@ -1,21 +1,24 @@
-"""Cuts the output of a process into lines to show. A bar that redraws itself is a line that does not end for long."""
+"""Split a process's output into lines to display, including progress bars that redraw an unterminated line."""
 
-LONGEST_BYTES = 64 << 10  # of a line that has not ended: a longer one is shown in pieces
-UNENDED_SECONDS = 5.0  # between two looks at such a line
+LONGEST_BYTES = 64 << 10  # A longer unterminated line is shown in pieces.
+UNENDED_SECONDS = 5.0  # Interval at which an unterminated line is shown, if it has changed.
 
 
 class OutputLines:
-    """Takes bytes as they come, and gives lines as a terminal would leave them: what the last carriage return left."""
+    """An incremental line splitter. Like a terminal, it shows only the text after a line's last carriage return."""
 
     def __init__(self, now: float) -> None:
-        self._rest, self._looked, self._seen = b"", now, b""
+        self._rest = b""
+        self._looked = now
+        self._seen = b""
 
     def feed(self, data: bytes, now: float) -> list[str]:
-        """The lines that these bytes end; no bytes: time has passed."""
+        """Return the lines to show after receiving `data`. Pass empty data to signal that time has passed."""
         *ended, rest = (self._rest + data).split(b"\n")
         lines = [_drawn(line) for line in ended]
         if ended:
-            self._looked, self._seen = now, b""
+            self._looked = now
+            self._seen = b""
         self._rest = _drawn(rest) + b"\r" if rest.endswith(b"\r") else _drawn(rest)
         if len(self._rest) > LONGEST_BYTES:
             lines.append(self._rest)
@@ -26,7 +29,7 @@ class OutputLines:
         return [line.decode(errors="replace") for line in lines]
 
     def end(self) -> list[str]:
-        """What has not ended when the output has."""
+        """Return any unterminated line that remains at the end of the output."""
         return [line.decode(errors="replace") for line in self._unended()]
 
     def _unended(self) -> list[bytes]:
@@ -38,5 +41,5 @@ class OutputLines:
 
 
 def _drawn(line: bytes) -> bytes:
-    """The last state of a line that is drawn again and again."""
+    """Return the final state of a line that is redrawn with carriage returns."""
     return line.rstrip(b"\r").rpartition(b"\r")[2]
