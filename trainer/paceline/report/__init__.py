@@ -1,1 +1,1 @@
-"""`paceline report`: a run as one HTML page."""
+"""`paceline report`: render a run as one HTML page."""

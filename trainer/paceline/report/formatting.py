@@ -1,4 +1,4 @@
-"""How figures are written: the same in the table, in the summary and in the report."""
+"""Format numbers and findings consistently for the table, the summary and the report."""
 
 import math
 import statistics
@@ -17,13 +17,13 @@ ONLY_BATCHES = (
     "longer once nobody waits. How well a model learns from old gradients, or from local steps, only a run tells "
     "(docs/strategies.md)."
 )
-BAR = 12  # letters of a bar
-WIDEST = 12  # letters of a number, before it is written as a power of ten
+BAR = 12  # Width of the progress bar, in characters.
+WIDEST = 12  # A number with more characters is written in scientific notation.
 CAUSES = {"data": "its data", "compute": "its computing", "send": "its network"}
 
 
 def number(value: float | None, digits: int = 4) -> str:
-    """A number, or nothing; as a power of ten where it has too many digits, or none but zeros."""
+    """Format a number, in scientific notation if it is too long or would round to zero. None gives ""."""
     if value is None:
         return ""
     text = f"{value:.{digits}f}"
@@ -31,12 +31,12 @@ def number(value: float | None, digits: int = 4) -> str:
 
 
 def figure(value: float | None) -> str:
-    """A number that the script reported; None: it was not finite."""
+    """Format a value that the script reported. None means that it was not finite."""
     return "not finite" if value is None or not math.isfinite(value) else f"{value:.4g}"
 
 
 def duration(seconds: float | None) -> str:
-    """A duration in the unit that fits."""
+    """Format a duration in a suitable unit."""
     if seconds is None or not math.isfinite(seconds):
         return ""
     if seconds < 1:
@@ -49,66 +49,68 @@ def duration(seconds: float | None) -> str:
 
 
 def time_left(seconds: float) -> str:
-    """An estimate, and no more exact than that."""
+    """Format the estimated remaining time, coarsely rounded."""
     return f"about {duration(seconds) if seconds >= 120 else f'{max(1, round(seconds))} s'} left"
 
 
 def size(spec: TrainingSpec) -> str:
-    """How a training updates, and how many take part."""
+    """Describe a training's update mode and its numbers of servers and workers."""
     servers = "" if spec.ring else f", {counted(spec.server.replicas, 'server')}"
     return f"{spec.mode}{servers}, {counted(spec.world_size, 'worker')}"
 
 
-def counted(number: int, what: str) -> str:
-    """So many of something."""
-    return f"{number:,} {what}{'' if number == 1 else 's'}"
+def counted(number: int, noun: str) -> str:
+    """Format a count with its noun, in the plural where needed."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def steps(status: Status) -> str:
-    """How far the workers are."""
-    made = [w.step for w in status.workers]
-    text = f"step {min(made)}" + (f" to {max(made)}" if max(made) > min(made) else "")
+    """Format the range of steps that the workers have reached."""
+    reached = [w.step for w in status.workers]
+    text = f"step {min(reached)}" + (f" to {max(reached)}" if max(reached) > min(reached) else "")
     totals = [w.total_steps for w in status.workers if w.total_steps]
     return text + (f" of {max(totals)}" if totals else "")
 
 
 def progress_bar(status: Status) -> str:
-    """How much of their steps the workers have made, where that is known."""
+    """Return a progress bar over the workers whose total number of steps is known."""
     known = [(w.step, w.total_steps) for w in status.workers if w.total_steps]
-    share = min(1.0, sum(made for made, _ in known) / max(1, sum(total for _, total in known)))
+    share = min(1.0, sum(step for step, _ in known) / max(1, sum(total for _, total in known)))
     return f"{'█' * round(share * BAR)}{'░' * (BAR - round(share * BAR))} {share:.0%}"
 
 
 def rest(workers: Sequence[WorkerAnswer]) -> str:
-    """A line for the workers that found no room."""
-    made = [w.step for w in workers]
-    text = f"and {len(workers):,} more: step {min(made)}" + (f" to {max(made)}" if max(made) > min(made) else "")
-    for what, values in (
+    """Summarize in one line the workers that do not fit in the table."""
+    reached = [w.step for w in workers]
+    text = f"and {len(workers):,} more: step {min(reached)}" + (
+        f" to {max(reached)}" if max(reached) > min(reached) else ""
+    )
+    for label, values in (
         ("step time", [w.step_seconds for w in workers if w.step_seconds is not None]),
         ("gradient latency", [w.latency_seconds for w in workers if w.latency_seconds is not None]),
         ("lag", [w.lag_seconds for w in workers if w.lag_seconds is not None]),
     ):
-        text += f", median {what} {duration(statistics.median(values))}" if values else ""
+        text += f", median {label} {duration(statistics.median(values))}" if values else ""
     return text
 
 
 def note(worker: WorkerAnswer) -> str:
-    """What is to be said about a worker."""
+    """Return a worker's note: any unusual state, its verdicts and any non-finite loss."""
     share = f" {worker.lag_share:.0%}" if worker.lag_share is not None else ""
     verdicts = [v + share if v == "makes the others wait" else v for v in worker.verdicts]
     state = [worker.shown_state] if worker.away or worker.state in ("waiting", "lost") else []
-    odd = worker.loss_not_finite
-    return ", ".join(state + verdicts + ([f"loss {odd.value} at step {odd.step}"] if odd else []))
+    non_finite = worker.loss_not_finite
+    return ", ".join(state + verdicts + ([f"loss {non_finite.value} at step {non_finite.step}"] if non_finite else []))
 
 
 def not_finite(loss: OddLossAnswer | None, weights: str | None) -> list[str]:
-    """What is to be said of a loss, and of weights, that were not finite."""
-    told = [finiteness.of_loss(loss.worker or 0, loss.step, loss.value)] if loss else []
-    return told + ([finiteness.of_weights(weights)] if weights else [])
+    """Return the messages about a non-finite loss and non-finite weights."""
+    messages = [finiteness.of_loss(loss.worker or 0, loss.step, loss.value)] if loss else []
+    return messages + ([finiteness.of_weights(weights)] if weights else [])
 
 
 def waiting(verdict: VerdictAnswer, past: bool = False) -> str:
-    """Who makes whom wait, what it costs and why."""
+    """Describe a straggler: which worker it is, how much it costs and why it is slow."""
     verb = "made" if past else "makes"
     since = ""
     if verdict.since is not None and not past:
@@ -124,13 +126,16 @@ def waiting(verdict: VerdictAnswer, past: bool = False) -> str:
 
 
 def is_nobody(strategy: str, workers: int, rounds: int) -> bool:
-    """Whether nobody makes the others wait where no worker is named; else it is not known. `rounds`: looked at."""
+    """Return True if the lack of a verdict means that there is no straggler, and False if that is unknown.
+
+    `rounds` is the number of rounds observed.
+    """
     knobs = modes.mode(strategy).knobs
     return workers == 1 or (rounds >= FEWEST_ROUNDS if knobs.waits_for_all else not knobs.waits_for_some)
 
 
 def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
-    """What is to be said where no worker is named as the one that makes the others wait."""
+    """Return the message to show when no straggler is identified."""
     verb = "made" if past else "makes"
     if workers == 1:
         return "a single worker waits for nobody"
@@ -143,17 +148,19 @@ def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
     return f"after fewer than {FEWEST_ROUNDS} updates it is not known who {verb} the others wait"
 
 
-def goodput(it: GoodputAnswer) -> str:
-    """The productive share of the time, and why the rest was lost."""
-    if it.seconds <= 0:
+def goodput(spent: GoodputAnswer) -> str:
+    """Describe the productive share of the time, and the reasons why the rest was lost."""
+    if spent.seconds <= 0:
         return ""
-    lost = sorted(it.lost.items(), key=lambda item: -item[1])
+    lost = sorted(spent.lost.items(), key=lambda item: -item[1])
     why = ", ".join(f"{reason} {duration(seconds)}" for reason, seconds in lost if seconds > 0)
-    return f"goodput {it.productive / it.seconds:.0%} of {duration(it.seconds)}" + (f", lost to {why}" if why else "")
+    return f"goodput {spent.productive / spent.seconds:.0%} of {duration(spent.seconds)}" + (
+        f", lost to {why}" if why else ""
+    )
 
 
 def rejections(status: Status) -> str:
-    """How many gradients were rejected, and why."""
+    """Describe how many gradients were rejected, and why."""
     reasons: Counter[str] = Counter()
     for worker in status.workers:
         reasons.update(worker.rejected_by_reason)
@@ -163,12 +170,12 @@ def rejections(status: Status) -> str:
 
 
 def sentence(text: str) -> str:
-    """With a capital, save for names, and a full stop."""
+    """Capitalize `text`, unless it starts with a worker's name, and end it with a full stop."""
     return f"{text if text.startswith('worker-') else text[:1].upper() + text[1:]}".rstrip(".") + "."
 
 
-def advised(found: Advice | None, mode: str) -> str:
-    """Whether another strategy would be faster than this way to update, in a sentence."""
-    if found is None:
+def advised(advice: Advice | None, mode: str) -> str:
+    """Return a sentence that says whether another strategy would be faster than `mode`."""
+    if advice is None:
         return f"No other strategy would bring this run a tenth more than {mode}."
-    return f"{found.strategy} would bring {found.times:.1f} times the batches."
+    return f"{advice.strategy} would bring {advice.times:.1f} times the batches."

@@ -1,4 +1,4 @@
-"""The page of a training that goes on: the report's charts, of what is known now."""
+"""The live page of a running training, with the report's charts for the data so far."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -13,11 +13,11 @@ from paceline.report.step_history import REPORTED, Drawn
 from paceline.report.steps_csv import WorkerSteps
 from paceline_core.spec import TrainingSpec
 
-HERE = ("training", "finished")  # states of workers that are not missing
+HERE = ("training", "finished")  # The states in which a worker counts as present.
 
 
 def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str]) -> str:
-    """HTML. `logs`: the processes whose logs can be read beside it."""
+    """Render the live page as HTML. `logs` names the processes whose logs the page offers."""
     steps = drawn.curves
     steps.workers = {w.worker: _newest(w) for w in status.workers if w.step_seconds is not None}
     facts = Facts(spec.mode, status, status.goodput, steps, is_now=True)
@@ -29,7 +29,7 @@ def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str]) 
         tone=_tone(status),
         headline=[formatting.sentence(text) for text in _headline(status, drawn.quiet_seconds)],
         tiles=list(_tiles(status)),
-        sections=[it for it in _sections(facts, drawn) if it is not None],
+        sections=[section for section in _sections(facts, drawn) if section is not None],
         logs=logs,
         bins=formatting.duration(steps.curves.width),
         made=f"{datetime.now().astimezone():%H:%M:%S %Z}",
@@ -54,27 +54,27 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
 
 
 def _reported(facts: Facts, drawn: Drawn) -> Section | None:
-    """What the script reports beside its loss, each with an axis of its own."""
+    """Return one chart for each value that the script reports other than the loss."""
     charts = []
     for name in drawn.reported:
         if not (points := facts.steps.curves.points((REPORTED, name))):
-            continue  # it has just come
+            continue  # The value is new and has no points yet.
         up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
         line = svg_chart.Line(name, "w0", points, band=True)
         charts.append(svg_chart.lines(name, sections.across(facts), up, [line], "{:.4g}".format))
     return Section("Reported", charts=charts) if charts else None
 
 
-def _newest(it: WorkerAnswer) -> WorkerSteps:
-    """As if all its steps had been like the newest."""
-    made = max(1, it.applied + it.rejected)
-    phases = Counter({phase: seconds * made for phase, seconds in it.phases.items()})
+def _newest(worker: WorkerAnswer) -> WorkerSteps:
+    """Extrapolate a worker's totals, as if all its steps had been like its most recent ones."""
+    steps = max(1, worker.applied + worker.rejected)
+    phases = Counter({phase: seconds * steps for phase, seconds in worker.phases.items()})
     return WorkerSteps(
-        made,
+        steps,
         sum(phases.values()),
-        lag=it.lag_seconds or 0.0,
+        lag=worker.lag_seconds or 0.0,
         phases=phases,
-        rejected=Counter(it.rejected_by_reason),
+        rejected=Counter(worker.rejected_by_reason),
     )
 
 
@@ -85,23 +85,25 @@ def _phase(status: Status) -> str:
 
 
 def _headline(status: Status, quiet: float) -> list[str]:
-    told = [_phase(status)]
+    sentences = [_phase(status)]
     if status.missing:
         names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
-        told = [f"waiting for {names} to call paceline.distribute()"]
+        sentences = [f"waiting for {names} to call paceline.distribute()"]
     gone = [w.name for w in status.workers if w.away or w.state == "lost"]
     if gone:
-        told.append(f"not connected: {', '.join(gone[:5])}{', ...' if len(gone) > 5 else ''}")
+        sentences.append(f"not connected: {', '.join(gone[:5])}{', ...' if len(gone) > 5 else ''}")
     if status.verdict:
-        told.append(formatting.waiting(status.verdict))
-    told += [f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict]
+        sentences.append(formatting.waiting(status.verdict))
+    sentences += [
+        f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
+    ]
     if status.stands_still:
-        told.append(f"no update for {formatting.duration(quiet)}")
+        sentences.append(f"no update for {formatting.duration(quiet)}")
     if not (status.version or status.missing or status.finished):
-        told.append("no update yet")
-    if status.version and len(told) == 1:
-        told.append(formatting.nobody(status.strategy, len(status.workers), status.rounds))
-    return told + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+        sentences.append("no update yet")
+    if status.version and len(sentences) == 1:
+        sentences.append(formatting.nobody(status.strategy, len(status.workers), status.rounds))
+    return sentences + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
 
 
 def _tone(status: Status) -> str:
@@ -113,7 +115,7 @@ def _tone(status: Status) -> str:
 
 
 def _tiles(status: Status) -> Iterator[tuple[str, Any]]:
-    """The figures that are looked for first."""
+    """Yield the headline figures as (label, value)."""
     yield "updates", f"{status.version:,}"
     if status.updates_a_second is not None:
         yield "updates a second", f"{status.updates_a_second:.3g}"

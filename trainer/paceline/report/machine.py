@@ -1,4 +1,4 @@
-"""What a run used of its machine: the curves of machine.csv."""
+"""The report's charts of resource usage, from machine.csv."""
 
 from collections import Counter
 from pathlib import Path
@@ -11,9 +11,10 @@ from paceline.report.sections import Section
 from paceline.terminal import printable
 
 FILE = "machine.csv"
-MOST_SHOWN, MOST_NAMES = 8, 1000  # processes in a chart, those with the most; that are told apart
+MOST_SHOWN = 8  # Processes per chart; those with the highest usage are shown.
+MOST_NAMES = 1000  # Maximum number of distinct processes to track.
 GREATEST = 1e18
-WHAT = {  # by column: the caption, and its unit
+WHAT = {  # column -> (caption, unit)
     "processors": ("Processors in use; of a GPU the share of the time in which it worked", 1.0),
     "memory": ("Memory, in GiB", 2.0**30),
     "network": ("Network of the whole machine, in and out, in MB a second", 1e6),
@@ -21,26 +22,28 @@ WHAT = {  # by column: the caption, and its unit
 
 
 def section(folder: Path, began: float, seconds: float) -> Section | None:
-    """Curves from `began`, in Unix time, for so many seconds; None where nothing was recorded. Raises SpecError."""
-    curves, sums = Curves(), {what: Counter[str]() for what in WHAT}
+    """Return the charts for `seconds` from Unix time `began`, or None if nothing was recorded. Raises SpecError."""
+    curves = Curves()
+    sums = {column: Counter[str]() for column in WHAT}
     for row in steps_csv.rows(folder, FILE):
         try:
-            at, name = steps_csv.number(row["time"], steps_csv.LATEST) - began, printable(row["name"], 40)
-            used = {what: steps_csv.number(row[what], GREATEST) / WHAT[what][1] for what in WHAT if row[what]}
+            at = steps_csv.number(row["time"], steps_csv.LATEST) - began
+            name = printable(row["name"], 40)
+            used = {column: steps_csv.number(row[column], GREATEST) / WHAT[column][1] for column in WHAT if row[column]}
         except (KeyError, ValueError):
-            continue  # half a line of a run that was killed
-        for what, value in used.items() if 0 <= at <= seconds else ():
-            if name in sums[what] or len(sums[what]) < MOST_NAMES:
-                curves.add((what, name), at, value)
-                sums[what][name] += value  # type: ignore[assignment]
-    charts = [_chart(what, curves, found, seconds) for what, found in sums.items() if found]
+            continue  # A killed run can leave a partial line.
+        for column, value in used.items() if 0 <= at <= seconds else ():
+            if name in sums[column] or len(sums[column]) < MOST_NAMES:
+                curves.add((column, name), at, value)
+                sums[column][name] += value  # type: ignore[assignment]
+    charts = [_chart(column, curves, totals, seconds) for column, totals in sums.items() if totals]
     return Section("Machine", charts=charts) if charts else None
 
 
-def _chart(what: str, curves: Curves, sums: Counter[str], seconds: float) -> Chart:
+def _chart(column: str, curves: Curves, sums: Counter[str], seconds: float) -> Chart:
     shown = sorted(name for name, _ in sums.most_common(MOST_SHOWN))
-    lines = [Line(name, f"w{at}", curves.points((what, name))) for at, name in enumerate(shown)]
+    lines = [Line(name, f"w{index}", curves.points((column, name))) for index, name in enumerate(shown)]
     up = axes.linear(max(point.mean for line in lines for point in line.points))
     rest = len(sums) - len(shown)
-    caption = WHAT[what][0] + (f"; {rest:,} others had less" if rest else "")
+    caption = WHAT[column][0] + (f"; {rest:,} others had less" if rest else "")
     return svg_chart.lines(caption, axes.durations(seconds, ticks=10, exact=True), up, lines, "{:.3g}".format)

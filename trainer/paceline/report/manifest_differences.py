@@ -1,4 +1,4 @@
-"""What differs between manifests, a row for each field. Pure."""
+"""Pure functions that compare manifests field by field."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -8,14 +8,14 @@ from paceline.manifest_redaction import redacted
 from paceline.terminal import printable
 
 NOT_SET = "not set"
-LONGEST = 200  # characters of a value
+LONGEST = 200  # Maximum characters per value.
 MOST_ROWS = 200
 
 
 def differences(manifests: Sequence[str]) -> list[tuple[str, ...]]:
-    """Rows of a field's path and its value in each manifest, for the fields that differ. Raises BadYaml.
+    """Return a row for each field that differs, with its path and its value in each manifest. Raises BadYaml.
 
-    A variable's value is not shown, but that it differs is.
+    An environment variable that differs gets a row, but its values are redacted.
     """
     written = [_fields_of(text) for text in manifests]
     shown = [_fields_of(redacted(text)) for text in manifests]
@@ -33,13 +33,13 @@ def _fields_of(text: str) -> dict[str, str]:
 
 
 def _fields(value: Any, path: str) -> Iterator[tuple[str, str]]:
-    """The fields with their paths; objects of a list go by their names, if they have some."""
+    """Yield (path, value) for each field. List items are identified by their name if they have one, else by index."""
     if isinstance(value, dict) and value:
-        for key, each in value.items():
-            yield from _fields(each, f"{path}.{key}" if path else str(key))
-    elif isinstance(value, list) and any(isinstance(each, dict | list) for each in value):
-        for number, each in enumerate(value):
-            name = each.get("name", number) if isinstance(each, dict) else number
-            yield from _fields(each, f"{path}[{name}]")
+        for key, child in value.items():
+            yield from _fields(child, f"{path}.{key}" if path else str(key))
+    elif isinstance(value, list) and any(isinstance(child, dict | list) for child in value):
+        for number, child in enumerate(value):
+            name = child.get("name", number) if isinstance(child, dict) else number
+            yield from _fields(child, f"{path}[{name}]")
     elif path:
         yield path, " ".join(map(str, value)) if isinstance(value, list) else str(value)

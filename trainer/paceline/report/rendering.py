@@ -1,4 +1,4 @@
-"""Pages as HTML, from the templates of this folder, which have one style."""
+"""Render HTML pages from the templates in this folder, which share one stylesheet."""
 
 import base64
 import hashlib
@@ -10,17 +10,19 @@ from markupsafe import Markup
 
 from paceline_core import palette
 
-REPORT, LIVE, COMPARISON = "report.html", "live.html", "comparison.html"
+REPORT = "report.html"
+LIVE = "live.html"
+COMPARISON = "comparison.html"
 
 
 def render(page: str, /, **values: Any) -> str:
-    """A page. Texts in it are escaped."""
+    """Render the template `page`, escaping the values."""
     return _templates().get_template(page).render(style=_text("style.css"), script=_text("live.js"), **values)
 
 
 @cache
 def policy() -> str:
-    """The Content-Security-Policy under which pages are served: their own style and script, and their own server."""
+    """Return the pages' Content-Security-Policy, which allows only their own style, script and server."""
     style, script = (_source(_text(name)) for name in ("style.css", "live.js"))
     own = f"style-src {style}; script-src {script}; connect-src 'self'; img-src data:"
     return f"default-src 'none'; {own}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -36,9 +38,8 @@ def _templates() -> Environment:
 
 @cache
 def _text(name: str) -> Markup:
-    return Markup(
-        _templates().get_template(name).render(colours=palette.ALL)
-    )  # of this folder, with nothing from outside
+    # This is safe, because the template is in this folder and gets no external input.
+    return Markup(_templates().get_template(name).render(colours=palette.ALL))
 
 
 def _source(text: str) -> str:

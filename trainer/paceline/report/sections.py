@@ -1,6 +1,6 @@
-"""The parts of a report: each says something in a sentence, shows it in charts, or lists it in a table. Pure.
+"""Pure functions that build a report's sections from text, charts and tables.
 
-All of them but `time_spent` need a run in which steps were made.
+Except for `time_spent` and `without_steps`, they need a run with at least one step.
 """
 
 import math
@@ -20,18 +20,18 @@ from paceline_core import advice, modes
 from paceline_core.attribution import PHASES, own_seconds
 from paceline_core.modes import Mode
 
-COLOURS = 8  # of workers, in the page's style
-WORST = 3  # that get a line of their own when there are more workers than colours
+COLOURS = 8  # Number of worker colours in the stylesheet.
+WORST = 3  # Workers that keep their own line when there are more workers than colours.
 MOST_ROWS = 20
 NEARLY_ALL = 0.98
-CUT_AT = 3.0  # times what nearly all values are below: where a chart ends when a few are far greater
-COLUMNS = 60  # of a distribution
-TONES = {"training": "good", "lost": "bad", "not connected": "bad"}  # of a worker's state
+CUT_AT = 3.0  # With extreme outliers, the y axis ends at this multiple of the NEARLY_ALL quantile.
+COLUMNS = 60  # Maximum columns in a histogram.
+TONES = {"training": "good", "lost": "bad", "not connected": "bad"}  # worker state -> tone
 
 
 @dataclass(frozen=True)
 class Section:
-    """One part of the page."""
+    """One section of a page."""
 
     title: str
     text: str = ""
@@ -39,32 +39,32 @@ class Section:
     head: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
     note: str = ""
-    tones: Sequence[str] = ()  # of each row, as its second cell is coloured
+    tones: Sequence[str] = ()  # One per row; it sets the colour of the row's second cell.
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What is known of the run."""
+    """The data about one run from which the sections are built."""
 
     strategy: str
     status: Status | None
     goodput: GoodputAnswer | None
     steps: StepCurves
-    is_now: bool = False  # the run goes on: `steps` has the newest of each worker, and not all
+    is_now: bool = False  # The run is live, so `steps` reflects only each worker's recent steps.
 
     @property
     def mode(self) -> Mode:
-        """The way to update."""
+        """Return the update mode."""
         return modes.mode(self.strategy)
 
     @property
     def waits_for_all(self) -> bool:
-        """Whether each update waits for all workers."""
+        """Return True if each update waits for all workers."""
         return self.mode.knobs.waits_for_all
 
     @property
     def named(self) -> int | None:
-        """The worker that made the others wait, or that alone was slow."""
+        """Return the rank of the straggler, or else of the only slow worker, or None."""
         if self.status is None:
             return None
         if verdict := self.status.verdict if self.is_now else self.status.overall_verdict:
@@ -74,28 +74,37 @@ class Facts:
 
     @property
     def is_alone(self) -> bool:
-        """Whether there is one worker, which nobody waits for."""
+        """Return True if the run has a single worker."""
         return self.status is not None and len(self.status.workers) == 1
 
     @cached_property
     def worst_first(self) -> list[tuple[int, WorkerSteps]]:
-        """The workers by lag, and, where there is none, by the time that their own work takes."""
+        """Return the workers by descending lag, then by descending time spent on their own work."""
         return sorted(self.steps.workers.items(), key=lambda item: (-item[1].lag, -_own(item[1])))
 
 
 def waiting(facts: Facts) -> Section | None:
-    """Who made whom wait; where nobody waits for all, whose own work took longest. None of a single worker."""
+    """Return the straggler section, or None for a single worker.
+
+    It shows each worker's lag or, if updates do not wait for all workers, the time that its own work takes.
+    """
     if facts.is_alone:
         return None
     if not facts.waits_for_all:
         return _own_work(facts)
-    title, steps = f"Who {'makes' if facts.is_now else 'made'} whom wait", facts.steps
-    total = sum(it.lag for it in steps.workers.values())
+    title = f"Who {'makes' if facts.is_now else 'made'} whom wait"
+    steps = facts.steps
+    total = sum(totals.lag for totals in steps.workers.values())
     if not steps.rounds or total <= 0:
         return Section(title, "Nobody." if steps.rounds else "No step that all workers made together is recorded.")
     bars = [
-        Bar(f"worker-{w}", {"lag": it.lag}, f"{formatting.duration(it.lag)}, {it.lag / total:.0%}", w == facts.named)
-        for w, it in facts.worst_first[:MOST_ROWS]
+        Bar(
+            f"worker-{w}",
+            {"lag": totals.lag},
+            f"{formatting.duration(totals.lag)}, {totals.lag / total:.0%}",
+            w == facts.named,
+        )
+        for w, totals in facts.worst_first[:MOST_ROWS]
     ]
     caption = "Mean of the newest steps" if facts.is_now else f"Sum over {steps.rounds:,} steps"
     summed = svg_chart.rows(caption, bars, formatting.duration)
@@ -108,40 +117,40 @@ def waiting(facts: Facts) -> Section | None:
 
 
 def _own_work(facts: Facts) -> Section:
-    """The workers by the time of their own work."""
+    """Return a section that ranks the workers by the time that their own work takes."""
     title = "Who is slow" if facts.is_now else "Who was slow"
     bars = [
-        Bar(f"worker-{w}", {"compute": _own(it)}, f"{formatting.duration(_own(it))} a step", w == facts.named)
-        for w, it in facts.worst_first[:MOST_ROWS]
+        Bar(f"worker-{w}", {"compute": _own(totals)}, f"{formatting.duration(_own(totals))} a step", w == facts.named)
+        for w, totals in facts.worst_first[:MOST_ROWS]
     ]
-    drawn = svg_chart.rows(_mean_of(facts), bars, formatting.duration)
+    chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration)
     text = "A worker's own work is the part of a step in which it depends on nobody."
-    return Section(title, text, [drawn], note=_not_shown(facts))
+    return Section(title, text, [chart], note=_not_shown(facts))
 
 
 def without_steps(facts: Facts, phase: str) -> Section:
-    """Why there is nothing of steps. Only workers that left in order have told of all that they made."""
+    """Explain why there is no step data. Only workers that exit cleanly report all of their steps."""
     if phase == "Succeeded":
         return Section("Steps", "No step was made.")
     updates = facts.status.version if facts.status else 0
-    made = f" The servers made {updates:,} updates." if updates else ""
-    return Section("Steps", f"No worker told of a step before the run ended.{made}")
+    detail = f" The servers made {updates:,} updates." if updates else ""
+    return Section("Steps", f"No worker told of a step before the run ended.{detail}")
 
 
-def time_spent(it: GoodputAnswer | None, otherwise: str = "Not measured in this run.") -> Section:
-    """Where the time went; `otherwise`, where that is not known."""
+def time_spent(spent: GoodputAnswer | None, otherwise: str = "Not measured in this run.") -> Section:
+    """Return the goodput section, with the text `otherwise` if goodput is unknown."""
     title = "Where the time went"
-    if it is None or it.seconds <= 0:
+    if spent is None or spent.seconds <= 0:
         return Section(title, otherwise)
-    parts = {"productive": it.productive} | dict(sorted(it.lost.items(), key=lambda item: -item[1]))
-    legend = {n: f"{n} {formatting.duration(s)}, {s / it.seconds:.1%}" for n, s in parts.items()}
-    bars = [Bar("", parts, formatting.duration(it.seconds))]
-    drawn = svg_chart.rows("From the first process to the last", bars, formatting.duration, legend)
-    return Section(title, formatting.sentence(formatting.goodput(it)), [drawn])
+    parts = {"productive": spent.productive} | dict(sorted(spent.lost.items(), key=lambda item: -item[1]))
+    legend = {n: f"{n} {formatting.duration(s)}, {s / spent.seconds:.1%}" for n, s in parts.items()}
+    bars = [Bar("", parts, formatting.duration(spent.seconds))]
+    chart = svg_chart.rows("From the first process to the last", bars, formatting.duration, legend)
+    return Section(title, formatting.sentence(formatting.goodput(spent)), [chart])
 
 
 def loss(facts: Facts) -> Section:
-    """The loss that the script reported."""
+    """Return the section on the loss that the script reported."""
     points = facts.steps.loss.points("loss")
     if not points and facts.status and facts.status.loss_not_finite:
         return Section("Loss", "None that the script reported was a finite number.")
@@ -150,38 +159,38 @@ def loss(facts: Facts) -> Section:
     up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
     line = Line("loss", "w0", points, band=True)
     caption = "Mean of all workers, over time; the band holds all of their values"
-    drawn = svg_chart.lines(caption, across(facts), up, [line], "{:.4g}".format)
-    return Section("Loss", "The axis is logarithmic." if up.logarithmic else "", [drawn])
+    chart = svg_chart.lines(caption, across(facts), up, [line], "{:.4g}".format)
+    return Section("Loss", "The axis is logarithmic." if up.logarithmic else "", [chart])
 
 
 def latency(facts: Facts) -> Section:
-    """Gradient latency by worker over time."""
+    """Return the section on each worker's gradient latency over time."""
     title = "Gradient latency"
-    drawn, cut = over_time(facts, "latency", "By worker, over time")
+    chart, cut = over_time(facts, "latency", "By worker, over time")
     usable = "the parameters that include it" if facts.waits_for_all else "the server's answer"
     text = f"From a worker's last gradient being ready until {usable} can be used."
     if facts.waits_for_all:
         text += " The worker that makes the others wait has the smallest: it waits least."
-    return Section(title, text, [drawn], note=cut)
+    return Section(title, text, [chart], note=cut)
 
 
 def phases(facts: Facts) -> Section:
-    """Where a step's time goes, by worker."""
+    """Return the breakdown of each worker's step time by phase."""
     title = "Phases of a step"
     bars = [
-        Bar(f"worker-{w}", _mean(it), f"{formatting.duration(it.wall / it.steps)} a step", w == facts.named)
-        for w, it in facts.worst_first[:MOST_ROWS]
+        Bar(f"worker-{w}", _mean(totals), f"{formatting.duration(totals.wall / totals.steps)} a step", w == facts.named)
+        for w, totals in facts.worst_first[:MOST_ROWS]
     ]
-    there = {phase: phase for phase in PHASES if any(bar.parts[phase] > 0 for bar in bars)}
-    drawn = svg_chart.rows(_mean_of(facts), bars, formatting.duration, there)
-    return Section(title, "The parts add up to the step.", [drawn], note=_not_shown(facts))
+    legend = {phase: phase for phase in PHASES if any(bar.parts[phase] > 0 for bar in bars)}
+    chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration, legend)
+    return Section(title, "The parts add up to the step.", [chart], note=_not_shown(facts))
 
 
 def staleness(facts: Facts) -> Section | None:
-    """How old the parameters of the gradients were; only where a gradient can come too late."""
+    """Return the section on gradient staleness, or None if the strategy never rejects stale gradients."""
     counted: Counter[tuple[int, bool]] = Counter()
-    for it in facts.steps.workers.values():
-        counted.update(it.staleness)
+    for totals in facts.steps.workers.values():
+        counted.update(totals.staleness)
     if not facts.mode.knobs.rejects_late or not counted:
         return None
     width = max(1, math.ceil((max(age for age, _ in counted) + 1) / COLUMNS))
@@ -191,29 +200,35 @@ def staleness(facts: Facts) -> Section | None:
         parts["accepted" if accepted else "rejected"] += count
     across = axes.linear(max(heights) + width, ticks=10)
     up = axes.linear(max(sum(parts.values()) for parts in heights.values()), "{:,.0f}".format)
-    drawn = svg_chart.columns("Gradients by staleness", across, up, heights, width)
+    histogram = svg_chart.columns("Gradients by staleness", across, up, heights, width)
     curves, cut = over_time(facts, "staleness", "By worker, over time")
     text = "Updates between the parameters that a gradient was computed from and those that it was applied to."
-    return Section("Staleness", text, [drawn, curves], note=cut)
+    return Section("Staleness", text, [histogram, curves], note=cut)
 
 
 def strategies(facts: Facts) -> Section | None:
-    """What other strategies would bring a run whose workers wait for each other; None where few steps were made."""
+    """Return the estimated throughput of other strategies.
+
+    Return None unless updates wait for all workers and there are enough steps to estimate from.
+    """
     times = advice.step_times(facts.steps.latest) if facts.waits_for_all else None
     if times is None or len(times.own) < 2:
         return None
-    found = advice.compared(times, facts.strategy, facts.mode.knobs)
-    now = found[facts.strategy].batches
-    rows = [(name, f"{it.batches:.1f}", f"{it.batches / now:.2f}") for name, it in found.items()]
-    text = formatting.advised(advice.best(found, facts.strategy), facts.strategy)
+    estimates = advice.compared(times, facts.strategy, facts.mode.knobs)
+    baseline = estimates[facts.strategy].batches
+    rows = [
+        (name, f"{estimate.batches:.1f}", f"{estimate.batches / baseline:.2f}") for name, estimate in estimates.items()
+    ]
+    text = formatting.advised(advice.best(estimates, facts.strategy), facts.strategy)
     head = ("strategy", "batches a second", f"of {facts.strategy}")
     return Section("Would another strategy be faster?", text, head=head, rows=rows, note=formatting.ONLY_BATCHES)
 
 
 def rejections(facts: Facts) -> Section:
-    """Rejected gradients by worker and reason."""
-    title, steps = "Rejected gradients", facts.steps.workers
-    counts = {w: it.rejected for w, it in sorted(steps.items()) if it.rejected}
+    """Return the table of rejected gradients by worker and reason."""
+    title = "Rejected gradients"
+    steps = facts.steps.workers
+    counts = {w: totals.rejected for w, totals in sorted(steps.items()) if totals.rejected}
     if not counts:
         return Section(title, "None.")
     reasons = sorted({reason for rejected in counts.values() for reason in rejected})
@@ -221,13 +236,14 @@ def rejections(facts: Facts) -> Section:
         (f"worker-{w}", *(str(rejected[r]) for r in reasons), f"{rejected.total() / steps[w].steps:.1%}")
         for w, rejected in counts.items()
     ]
-    total, of = sum(c.total() for c in counts.values()), sum(it.steps for it in steps.values())
-    text = f"{total:,} of {of:,} gradients, {total / of:.1%}."
+    total = sum(c.total() for c in counts.values())
+    gradients = sum(totals.steps for totals in steps.values())
+    text = f"{total:,} of {gradients:,} gradients, {total / gradients:.1%}."
     return Section(title, text, head=("worker", *reasons, "of its gradients"), rows=rows)
 
 
 def workers(facts: Facts) -> Section:
-    """The workers as they were at the end."""
+    """Return the table of the workers' current or final state."""
     if facts.status is None:
         return Section("Workers", "The training never told how it was.")
     shown, rest = selection(facts.status.workers, by_lag=False, rows=MOST_ROWS)
@@ -255,27 +271,29 @@ def workers(facts: Facts) -> Section:
     )
 
 
-def has_curves(facts: Facts, what: str) -> bool:
-    """Whether it is known of workers over time: of very many it is not, while a run goes on."""
-    return any(facts.steps.curves.points((what, worker)) for worker in facts.steps.workers)
+def has_curves(facts: Facts, metric: str) -> bool:
+    """Return True if per-worker curves of `metric` exist. A live run with very many workers has none."""
+    return any(facts.steps.curves.points((metric, worker)) for worker in facts.steps.workers)
 
 
-def over_time(facts: Facts, what: str, caption: str) -> tuple[Chart, str]:
-    """Curves by worker, and a note on values that were cut off."""
-    curves = _curves(facts, what)
-    tell = "{:.1f}".format if what == "staleness" else formatting.duration
+def over_time(facts: Facts, metric: str, caption: str) -> tuple[Chart, str]:
+    """Return a chart of `metric` per worker over time, and a note about any outliers that were clipped."""
+    curves = _curves(facts, metric)
+    formatter = "{:.1f}".format if metric == "staleness" else formatting.duration
     means = sorted(p.mean for c in curves for p in c.points) or [0.0]
-    top, limit, cut = means[-1], CUT_AT * means[int(NEARLY_ALL * (len(means) - 1))], ""
+    top = means[-1]
+    limit = CUT_AT * means[int(NEARLY_ALL * (len(means) - 1))]
+    cut = ""
     if 0 < 2 * limit < top:
-        cut = f" Points above {tell(limit)} are cut off; the greatest is {tell(top)}."
+        cut = f" Points above {formatter(limit)} are cut off; the greatest is {formatter(top)}."
         top = limit
-    up = axes.linear(top) if what == "staleness" else axes.durations(top)
-    return svg_chart.lines(caption, across(facts), up, curves, tell), cut
+    up = axes.linear(top) if metric == "staleness" else axes.durations(top)
+    return svg_chart.lines(caption, across(facts), up, curves, formatter), cut
 
 
-def _curves(facts: Facts, what: str) -> list[Line]:
-    """A line for each worker; of many only for the worst, with one for all others."""
-    points = {w: facts.steps.curves.points((what, w)) for w in facts.steps.workers}
+def _curves(facts: Facts, metric: str) -> list[Line]:
+    """Return one line per worker. With many workers, return lines for the worst and one for all the others."""
+    points = {w: facts.steps.curves.points((metric, w)) for w in facts.steps.workers}
     if len(points) <= COLOURS:
         return [Line(f"worker-{w}", _style(i, w, facts), points[w]) for i, w in enumerate(sorted(points))]
     worst = [w for w, _ in facts.worst_first[:WORST]]
@@ -289,17 +307,17 @@ def _style(index: int, worker: int, facts: Facts) -> str:
 
 
 def _together(points: Sequence[Point]) -> list[Point]:
-    """The points of several curves as one curve."""
-    out = []
+    """Merge the points of several curves into one curve."""
+    merged = []
     for time, group in groupby(sorted(points), key=lambda p: p.time):
         same = list(group)
         mean = sum(p.mean for p in same) / len(same)
-        out.append(Point(time, mean, min(p.least for p in same), max(p.greatest for p in same)))
-    return out
+        merged.append(Point(time, mean, min(p.least for p in same), max(p.greatest for p in same)))
+    return merged
 
 
 def across(facts: Facts) -> axes.Scale:
-    """The axis of time."""
+    """Return the time axis."""
     return axes.durations(facts.steps.seconds or 1.0, ticks=10, exact=True)
 
 
@@ -307,16 +325,16 @@ def _mean_of(facts: Facts) -> str:
     return "Mean of the newest steps" if facts.is_now else "Mean of all steps"
 
 
-def _mean(it: WorkerSteps) -> Mapping[str, float]:
-    return {phase: it.phases[phase] / it.steps for phase in PHASES}
+def _mean(totals: WorkerSteps) -> Mapping[str, float]:
+    return {phase: totals.phases[phase] / totals.steps for phase in PHASES}
 
 
-def _own(it: WorkerSteps) -> float:
-    return own_seconds(_mean(it))
+def _own(totals: WorkerSteps) -> float:
+    return own_seconds(_mean(totals))
 
 
 def _is_by_arrival(facts: Facts) -> bool:
-    """Whether lags are known as server 0 measures them; in a ring nobody receives, and steps.csv has waits alone."""
+    """Return True if lags come from arrival times at server 0. A ring has no server, and steps.csv has only waits."""
     return facts.is_now and not facts.mode.ring
 
 

@@ -1,4 +1,4 @@
-"""The answer of /status as a model: checked, because it may come from a pod, and typed for all that shows it."""
+"""Typed models of the /status response. It is validated because it may come from an untrusted pod."""
 
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -9,14 +9,18 @@ from paceline.terminal import printable
 from paceline_core import modes
 from paceline_core.errors import SpecError
 
-MOST_ROWS = 40  # of workers
-MOST_WORKERS, MOST_NAMES = 50_000, 1000  # that an answer may name
+MOST_ROWS = 40  # Maximum rows in the worker table.
+# Limits on the size of a response.
+MOST_WORKERS = 50_000
+MOST_NAMES = 1000
 QUARANTINE_CHARACTERS = 2000
-GREATEST, GREATEST_COUNT = 1e12, 2**53  # beyond what any clock or counter of a training shows
+# Larger than any real clock or counter value in a training.
+GREATEST = 1e12
+GREATEST_COUNT = 2**53
 
 
 def _known(value: Any) -> Any:
-    """A figure that nobody can know, such as a mean of nothing, is not known."""
+    """Map a float that is NaN or out of range, such as the mean of no values, to None."""
     return None if isinstance(value, float) and not abs(value) <= GREATEST else value
 
 
@@ -28,25 +32,25 @@ Names: Any = Field(default_factory=dict, max_length=MOST_NAMES)
 
 
 class Answer(BaseModel):
-    """Part of an answer; fields that this version does not know are left out."""
+    """A part of a response. Fields that this version does not know are ignored."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
 
 
 class VerdictAnswer(Answer):
-    """A worker that makes the others wait."""
+    """A straggler: a worker that makes the others wait."""
 
     worker: Count
-    lag_share: Number  # of all lag
-    lag_seconds: Number  # in a round
+    lag_share: Number  # Its share of the total lag.
+    lag_seconds: Number  # Per round.
     round_seconds: Number
-    cost: NumberOrNone = None  # share of the throughput
+    cost: NumberOrNone = None  # The share of the throughput that is lost.
     cause: Clean | None = None
     since: NumberOrNone = None  # Unix time
 
 
 class GoodputAnswer(Answer):
-    """Where the time went: `seconds` is what was productive and what was lost."""
+    """A breakdown of a training's time. `seconds` is the sum of the productive and the lost time."""
 
     seconds: Number
     productive: Number
@@ -54,7 +58,7 @@ class GoodputAnswer(Answer):
 
 
 class OddLossAnswer(Answer):
-    """A loss that was not finite: the first of a training or, without `worker`, of that worker."""
+    """The first non-finite loss of a training or, if `worker` is None, of the worker that it belongs to."""
 
     step: int
     value: Clean
@@ -62,24 +66,24 @@ class OddLossAnswer(Answer):
 
 
 class QuarantineAnswer(Answer):
-    """A worker whose process was refused, and replaced, because its gradients alone were not finite."""
+    """A worker that was quarantined and replaced because only its gradients were not finite."""
 
     worker: Count
     message: Annotated[str, AfterValidator(lambda text: printable(text, QUARANTINE_CHARACTERS))] = ""
 
 
 class CheckpointAnswer(Answer):
-    """What is saved."""
+    """The checkpoint status of a training."""
 
-    step: Count | None = None  # of the newest; None: nothing is
+    step: Count | None = None  # The step of the newest checkpoint; None if there is none.
 
 
 class WorkerAnswer(Answer):
-    """One worker; None is what is not known yet."""
+    """The status of one worker. None means that a value is not known yet."""
 
     worker: Count
     state: Clean = "waiting"
-    away: bool = False  # it trains, and has no connection now
+    away: bool = False  # The worker is training but currently disconnected.
     step: Count = 0
     total_steps: Count | None = None
     loss: float | None = None
@@ -93,30 +97,30 @@ class WorkerAnswer(Answer):
     rejected: Count = 0
     rejected_by_reason: dict[Clean, Count] = Names
     phases: dict[Clean, Number] = Names
-    reported: dict[Clean, float | None] = Names  # None is a number that is not finite
+    reported: dict[Clean, float | None] = Names  # None stands for a non-finite value.
     loss_not_finite: OddLossAnswer | None = None
     verdicts: tuple[Clean, ...] = Field(default=(), max_length=MOST_NAMES)
     cause: Clean | None = None
 
     @property
     def name(self) -> str:
-        """The replica's name."""
+        """Return the replica's name."""
         return f"worker-{self.worker}"
 
     @property
     def shown_state(self) -> str:
-        """In the words that people see."""
+        """Return the state as it is displayed to users."""
         return "not connected" if self.away else self.state
 
 
 class Status(Answer):
-    """How far a training is, and who makes whom wait."""
+    """The progress of a training and its workers, with any straggler."""
 
     training: Clean
     topology: Clean = ""
     strategy: Clean
     version: Count = 0
-    updates_a_second: NumberOrNone = None  # now
+    updates_a_second: NumberOrNone = None  # The current rate.
     finished: bool = False
     uptime_seconds: Number = 0.0
     missing: tuple[Count, ...] = Field(default=(), max_length=MOST_WORKERS)
@@ -127,22 +131,22 @@ class Status(Answer):
     goodput: GoodputAnswer | None = None
     checkpoint: CheckpointAnswer | None = None
     loss_not_finite: OddLossAnswer | None = None
-    weights_not_finite: Clean | None = None  # the name of a tensor
-    quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MOST_NAMES)  # the newest last
+    weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
+    quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MOST_NAMES)  # Oldest first.
 
     @property
     def rounds(self) -> int:
-        """The newest updates that waited for all workers, from which it is known who makes the others wait."""
+        """Return the number of recent rounds that waited for all workers, on which straggler detection is based."""
         return sum(w.last_arrivals or 0 for w in self.workers)
 
     @property
     def stands_still(self) -> bool:
-        """Whether no update has come for much longer than usual, though the training is not over."""
+        """Return True if the training is unfinished and has made no update for much longer than usual."""
         return self.updates_a_second == 0 and not self.finished
 
     @property
     def eta_seconds(self) -> float | None:
-        """When the slowest worker will be done, in seconds from now; None when that is not known."""
+        """Return the estimated seconds until the slowest worker finishes, or None if that is unknown."""
         if self.stands_still:
             return None
         left = [
@@ -153,13 +157,13 @@ class Status(Answer):
         return max(left) if left and max(left) > 0 else None
 
     def _pace(self, worker: WorkerAnswer) -> float | None:
-        """Seconds of a step: the median, or the mean where few steps have an exchange, which that would miss."""
+        """Return the median seconds per step or, with local steps, the mean, as the median would miss the exchanges."""
         mean = sum(worker.phases.values()) if modes.mode(self.strategy).knobs.local else 0.0
         return mean or worker.step_seconds
 
 
 def read(data: Any, where: str) -> Status:
-    """The status in an answer of `where`. Raises SpecError when it is none."""
+    """Parse a status response from the source named `where`. Raises SpecError if it is invalid."""
     try:
         return Status.model_validate(data)
     except ValidationError as error:
@@ -171,10 +175,12 @@ def read(data: Any, where: str) -> Status:
 def selection(
     workers: Sequence[WorkerAnswer], by_lag: bool, rows: int = MOST_ROWS
 ) -> tuple[list[WorkerAnswer], list[WorkerAnswer]]:
-    """The workers to show, and the rest. When not all find room the worst do, whatever the order.
+    """Split the workers into those to show and the rest. If not all fit, the worst are shown, in either sort order.
 
-    The worst: lost ones, then by lag, then (where nobody waits for all there is none) by the time of a step.
+    Lost workers rank worst, then those with the most lag, then those with the longest step time. The step time decides
+    if updates do not wait for all workers, because there is no lag then.
     """
     ordered = sorted(workers, key=lambda w: (w.state != "lost", -(w.lag_seconds or 0.0), -(w.step_seconds or 0.0)))
-    shown, rest = ordered[:rows], ordered[rows:]
+    shown = ordered[:rows]
+    rest = ordered[rows:]
     return (shown if by_lag else sorted(shown, key=lambda w: w.worker)), rest

@@ -1,4 +1,4 @@
-"""Of the steps until now what a page draws: for each worker a value in each report, which is about one a second."""
+"""The step history for the live page: one value per worker and report, which is about one per second."""
 
 import statistics
 import threading
@@ -14,18 +14,19 @@ from paceline.report.charts.downsampling import Curves
 from paceline.report.steps_csv import StepCurves, for_axis
 from paceline_core.attribution import Tally
 
-MOST_FOLLOWED = 256  # workers that have curves of their own
-MOST_POINTS = 100  # of a curve, which is drawn again every few seconds
-MOST_NEWS = 5000  # values that wait to be drawn, before they are put into curves
-MOST_REPORTED = 6  # curves of what the script reports
-RATE_SECONDS = 10.0  # in which updates are counted
-QUIET = 3  # times as long as usual without an update: the training stands still
-LOSS, REPORTED = "loss", "reported"
+MOST_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
+MOST_POINTS = 100  # Per curve; kept low because curves are redrawn every few seconds.
+MOST_NEWS = 5000  # Queued values are merged into the curves once there are more than this.
+MOST_REPORTED = 6  # Maximum number of curves for values that the script reports.
+RATE_SECONDS = 10.0  # The window over which the update rate is measured.
+QUIET = 3  # The training has stalled after this many times the usual interval without an update.
+LOSS = "loss"
+REPORTED = "reported"
 
 
 @dataclass(frozen=True)
 class Drawn:
-    """What can be drawn: curves, the names of reported values, and since when no update was made."""
+    """The data for the live page: curves, the names of reported values, and the time since the last update."""
 
     curves: StepCurves
     reported: Sequence[str]
@@ -33,20 +34,23 @@ class Drawn:
 
 
 class StepHistory:
-    """Whoever tells it something never waits for who draws."""
+    """The step history of a running training. Recording a value never blocks on a thread that is rendering."""
 
     def __init__(self, workers: int) -> None:
-        self._follows, self._began = workers <= MOST_FOLLOWED, 0.0  # the latter once something is told
+        self._follows = workers <= MOST_FOLLOWED
+        self._began = 0.0  # Set on first use.
         self._curves = StepCurves(workers, rounds=False)
-        self._curves.curves, self._curves.loss = Curves(MOST_POINTS), Curves(MOST_POINTS)
+        self._curves.curves = Curves(MOST_POINTS)
+        self._curves.loss = Curves(MOST_POINTS)
         self._news = deque[tuple[Hashable, float, float]]()
         self._reported: dict[str, None] = {}
-        self._lags, self._rounds = Counter[int](), 0
+        self._lags = Counter[int]()
+        self._rounds = 0
         self._versions = deque[tuple[float, int]]()
         self._drawing = threading.Lock()
 
     def report(self, worker: int, rows: Sequence[Mapping[str, Any]], reported: Mapping[str, float]) -> None:
-        """A worker's steps since its last report, and what its script reported."""
+        """Record a worker's steps since its last report, and the values that its script reported."""
         now = self._now()
         if rows and self._follows:
             self._news.append((("latency", worker), now, statistics.fmean(row["latency"] for row in rows)))
@@ -54,16 +58,16 @@ class StepHistory:
         losses = [loss for row in rows if (loss := for_axis(row.get("loss"))) is not None]
         if losses:
             self._news.append((LOSS, now, statistics.fmean(losses)))
-        for name, told in islice(reported.items(), 2 * MOST_REPORTED):
+        for name, raw_value in islice(reported.items(), 2 * MOST_REPORTED):
             is_known = name in self._reported or len(self._reported) < MOST_REPORTED
-            if name != LOSS and is_known and (value := for_axis(told)) is not None:
+            if name != LOSS and is_known and (value := for_axis(raw_value)) is not None:
                 self._reported[name] = None
                 self._news.append(((REPORTED, name), now, value))
         if len(self._news) > MOST_NEWS:
             self._draw_news()
 
     def updated(self, version: int, lags: Tally) -> None:
-        """About once a second: how many updates there are, and the workers' lags since the beginning."""
+        """Record the update count and the workers' cumulative lags. Called about once a second."""
         now = self._now()
         if not self._versions or self._versions[-1][1] != version:
             self._versions.append((now, version))
@@ -78,7 +82,7 @@ class StepHistory:
 
     @contextmanager
     def drawn(self) -> Iterator[Drawn]:
-        """All of it; nothing changes within."""
+        """Yield the whole history. It does not change within the context."""
         self._draw_news(waits=True)
         with self._drawing:
             self._curves.seconds = self._now()
@@ -92,7 +96,7 @@ class StepHistory:
 
     @property
     def updates_a_second(self) -> float | None:
-        """In the last seconds; 0 once none came for several times as long as usual."""
+        """Return the recent update rate, or 0 if there has been no update for several times the usual interval."""
         versions = list(self._versions)
         seconds = versions[-1][0] - versions[0][0] if versions else 0.0
         usual = seconds / max(1, len(versions) - 1)
@@ -102,7 +106,7 @@ class StepHistory:
 
     @property
     def quiet_seconds(self) -> float:
-        """Since the last update was heard of."""
+        """Return the seconds since the last update was recorded."""
         versions = list(self._versions)
         return self._now() - versions[-1][0] if versions else 0.0
 

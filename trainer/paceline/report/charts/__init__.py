@@ -1,1 +1,1 @@
-"""Curves and bars as SVG: fewer points, round axes, no script."""
+"""Line and bar charts as SVG, with downsampling and rounded axes, and without JavaScript."""

@@ -1,17 +1,17 @@
-"""Axes: round numbers for ticks, and the unit that fits the values. Pure."""
+"""Pure functions that build chart axes with round ticks and a unit that fits the values."""
 
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 TIME_UNITS = ((1e-6, "µs"), (1e-3, "ms"), (1.0, "s"), (60.0, "min"), (3600.0, "h"))
-LEAST = 1e-30  # below it a length counts as none
-LOG_FROM = 30.0  # greatest against least value, from which an axis is logarithmic
+LEAST = 1e-30  # A smaller range counts as zero.
+LOG_FROM = 30.0  # Ratio of maximum to minimum above which an axis is logarithmic.
 
 
 @dataclass(frozen=True)
 class Scale:
-    """One axis, from `low` to `high`, both in plain units; `ticks` with their labels."""
+    """One axis from `low` to `high`, both in base units. `ticks` holds (value, label) pairs."""
 
     low: float
     high: float
@@ -19,7 +19,7 @@ class Scale:
     logarithmic: bool = False
 
     def place(self, value: float) -> float:
-        """Where a value lies between the ends, from 0 to 1; what is beyond them lies at the end."""
+        """Return a value's position on the axis, clamped to the range 0 to 1."""
         value = min(self.high, max(self.low, value))
         if self.logarithmic:
             return math.log(value / self.low) / math.log(self.high / self.low)
@@ -27,7 +27,7 @@ class Scale:
 
 
 def linear(high: float, label: Callable[[float], str] = "{:g}".format, ticks: int = 5) -> Scale:
-    """From 0 to a round number that is not below `high`."""
+    """Return a linear axis from 0 to a round number that is at least `high`."""
     high = high if high > LEAST else 1.0
     step = _round_step(high / ticks)
     count = max(1, math.ceil(round(high / step, 6)))
@@ -35,7 +35,7 @@ def linear(high: float, label: Callable[[float], str] = "{:g}".format, ticks: in
 
 
 def durations(high: float, ticks: int = 5, exact: bool = False) -> Scale:
-    """A linear axis of seconds in the unit that fits; `exact` ends it at `high`."""
+    """Return a linear axis of seconds, labelled in a suitable unit. With `exact`, it ends at `high`."""
     size, unit = next((u for u in reversed(TIME_UNITS) if high >= u[0]), TIME_UNITS[0])
     scale = linear(high / size, ticks=ticks)
     top = high if exact and high > 0 else scale.high * size
@@ -44,7 +44,10 @@ def durations(high: float, ticks: int = 5, exact: bool = False) -> Scale:
 
 
 def values(least: float, greatest: float) -> Scale:
-    """For a loss and its like: logarithmic when they are positive and far apart, else from 0 unless some are below."""
+    """Return an axis for a metric such as the loss.
+
+    It is logarithmic if the values are positive and far apart. Otherwise it starts at 0, unless some are negative.
+    """
     if least > 0 and greatest / least > LOG_FROM:
         low, high = math.floor(math.log10(least)), math.ceil(math.log10(greatest))
         stride = max(1, (high - low) // 5)
@@ -64,6 +67,6 @@ def _power(exponent: int) -> str:
 
 
 def _round_step(least: float) -> float:
-    """The smallest of 1, 2 or 5 times a power of ten that is not below `least`."""
+    """Return the smallest number that is 1, 2 or 5 times a power of ten and at least `least`."""
     power = 10.0 ** math.floor(math.log10(least))
     return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= least * (1 - 1e-9))

@@ -1,17 +1,17 @@
-"""Values over time, however many, in bins that get wider as the time gets longer. Memory stays bounded."""
+"""Downsample time series in bounded memory, using bins that widen as the time range grows."""
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-MOST_BINS = 500  # of a curve: about two pixels each
+MOST_BINS = 500  # Per curve; about two pixels each.
 FINEST_SECONDS = 0.001
 
 
 class Point(NamedTuple):
-    """The values of a bin."""
+    """The statistics of one bin."""
 
-    time: float  # the bin's middle, in seconds
+    time: float  # The bin's midpoint, in seconds.
     mean: float
     least: float
     greatest: float
@@ -19,7 +19,7 @@ class Point(NamedTuple):
 
 @dataclass
 class Bin:
-    """Values that fell into one stretch of time."""
+    """The aggregate of the values in one time interval."""
 
     count: int
     total: float
@@ -27,7 +27,7 @@ class Bin:
     greatest: float
 
     def add(self, other: "Bin") -> None:
-        """Take in the values of another bin."""
+        """Merge another bin into this one."""
         self.count += other.count
         self.total += other.total
         self.least = min(self.least, other.least)
@@ -36,20 +36,20 @@ class Bin:
 
 @dataclass
 class Curves:
-    """Curves that share their bins; times are seconds, and those below 0 count as 0."""
+    """A set of curves with a common bin width. Times are in seconds, and negative times count as 0."""
 
     most: int = MOST_BINS
     width: float = FINEST_SECONDS
     _curves: dict[Hashable, dict[int, Bin]] = field(default_factory=dict)
 
     def add(self, key: Hashable, time: float, value: float) -> None:
-        """Count a value of the curve `key`."""
+        """Add a value to the curve `key`."""
         while time >= self.most * self.width:
             self._widen()
         self._put(self._curves.setdefault(key, {}), int(max(0.0, time) / self.width), Bin(1, value, value, value))
 
     def points(self, key: Hashable) -> list[Point]:
-        """The curve in the order of time; empty when it has no value."""
+        """Return the points of the curve `key` in time order, or an empty list if it has no values."""
         bins = sorted(self._curves.get(key, {}).items())
         return [Point((i + 0.5) * self.width, b.total / b.count, b.least, b.greatest) for i, b in bins]
 
@@ -57,8 +57,8 @@ class Curves:
         self.width *= 2
         for key, bins in self._curves.items():
             self._curves[key] = {}
-            for index, each in bins.items():
-                self._put(self._curves[key], index // 2, each)
+            for index, old_bin in bins.items():
+                self._put(self._curves[key], index // 2, old_bin)
 
     def _put(self, bins: dict[int, Bin], index: int, new: Bin) -> None:
         if index in bins:

@@ -1,7 +1,7 @@
-"""Charts as SVG without a script: colours come from the page's style, values are told where the pointer rests.
+"""SVG charts without JavaScript. Colours come from the page's stylesheet, and tooltips show the values.
 
-Across they are drawn in per cent, so that they fit any screen with letters of one size; upwards in pixels. Labels stand
-in the margins that the page's style leaves for each kind.
+Horizontal positions are percentages, so that a chart fits any screen without scaling its text. Vertical positions are
+pixels. Labels go in the margins that the stylesheet reserves for each kind of chart.
 """
 
 from bisect import bisect_left
@@ -13,20 +13,24 @@ from markupsafe import Markup, escape
 from paceline.report.charts.axes import Scale
 from paceline.report.charts.downsampling import Point
 
-WIDTH, HEIGHT = 100, 220  # per cent, pixels
-TOP, BOTTOM, BESIDE = 8, 24, 8  # pixels above and below the plot, and between it and a label
-GAP, NEAR_THE_END = 0.1, 97  # per cent: on each side of a column; from where a tick's label ends at it
-STOPS = 120  # columns in which the pointer finds the values
-ROW, THICK = 25, 15  # rows of bars: distance and thickness
-FEWEST_WHOLE = 1000  # seconds, that are told without a fraction
+WIDTH, HEIGHT = 100, 220  # percent, pixels
+TOP = 8  # Pixels above the plot.
+BOTTOM = 24  # Pixels below the plot.
+BESIDE = 8  # Pixels between the plot and a label.
+GAP = 0.1  # Percent of the width on each side of a column.
+NEAR_THE_END = 97  # Tick labels beyond this percentage of the width are right-aligned.
+STOPS = 120  # Tooltip columns per chart.
+ROW = 25  # Row height of a bar chart, in pixels.
+THICK = 15  # Bar thickness, in pixels.
+FEWEST_WHOLE = 1000  # From this many seconds on, times are shown without decimals.
 Tell = Callable[[float], str]
 
 
 @dataclass(frozen=True)
 class Line:
-    """A curve, in the order of time; `style` is a class of the page's style.
+    """A curve with its points in time order. `style` is a CSS class.
 
-    `band` draws from the least to the greatest value as well.
+    With `band`, the range from the minimum to the maximum is shaded as well.
     """
 
     name: str
@@ -37,70 +41,80 @@ class Line:
 
 @dataclass(frozen=True)
 class Bar:
-    """A bar of parts one after the other, each with the class of its style."""
+    """A stacked horizontal bar. Each key of `parts` selects that segment's CSS class."""
 
     name: str
     parts: Mapping[str, float]
-    value: str  # at its end
+    value: str  # The label at the end of the bar.
     strong: bool = False
 
 
 @dataclass(frozen=True)
 class Chart:
-    """A drawing with its caption and its legend."""
+    """An SVG chart with its caption and legend."""
 
     caption: str
     svg: Markup
-    legend: Sequence[tuple[str, str]] = ()  # class of the style, name
+    legend: Sequence[tuple[str, str]] = ()  # (CSS class, name)
 
 
 def lines(caption: str, across: Scale, up: Scale, curves: Sequence[Line], tell: Tell, unit: str = "s") -> Chart:
-    """Curves over time, or over what else has this unit, with their axes."""
+    """Return a line chart. `unit` is the unit of the x axis, and `tell` formats values for tooltips."""
     frame = _Frame(across, up, unit)
     stretched = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" overflow="visible">'
-    drawn = [*frame.grid(), stretched, *(frame.band(c) for c in curves if c.band), *map(frame.curve, curves), "</svg>"]
+    elements = [
+        *frame.grid(),
+        stretched,
+        *(frame.band(c) for c in curves if c.band),
+        *map(frame.curve, curves),
+        "</svg>",
+    ]
     legend = [(c.style, c.name) for c in curves] if len(curves) > 1 else []
-    return _chart(caption, "plot", HEIGHT, [*drawn, *frame.stops(curves, tell)], legend)
+    return _chart(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, tell)], legend)
 
 
 def rows(caption: str, bars: Sequence[Bar], tell: Tell, legend: Mapping[str, str] | None = None) -> Chart:
-    """Bars below one another, on one scale; `legend` names the parts."""
+    """Return a chart of horizontal bars on a common scale. `legend` maps their parts to labels."""
     longest = max(sum(bar.parts.values()) for bar in bars)
     scale = WIDTH / (longest or 1.0)
-    drawn: list[str] = []
+    elements: list[str] = []
     for index, bar in enumerate(bars):
-        top, left = index * ROW + (ROW - THICK) / 2, 0.0
+        top = index * ROW + (ROW - THICK) / 2
+        left = 0.0
         text = "row strong" if bar.strong else "row"
-        drawn.append(_text(0, top + 12, bar.name, text, "end", -BESIDE))
+        elements.append(_text(0, top + 12, bar.name, text, "end", -BESIDE))
         for part, value in bar.parts.items():
             width = value * scale
-            drawn.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {tell(value)}"))
+            elements.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {tell(value)}"))
             left += width
-        drawn.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
+        elements.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
     return _chart(
-        caption, "rows" if any(bar.name for bar in bars) else "bar", len(bars) * ROW, drawn, _of_parts(legend or {})
+        caption, "rows" if any(bar.name for bar in bars) else "bar", len(bars) * ROW, elements, _of_parts(legend or {})
     )
 
 
 def columns(caption: str, across: Scale, up: Scale, heights: Mapping[int, Mapping[str, float]], width: int) -> Chart:
-    """Columns of parts upon one another at whole numbers, each `width` wide."""
-    parts_there = {part: part for parts in heights.values() for part in parts}
+    """Return a histogram of stacked columns at integer positions, each `width` wide."""
+    legend = {part: part for parts in heights.values() for part in parts}
     frame = _Frame(across, up)
-    drawn = [*frame.grid()]
+    elements = [*frame.grid()]
     for at, parts in sorted(heights.items()):
-        left, right, below = frame.x(at), frame.x(at + width), 0.0
+        left = frame.x(at)
+        right = frame.x(at + width)
+        below = 0.0
         names = f"{at}" if width == 1 else f"{at} to {at + width - 1}"
         for part, value in parts.items():
-            bottom, below = frame.y(below), below + value
-            told = f"{names}: {part} {value:g}"
+            bottom = frame.y(below)
+            below = below + value
+            tooltip = f"{names}: {part} {value:g}"
             top = frame.y(below)
-            drawn.append(_rect(left + GAP, top, right - left - 2 * GAP, bottom - top, f"p-{part}", told))
-    return _chart(caption, "plot", HEIGHT, drawn, _of_parts(parts_there))
+            elements.append(_rect(left + GAP, top, right - left - 2 * GAP, bottom - top, f"p-{part}", tooltip))
+    return _chart(caption, "plot", HEIGHT, elements, _of_parts(legend))
 
 
 @dataclass(frozen=True)
 class _Frame:
-    """Places values between the axes."""
+    """A pair of axes that maps values to chart coordinates."""
 
     across: Scale
     up: Scale
@@ -123,29 +137,30 @@ class _Frame:
             yield _text(x, HEIGHT - BOTTOM + 18, text, "tick across", "end" if x > NEAR_THE_END else "middle")
 
     def curve(self, line: Line) -> str:
-        places = [(p.time, p.mean) for p in line.points]
-        places = places * 2 if len(places) == 1 else places  # a line to itself is a dot
+        points = [(p.time, p.mean) for p in line.points]
+        points = points * 2 if len(points) == 1 else points  # A zero-length line is drawn as a dot.
         return (
-            f'<polyline class="line {line.style}" vector-effect="non-scaling-stroke" points="{self._points(places)}"/>'
+            f'<polyline class="line {line.style}" vector-effect="non-scaling-stroke" points="{self._points(points)}"/>'
         )
 
     def band(self, line: Line) -> str:
-        there = [(p.time, p.greatest) for p in line.points]
-        back = [(p.time, p.least) for p in reversed(line.points)]
-        return f'<polygon class="band {line.style}" points="{self._points([*there, *back])}"/>'
+        upper = [(p.time, p.greatest) for p in line.points]
+        lower = [(p.time, p.least) for p in reversed(line.points)]
+        return f'<polygon class="band {line.style}" points="{self._points([*upper, *lower])}"/>'
 
     def stops(self, curves: Sequence[Line], tell: Tell) -> Iterator[str]:
-        """Columns that tell the values in them."""
+        """Yield columns whose tooltips show the values within them."""
         seconds = (self.across.high - self.across.low) / STOPS
         for stop in range(STOPS):
             begin = self.across.low + stop * seconds
-            told = [t for c in curves if (t := _told(c, begin, begin + seconds, tell))]
-            if told:
-                x, title = self.x(begin), "\n".join([f"{_at(begin)} to {_at(begin + seconds)} {self.unit}", *told])
+            labels = [t for c in curves if (t := _told(c, begin, begin + seconds, tell))]
+            if labels:
+                x = self.x(begin)
+                title = "\n".join([f"{_at(begin)} to {_at(begin + seconds)} {self.unit}", *labels])
                 yield _rect(x, TOP, self.x(begin + seconds) - x, HEIGHT - TOP - BOTTOM, "stop", title)
 
-    def _points(self, places: Iterable[tuple[float, float]]) -> str:
-        return " ".join(f"{self.x(time):.2f},{self.y(value):.1f}" for time, value in places)
+    def _points(self, points: Iterable[tuple[float, float]]) -> str:
+        return " ".join(f"{self.x(time):.2f},{self.y(value):.1f}" for time, value in points)
 
 
 def _at(seconds: float) -> str:
@@ -161,9 +176,9 @@ def _told(line: Line, begin: float, end: float, tell: Tell) -> str:
     return f"{line.name}: {tell(mean)} (at most {tell(max(p.greatest for p in points))})"
 
 
-def _chart(caption: str, kind: str, height: float, drawn: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
+def _chart(caption: str, kind: str, height: float, elements: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
     head = f'<svg class="{kind}" height="{height:g}" overflow="visible" role="img" aria-label="{escape(caption)}">'
-    return Chart(caption, Markup(f"{head}{''.join(drawn)}</svg>"), legend)  # all texts in it are escaped
+    return Chart(caption, Markup(f"{head}{''.join(elements)}</svg>"), legend)  # All text in the SVG is already escaped.
 
 
 def _of_parts(names: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -175,5 +190,5 @@ def _text(x: float, y: float, text: str, style: str, anchor: str, shift: int = 0
 
 
 def _rect(x: float, y: float, width: float, height: float, style: str, title: str) -> str:
-    place = f'x="{x:.2f}%" y="{y:.1f}" width="{max(0.0, width):.2f}%" height="{max(0.0, height):.1f}"'
-    return f'<rect class="{escape(style)}" {place}><title>{escape(title)}</title></rect>'
+    geometry = f'x="{x:.2f}%" y="{y:.1f}" width="{max(0.0, width):.2f}%" height="{max(0.0, height):.1f}"'
+    return f'<rect class="{escape(style)}" {geometry}><title>{escape(title)}</title></rect>'
