@@ -1,1 +1,1 @@
-"""What reads a training and shows it: the table, `paceline top`, `paceline trace` and `paceline report`."""
+"""Views of a training: the worker table, `paceline top`, `paceline trace` and `paceline report`."""

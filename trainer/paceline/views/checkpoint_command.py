@@ -1,4 +1,4 @@
-"""`paceline checkpoint`: what checkpoints there are, whether they are as they were written, and their weights."""
+"""`paceline checkpoint`: list, verify and inspect checkpoints, and export their weights."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -15,70 +15,73 @@ from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, Sto
 
 @contextmanager
 def told_as_problems() -> Iterator[None]:
-    """What an object store does not give is a problem of what the user named. Raises SpecError."""
+    """Convert object store errors to SpecError, since they concern a location that the user specified."""
     try:
         yield
     except (StoreRefused, StoreUnreachable) as error:
         raise SpecError([str(error)]) from None
 
 
-def checkpoint_of(given: CheckpointPlace) -> CheckpointPlace:
-    """The checkpoint that a place means: itself, or the newest one of a run that is as it was written.
+def checkpoint_of(location: CheckpointPlace) -> CheckpointPlace:
+    """Resolve a location to a checkpoint: the location itself, or the newest intact checkpoint in it.
 
-    Raises SpecError, StoreRefused, StoreUnreachable, as all functions here do.
+    Like the commands in this module, it raises SpecError, StoreRefused or StoreUnreachable.
     """
-    found = _manifest(given)
-    if found is not None:
-        if problems := given.problems(found):
+    manifest = _manifest(location)
+    if manifest is not None:
+        if problems := location.problems(manifest):
             raise SpecError(problems)
-        return given
-    root = root_of(given)
+        return location
+    root = root_of(location)
     try:
         newest = finding.newest(root)
     except CheckpointDamaged as error:
         raise SpecError([f"{root}: no checkpoint is as it was written: {error}"]) from None
     if newest is None:
-        raise _none_in(given)
-    place, _, wrong = newest
-    for problem in wrong:
+        raise _none_in(location)
+    checkpoint, _, skipped = newest
+    for problem in skipped:
         print(f"passed over: {problem}", file=sys.stderr)
-    return place
+    return checkpoint
 
 
-def root_of(given: CheckpointPlace) -> CheckpointPlace:
-    """The folder of checkpoints that a place means: a run's, or itself."""
-    run = isinstance(given, Folder) and (given.path / FOLDER).is_dir()
-    return given.inside(FOLDER) if run else given
+def root_of(location: CheckpointPlace) -> CheckpointPlace:
+    """Return a run folder's checkpoint folder, or the location itself if it is not a run folder."""
+    is_run = isinstance(location, Folder) and (location.path / FOLDER).is_dir()
+    return location.inside(FOLDER) if is_run else location
 
 
-def _none_in(given: CheckpointPlace) -> SpecError:
-    if isinstance(given, Folder) and not given.path.exists():
-        return SpecError([f"{given}: there is no such folder"])
-    return SpecError([f"{given}: there is no checkpoint (spec.checkpoint says when to save one)"])
+def _none_in(location: CheckpointPlace) -> SpecError:
+    if isinstance(location, Folder) and not location.path.exists():
+        return SpecError([f"{location}: there is no such folder"])
+    return SpecError([f"{location}: there is no checkpoint (spec.checkpoint says when to save one)"])
 
 
-def show_all(given: CheckpointPlace) -> int:
-    """One line for each checkpoint, the newest first. Gives 1 when one cannot be read. Raises SpecError."""
-    found, bad = [given] if _is_checkpoint(given) else root_of(given).complete(), 0
-    if not found:
-        raise _none_in(given)
-    for path in found:
+def show_all(location: CheckpointPlace) -> int:
+    """Print one line per checkpoint, newest first. Return 1 if any is unreadable, else 0. Raises SpecError."""
+    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
+    bad = 0
+    if not paths:
+        raise _none_in(location)
+    for path in paths:
         try:
-            it = _read(path)
+            manifest = _read(path)
         except SpecError as error:
             print(error)
             bad += 1
             continue
-        size = sum(f.nbytes for f in it.files) / 1e6
-        print(f"{path}  step {it.step}  {datetime.fromtimestamp(it.saved):%Y-%m-%d %H:%M:%S}  {size:.1f} MB")
+        size = sum(f.nbytes for f in manifest.files) / 1e6
+        print(
+            f"{path}  step {manifest.step}  {datetime.fromtimestamp(manifest.saved):%Y-%m-%d %H:%M:%S}  {size:.1f} MB"
+        )
     return 1 if bad else 0
 
 
-def verify(given: CheckpointPlace) -> int:
-    """Read every file of every checkpoint. Gives 1 when one is not as it was written. Raises SpecError."""
-    paths = [given] if _is_checkpoint(given) else root_of(given).complete()
+def verify(location: CheckpointPlace) -> int:
+    """Verify every file of every checkpoint. Return 1 if any is corrupt, else 0. Raises SpecError."""
+    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
     if not paths:
-        raise _none_in(given)
+        raise _none_in(location)
     bad = 0
     for path in paths:
         problems = _problems(path)
@@ -90,15 +93,15 @@ def verify(given: CheckpointPlace) -> int:
     return 1 if bad else 0
 
 
-def show(given: CheckpointPlace) -> int:
-    """What is in a checkpoint. Raises SpecError."""
-    path = checkpoint_of(given)
+def show(location: CheckpointPlace) -> int:
+    """Print a checkpoint's location and manifest. Raises SpecError."""
+    path = checkpoint_of(location)
     print(path)
     print(_read(path).to_text(), end="")
     return 0
 
 
-def export(given: CheckpointPlace, to: Path) -> int:
+def export(location: CheckpointPlace, to: Path) -> int:
     """Write the weights of a checkpoint's first model as one safetensors file. Raises SpecError."""
     from paceline import weights
     from paceline.checkpoints.restoring import Restored
@@ -106,18 +109,18 @@ def export(given: CheckpointPlace, to: Path) -> int:
 
     if to.exists() and not private_writing.is_plain_file(to):
         raise SpecError([f"{to}: is a folder or a device; name a file"])
-    path = checkpoint_of(given)
-    found = _read(path)
+    path = checkpoint_of(location)
+    manifest = _read(path)
     try:
-        tensors = weights.of_checkpoint(Restored(path, found))
-    except CheckpointDamaged as error:  # it was changed since
+        tensors = weights.of_checkpoint(Restored(path, manifest))
+    except CheckpointDamaged as error:  # The checkpoint changed after it was verified.
         raise SpecError([str(error)]) from None
     try:
         weights.save(tensors, to)
         private_writing.set_mode(to, private_writing.USUAL & ~_umask())
     except OSError as error:
         raise SpecError([f"{to}: cannot be written: {error.strerror}"]) from None
-    print(f"{to}: {len(tensors)} tensors of step {found.step}")
+    print(f"{to}: {len(tensors)} tensors of step {manifest.step}")
     return 0
 
 
@@ -129,31 +132,31 @@ def _umask() -> int:
     return mask
 
 
-def _read(place: CheckpointPlace) -> Manifest:
-    found = _manifest(place)
-    if found is None:
-        raise SpecError([f"{place}: is not a checkpoint (there is no {FILE} in it)"])
-    return found
+def _read(location: CheckpointPlace) -> Manifest:
+    manifest = _manifest(location)
+    if manifest is None:
+        raise SpecError([f"{location}: is not a checkpoint (there is no {FILE} in it)"])
+    return manifest
 
 
-def _manifest(place: CheckpointPlace) -> Manifest | None:
+def _manifest(location: CheckpointPlace) -> Manifest | None:
     try:
-        return place.manifest()
+        return location.manifest()
     except CheckpointDamaged as error:
         raise SpecError([str(error)]) from None
 
 
-def _is_checkpoint(place: CheckpointPlace) -> bool:
-    """Whether there is a manifest, also a damaged one."""
+def _is_checkpoint(location: CheckpointPlace) -> bool:
+    """Return True if the location has a manifest, even a corrupt one."""
     try:
-        return place.manifest() is not None
+        return location.manifest() is not None
     except CheckpointDamaged:
         return True
 
 
-def _problems(place: CheckpointPlace) -> Sequence[str]:
+def _problems(location: CheckpointPlace) -> Sequence[str]:
     try:
-        found = place.manifest()
+        manifest = location.manifest()
     except CheckpointDamaged as error:
         return [str(error)]
-    return place.problems(found) if found else [f"{place}: has no manifest"]
+    return location.problems(manifest) if manifest else [f"{location}: has no manifest"]

@@ -1,4 +1,4 @@
-"""`paceline report A B`: runs beside each other, as one HTML page."""
+"""`paceline report A B`: compare runs side by side on one HTML page."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -19,20 +19,20 @@ PAGE = "comparison.html"
 
 
 def compare(runs: Sequence[Run], output: Path | None) -> None:
-    """Write the page, and say where it is. Raises SpecError."""
+    """Write the comparison page and print its path. Raises SpecError."""
     if len(runs) > comparison.MOST:
         raise SpecError([f"{len(runs)} runs are more than a page can show: name {comparison.MOST} at most"])
     report_command.write(page(runs), runs[0].folder / PAGE, output)
 
 
 def page(runs: Sequence[Run]) -> str:
-    """The whole page. Raises SpecError."""
+    """Render the comparison page as HTML. Raises SpecError."""
     compared = [_read(run, chr(ord("A") + number)) for number, run in enumerate(runs)]
     try:
         different = differences([run.written() for run in runs])
     except BadYaml as error:
         raise SpecError([f"the manifests cannot be compared: {error}"]) from None
-    found = [
+    sections = [
         comparison.figures(compared),
         comparison.losses(compared),
         comparison.phases(compared),
@@ -46,14 +46,15 @@ def page(runs: Sequence[Run]) -> str:
         tone="plain",
         headline=comparison.headline(compared),
         tiles=(),
-        sections=[section for section in found if section is not None],
+        sections=[section for section in sections if section is not None],
         made=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z}",
         version=__version__,
     )
 
 
 def _read(run: Run, letter: str) -> ComparedRun:
-    snapshot, result = run.snapshot(), run.result() or RunResult()
+    snapshot = run.snapshot()
+    result = run.result() or RunResult()
     training = report_command.training_of(run)
     return ComparedRun(
         letter,

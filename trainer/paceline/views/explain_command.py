@@ -1,4 +1,4 @@
-"""`paceline explain`: what each strategy would bring a run, from the times that its workers took."""
+"""`paceline explain`: estimate each strategy's throughput from a run's measured step times."""
 
 from collections.abc import Iterator
 
@@ -10,20 +10,22 @@ from paceline_core.simulation import StepTimes
 
 
 def explain(run: Run) -> Iterator[str]:
-    """A table, one line at a time, and what to make of it. Raises SpecError for a run without steps."""
-    times, spec = measured(run), run.training().spec
-    found = advice.compared(times, spec.mode, spec.knobs)
-    here, width = found[spec.mode], max(map(len, found))
+    """Yield the lines of the comparison table and a recommendation. Raises SpecError if there are too few steps."""
+    times = measured(run)
+    spec = run.training().spec
+    estimates = advice.compared(times, spec.mode, spec.knobs)
+    current = estimates[spec.mode]
+    width = max(map(len, estimates))
     yield f"{run.name}: {spec.mode}, {len(times.own)} workers"
     yield f"{'strategy':{width}}  batches a second  of {spec.mode}"
-    for name, it in found.items():
-        yield f"{name:{width}}  {it.batches:16.1f}  {it.batches / here.batches:.2f}"
-    yield formatting.advised(advice.best(found, spec.mode), spec.mode)
+    for name, estimate in estimates.items():
+        yield f"{name:{width}}  {estimate.batches:16.1f}  {estimate.batches / current.batches:.2f}"
+    yield formatting.advised(advice.best(estimates, spec.mode), spec.mode)
     yield formatting.ONLY_BATCHES
 
 
 def measured(run: Run) -> StepTimes:
-    """What the last steps of each worker took. Raises SpecError."""
+    """Return the durations of each worker's most recent steps. Raises SpecError."""
     times = advice.step_times(steps_csv.read(run.folder, None, rounds=False).latest)
     if times is None:
         raise SpecError(

@@ -1,4 +1,4 @@
-"""`paceline report`: a run as one HTML page that needs neither a network nor a script."""
+"""`paceline report`: render a run as one HTML page that needs neither a network nor JavaScript."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -25,31 +25,34 @@ TONES = {"Succeeded": "good", "Failed": "bad", "Interrupted": "plain", "Unknown"
 
 
 def report(run: Run, output: Path | None) -> None:
-    """Write the page, and say where it is. Raises SpecError."""
+    """Write the report and print its path. Raises SpecError."""
     text, unreadable = page(run)
-    if unreadable > 1:  # one is the half line of a run that was killed
+    if unreadable > 1:  # One partial line is normal for a killed run.
         standard_streams.say(printable(f"{run.folder / steps_csv.FILE}: {unreadable:,} lines cannot be read"))
     write(text, run.folder / PAGE, output)
 
 
 def write(text: str, place: Path, output: Path | None) -> None:
-    """Write a page to its place, or to where the user wants it, and say where it is. Raises SpecError."""
-    path, data = output or place, text.encode()
+    """Write a page to `output`, or by default to `place`, and print its path. Raises SpecError."""
+    path = output or place
+    data = text.encode()
     try:
         if output is None:
             private_writing.replace(path, data)
         else:
             private_writing.write_asked(output, data)
     except BrokenPipeError:
-        raise  # its reader has seen enough
+        raise  # The reader closed the pipe, which is not a write error.
     except OSError as error:
         raise SpecError([f"{path}: cannot be written: {error.strerror}"]) from None
     print(printable(f"{path}: {len(data) / 1e3:.0f} kB; open it in a browser"))
 
 
 def page(run: Run) -> tuple[str, int]:
-    """The whole page, and how many lines of steps.csv could not be read."""
-    snapshot, result, training = run.snapshot(), run.result() or RunResult(), training_of(run)
+    """Return the report's HTML and the number of unreadable lines in steps.csv."""
+    snapshot = run.snapshot()
+    result = run.result() or RunResult()
+    training = training_of(run)
     facts = facts_of(snapshot, result, training, run)
     text = rendering.render(
         rendering.REPORT,
@@ -73,12 +76,12 @@ def page(run: Run) -> tuple[str, int]:
 
 
 def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTraining | None, run: Run) -> Facts:
-    """What is known of a run. Raises SpecError."""
+    """Collect the data for a run's report. Raises SpecError."""
     status = snapshot.status
     strategy = status.strategy if status else result.strategy or _strategy(training)
     size = training.spec.world_size if training else len(status.workers) if status else None
-    made = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
-    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), made)
+    steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
+    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
 
 
 def _strategy(training: DistributedTraining | None) -> str:
@@ -88,7 +91,7 @@ def _strategy(training: DistributedTraining | None) -> str:
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
     if not facts.steps.workers:
         return [sections.without_steps(facts, snapshot.phase), sections.time_spent(facts.goodput)]
-    found = [
+    candidates = [
         sections.waiting(facts),
         sections.time_spent(facts.goodput),
         sections.loss(facts),
@@ -99,59 +102,61 @@ def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
         sections.strategies(facts),
         sections.workers(facts),
     ]
-    return [section for section in found if section is not None]
+    return [section for section in candidates if section is not None]
 
 
 def _machine(run: Run, facts: Facts) -> list[Section]:
     steps = facts.steps
-    found = machine.section(run.folder, steps.began, steps.seconds) if steps.began and steps.seconds > 0 else None
-    return [] if found is None else [found]
+    section = machine.section(run.folder, steps.began, steps.seconds) if steps.began and steps.seconds > 0 else None
+    return [] if section is None else [section]
 
 
 def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
-    """The run in a few sentences."""
+    """Summarize the run in a few sentences."""
     seconds = result.duration_seconds
     after = "" if seconds is None else f" after {formatting.duration(seconds)}"
-    told = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
-    if again := result.begun_anew:
-        told.append(_since_anew(again))
+    sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
+    if restarts := result.begun_anew:
+        sentences.append(_since_anew(restarts))
     if facts.status and facts.status.overall_verdict:
-        told.append(formatting.waiting(facts.status.overall_verdict, past=True))
+        sentences.append(formatting.waiting(facts.status.overall_verdict, past=True))
     elif not facts.waits_for_all and facts.status:
-        told += [f"{w.name} was {' and '.join(w.verdicts)}" for w in facts.status.workers if w.verdicts]
-        told.append(formatting.nobody(facts.strategy, len(facts.status.workers), 0, past=True))
+        sentences += [f"{w.name} was {' and '.join(w.verdicts)}" for w in facts.status.workers if w.verdicts]
+        sentences.append(formatting.nobody(facts.strategy, len(facts.status.workers), 0, past=True))
     elif facts.steps.rounds:
-        told.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
+        sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
     if facts.status:
-        told += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
-        told += [it.message for it in facts.status.quarantined]
-    return [formatting.sentence(text) for text in told]
+        sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
+        sentences += [quarantine.message for quarantine in facts.status.quarantined]
+    return [formatting.sentence(text) for text in sentences]
 
 
-def _since_anew(again: Sequence[RestartAnswer]) -> str:
-    """Which of the steps the page shows."""
-    since = f"step {step:,}" if (step := again[-1].step) else "the beginning"
-    times = formatting.counted(len(again), "time")
-    shown = f"what is told of steps is since then, from {since}; attempt-{len(again)} has those before"
+def _since_anew(restarts: Sequence[RestartAnswer]) -> str:
+    """Explain that the page shows only the steps since the last full restart."""
+    since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
+    times = formatting.counted(len(restarts), "time")
+    shown = f"what is told of steps is since then, from {since}; attempt-{len(restarts)} has those before"
     return f"everything was started again {times}: {shown}"
 
 
 def _tone(snapshot: Snapshot, facts: Facts) -> str:
     tone = TONES.get(snapshot.phase, "plain")
     status = facts.status
-    odd = status is not None and bool(status.loss_not_finite or status.weights_not_finite or status.quarantined)
-    return "warn" if tone == "good" and (facts.named is not None or odd) else tone
+    has_non_finite = status is not None and bool(
+        status.loss_not_finite or status.weights_not_finite or status.quarantined
+    )
+    return "warn" if tone == "good" and (facts.named is not None or has_non_finite) else tone
 
 
 def _tiles(facts: Facts) -> list[tuple[str, str]]:
-    """The figures that are looked for first."""
+    """Return the headline figures as (label, value)."""
     status = facts.status
     if status is None:
-        return [("steps", str(sum(it.steps for it in facts.steps.workers.values())))]
+        return [("steps", str(sum(worker.steps for worker in facts.steps.workers.values())))]
     tiles = [("updates", f"{status.version:,}")]
     if facts.steps.seconds > 0:
-        made = max(0, status.version - facts.steps.before)
-        tiles.append(("updates a second", f"{made / facts.steps.seconds:.1f}"))
+        updates = max(0, status.version - facts.steps.before)
+        tiles.append(("updates a second", f"{updates / facts.steps.seconds:.1f}"))
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         tiles.append(("loss", f"{sum(losses) / len(losses):.4g}"))
@@ -165,7 +170,7 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
 
 
 def _failure(run: Run, error: RunFailure | None) -> Mapping[str, Any] | None:
-    """Why the run failed, with the end of the log of the replica that failed first."""
+    """Return the failure's details, with the log tail of the replica that failed first."""
     if error is None:
         return None
     return {
@@ -187,7 +192,7 @@ def _tail(folder: Path, name: str) -> str:
 
 def _environment(run: Run, result: RunResult, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
     machine = result.machine
-    found = {
+    values = {
         "run folder": printable(run.name),
         "started": result.started,
         "transport": training.spec.security.transport if training else None,
@@ -199,7 +204,7 @@ def _environment(run: Run, result: RunResult, training: DistributedTraining | No
         "went on from": result.resumed_from,
         "weights (SHA-256)": result.weights_sha256,
     }
-    return [(name, str(value)) for name, value in found.items() if value]
+    return [(name, str(value)) for name, value in values.items() if value]
 
 
 def _whole(value: Any) -> str | None:
@@ -207,7 +212,7 @@ def _whole(value: Any) -> str | None:
 
 
 def training_of(run: Run) -> DistributedTraining | None:
-    """The manifest; None when this version cannot read it."""
+    """Return the run's parsed manifest, or None if this version cannot read it."""
     try:
         return run.training()
     except SpecError:

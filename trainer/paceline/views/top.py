@@ -1,4 +1,4 @@
-"""`paceline top`: one training as a table that renews itself."""
+"""`paceline top`: show one training as a live table."""
 
 import time
 from collections.abc import Iterator
@@ -19,16 +19,16 @@ from paceline.views.standard_console import standard_console
 from paceline.views.worker_table import legend, table
 from paceline_core.errors import SpecError
 
-LONGEST = 2000  # characters of a message
-LOST_SECONDS = 15.0  # without an answer, before it is given up
-AROUND = 13  # lines of a terminal that are not rows of the table
+LONGEST = 2000  # Maximum characters in a message.
+LOST_SECONDS = 15.0  # Give up after this long without a response.
+AROUND = 13  # Terminal lines reserved for everything but the table's rows.
 FEWEST_ROWS = 4
 COLOURS = {"Succeeded": "green", "Failed": "red", "Unknown": "red"}
 
 
 @dataclass(frozen=True)
 class Options:
-    """How to show it."""
+    """The display options of `paceline top`."""
 
     once: bool = False
     output: Literal["text", "json"] = "text"
@@ -36,7 +36,7 @@ class Options:
 
 
 def top(source: TrainingSource, options: Options) -> None:
-    """Show the training until it ends or the user has seen enough (Ctrl-C). Raises SpecError."""
+    """Show the training until it ends or the user presses Ctrl-C. Raises SpecError."""
     if options.output == "json":
         print(json_text.dumps(TypeAdapter(Snapshot).dump_python(source.snapshot(), mode="json")))
         return
@@ -47,11 +47,12 @@ def top(source: TrainingSource, options: Options) -> None:
     try:
         _follow(source, options, console)
     except KeyboardInterrupt:
-        pass  # that is how one leaves
+        pass  # Ctrl-C is the normal way to quit.
 
 
 def _follow(source: TrainingSource, options: Options, console: Console) -> None:
-    snapshot, heard = source.snapshot(), time.monotonic()
+    snapshot = source.snapshot()
+    last_response = time.monotonic()
     with Live(console=console, auto_refresh=False) as live:
         while True:
             rows = max(FEWEST_ROWS, min(MOST_ROWS, console.height - AROUND))
@@ -60,13 +61,13 @@ def _follow(source: TrainingSource, options: Options, console: Console) -> None:
                 return
             time.sleep(source.period)
             snapshot = _next(source, snapshot)
-            heard = heard if snapshot.lost else time.monotonic()
-            if time.monotonic() - heard > LOST_SECONDS:
+            last_response = last_response if snapshot.lost else time.monotonic()
+            if time.monotonic() - last_response > LOST_SECONDS:
                 raise SpecError([snapshot.message])
 
 
 def _next(source: TrainingSource, before: Snapshot) -> Snapshot:
-    """A new snapshot; if there is none, the one before, with the reason: a cluster may be out of reach for a moment."""
+    """Return a new snapshot or, since an outage may be brief, the previous one with the error as its message."""
     try:
         return source.snapshot()
     except SpecError as error:
@@ -74,7 +75,7 @@ def _next(source: TrainingSource, before: Snapshot) -> Snapshot:
 
 
 def page(name: str, snapshot: Snapshot, options: Options, width: int, rows: int = MOST_ROWS) -> Group:
-    """Everything that is shown at one moment."""
+    """Render one snapshot as a full screen."""
     lines: list[RenderableType] = [_head(name, snapshot)]
     if snapshot.message:
         lines.append(
@@ -102,10 +103,11 @@ def _head(name: str, snapshot: Snapshot) -> Text:
 def _workers(status: Status, ended: bool, options: Options, width: int, rows: int) -> Iterator[RenderableType]:
     if status.version:
         yield Text(_progress(status, ended))
-        if status.verdict or ended or not status.stands_still:  # then nobody knows who holds it up
+        # During a stall without a verdict, the straggler is unknown, so do not claim that there is none.
+        if status.verdict or ended or not status.stands_still:
             yield _verdict(status, ended)
-    odd = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
-    for line in (*odd, *(it.message for it in status.quarantined)):
+    non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+    for line in (*non_finite, *(quarantine.message for quarantine in status.quarantined)):
         yield Text(line, style="bold yellow")
     if any(w.rejected for w in status.workers):
         yield Text(formatting.rejections(status))

@@ -1,4 +1,4 @@
-"""`paceline trace`: asks every process what it did when, and writes one file for Perfetto or chrome://tracing."""
+"""`paceline trace`: collect every process's trace and merge them into one file for Perfetto or chrome://tracing."""
 
 import gzip
 from collections.abc import Sequence
@@ -16,21 +16,21 @@ from paceline.views.sources.training_source import Process, TrainingSource
 from paceline.views.trace_events import MOST_EVENTS, Timeline, TraceAnswer, timeline
 from paceline_core.errors import SpecError
 
-AT_ONCE = 16  # processes that are asked at the same time
-SHOWN = 5  # problems that are told
+AT_ONCE = 16  # Concurrent trace requests.
+SHOWN = 5  # Maximum number of problems to print.
 
 
 def trace(source: TrainingSource, output: Path | None) -> None:
-    """Write the file, and say where it is. Raises SpecError."""
-    found, problems = collect(source.processes())
-    if not any(each.spans or each.updates for each in found):
-        told = problems[:SHOWN] or ["its processes have told of no step"]
-        raise SpecError([f"{source.name}: {problem}" for problem in told])
+    """Write the merged trace and print its path. Raises SpecError."""
+    traces, problems = collect(source.processes())
+    if not any(answer.spans or answer.updates for answer in traces):
+        reasons = problems[:SHOWN] or ["its processes have told of no step"]
+        raise SpecError([f"{source.name}: {problem}" for problem in reasons])
     for problem in problems[:SHOWN]:
         standard_streams.say(printable(f"left out: {problem}"))
     if len(problems) > SHOWN:
         standard_streams.say(f"left out: {len(problems) - SHOWN} more processes")
-    merged = timeline(found, source.name)
+    merged = timeline(traces, source.name)
     path = output or source.trace_file
     size = write(merged, path, asked=output is not None)
     print(printable(f"{path}: {merged.summary()}, {size / 1e6:.1f} MB"))
@@ -38,22 +38,24 @@ def trace(source: TrainingSource, output: Path | None) -> None:
 
 
 def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]:
-    """What the processes answer, a few asked at a time, and why some do not."""
-    found, problems = [], []
+    """Fetch the processes' traces concurrently. Return the traces, and an error message for each failed request."""
+    traces = []
+    problems = []
     console = Console(stderr=True)
     bar = Progress(console=console, transient=True, disable=not console.is_terminal)
     with bar as progress, ThreadPoolExecutor(AT_ONCE) as pool:
         answers = pool.map(_ask, processes)
         for answer in progress.track(answers, total=len(processes), description="asking the processes"):
             if isinstance(answer, TraceAnswer):
-                found.append(answer.newest(max(1, 2 * MOST_EVENTS // len(processes))))  # in memory all at once
+                # Truncate each trace, because all of them are held in memory together.
+                traces.append(answer.newest(max(1, 2 * MOST_EVENTS // len(processes))))
             else:
                 problems.append(answer)
-    return found, problems
+    return traces, problems
 
 
 def _ask(process: Process) -> TraceAnswer | str:
-    """A trace, or why there is none."""
+    """Return a process's trace, or an error message."""
     try:
         return TraceAnswer.model_validate(process.trace())
     except SpecError as error:
@@ -63,7 +65,10 @@ def _ask(process: Process) -> TraceAnswer | str:
 
 
 def write(merged: Timeline, path: Path, asked: bool = True) -> int:
-    """Write the file, compressed if its name asks for that; gives its size. Raises SpecError."""
+    """Write the trace, gzipped if the path ends in .gz, and return its size in bytes. Raises SpecError.
+
+    `asked` means that the user chose the path.
+    """
     data = json_text.dumps(merged.to_json(), separators=(",", ":")).encode()
     data = gzip.compress(data, compresslevel=6) if path.suffix == ".gz" else data
     try:
@@ -72,7 +77,7 @@ def write(merged: Timeline, path: Path, asked: bool = True) -> int:
         else:
             private_writing.replace(path, data)
     except BrokenPipeError:
-        raise  # its reader has seen enough
+        raise  # The reader closed the pipe, which is not a write error.
     except OSError as error:
         raise SpecError([f"{path}: cannot be written: {error.strerror}"]) from None
     return len(data)

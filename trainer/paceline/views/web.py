@@ -1,4 +1,4 @@
-"""`paceline top --web`: where a browser shows a training that goes on."""
+"""`paceline top --web`: print the URL of a running training's live page."""
 
 import time
 
@@ -13,7 +13,7 @@ PAUSE_SECONDS = 2.0
 
 
 def web(source: TrainingSource) -> None:
-    """Print the address; of one in a cluster, forward a port to it until it ends, or until Ctrl-C. Raises SpecError."""
+    """Print the URL. For a training in a cluster, forward a port until it ends or until Ctrl-C. Raises SpecError."""
     if isinstance(source, Run):
         address = source.watch()
         if address is None or not source.goes_on():
@@ -24,7 +24,8 @@ def web(source: TrainingSource) -> None:
 
 
 def _forward(source: ClusterTraining) -> None:
-    port, told = 0, False
+    port = 0
+    warned = False
     while True:
         try:
             if source.has_ended():
@@ -32,13 +33,14 @@ def _forward(source: ClusterTraining) -> None:
             with Forwarding(source.namespace, source.first_pod(), source.page_port, port) as forwarding:
                 if not port:
                     print(f"watch  http://127.0.0.1:{forwarding.port}/   (Ctrl-C ends it)", flush=True)
-                port, told = forwarding.port, False
+                port = forwarding.port
+                warned = False
                 forwarding.wait()
         except SpecError as error:
             if not port:
                 raise
-            if not told:
+            if not warned:
                 print(printable(f"{error}; it is tried again"), flush=True)
-            told = True
+            warned = True
         time.sleep(PAUSE_SECONDS)
     print(printable(f"{source.name} has ended"))

@@ -1,4 +1,4 @@
-"""The table of workers, as wide as fits: `paceline run` shows it while it runs, `paceline top` at any time."""
+"""The worker table of `paceline run` and `paceline top`, fitted to the available width."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,19 +11,19 @@ from paceline.report import formatting
 from paceline.report.status_answer import Status, WorkerAnswer
 from paceline_core import palette
 
-BAR = 16  # letters for a step's phases
-LETTERS = {phase: (phase[0], colour) for phase, colour in palette.PHASES.items()}  # of each phase in a bar
+BAR = 16  # Width of the phase bar, in characters.
+LETTERS = {phase: (phase[0], colour) for phase, colour in palette.PHASES.items()}  # phase -> (letter, colour)
 
 
 @dataclass(frozen=True)
 class Column:
-    """One column; of those that do not fit into the width, the highest `rank` goes first."""
+    """One table column. If the table is too wide, the column with the highest `rank` is dropped first."""
 
     title: str
     value: Callable[[WorkerAnswer], str | Text]
     rank: int
     left: bool = False
-    empty: Callable[[WorkerAnswer], bool] = lambda _: False  # a column that is empty for all is left out
+    empty: Callable[[WorkerAnswer], bool] = lambda _: False  # A column that is empty for every worker is omitted.
 
 
 COLUMNS = (
@@ -41,52 +41,53 @@ COLUMNS = (
 
 
 def table(status: Status, width: int, workers: Sequence[WorkerAnswer] | None = None, title: str = "") -> Table:
-    """One row for each worker, by default for all in their order. Columns that do not fit are left out."""
+    """Return a table with one row per worker, by default for all in rank order. Columns that do not fit are dropped."""
     shown = status.workers if workers is None else workers
     columns = [c for c in COLUMNS if not all(c.empty(w) for w in status.workers)]
     while True:
-        out = _table(columns, shown, title)
-        if len(columns) <= 2 or _width(out) <= width:
-            return out
+        candidate = _table(columns, shown, title)
+        if len(columns) <= 2 or _width(candidate) <= width:
+            return candidate
         columns.remove(max(columns, key=lambda c: c.rank))
 
 
 def bar(phases: Mapping[str, float]) -> Text:
-    """Where a step's time goes, in letters."""
-    out = Text()
+    """Return a bar of coloured letters that shows each phase's share of a step."""
+    text = Text()
     known = {phase: phases[phase] for phase in LETTERS if phases.get(phase)}
     total = sum(known.values())
-    done, before = 0, 0.0
+    done = 0
+    before = 0.0
     for phase, seconds in known.items():
         before += seconds
         until = round(BAR * before / total)
         letter, colour = LETTERS[phase]
-        out.append(letter * (until - done), style=f"black on {colour}")
+        text.append(letter * (until - done), style=f"black on {colour}")
         done = until
-    return out
+    return text
 
 
 def legend(workers: Sequence[WorkerAnswer]) -> Text:
-    """What the letters in the bars mean; only those that are there."""
+    """Return a legend of the letters that appear in these workers' bars."""
     letters = {letter for w in workers for letter in bar(w.phases).plain}
-    there = [(phase, *style) for phase, style in LETTERS.items() if style[0] in letters]
-    parts = [Text.assemble((letter, f"black on {colour}"), f" {phase}") for phase, letter, colour in there]
+    present = [(phase, *style) for phase, style in LETTERS.items() if style[0] in letters]
+    parts = [Text.assemble((letter, f"black on {colour}"), f" {phase}") for phase, letter, colour in present]
     return Text("  ").join(parts)
 
 
 def _table(columns: Sequence[Column], workers: Sequence[WorkerAnswer], title: str) -> Table:
-    out = Table(title=Text(title) if title else None, title_justify="left", expand=False)
+    result = Table(title=Text(title) if title else None, title_justify="left", expand=False)
     for column in columns:
-        out.add_column(column.title, justify="left" if column.left else "right", no_wrap=column.title != "note")
+        result.add_column(column.title, justify="left" if column.left else "right", no_wrap=column.title != "note")
     for worker in workers:
-        out.add_row(*(_cell(column.value(worker)) for column in columns))
-    return out
+        result.add_row(*(_cell(column.value(worker)) for column in columns))
+    return result
 
 
 def _cell(value: str | Text) -> Text:
-    return Text(value) if isinstance(value, str) else value  # never markup: the words may come from a pod
+    return Text(value) if isinstance(value, str) else value  # Never parse markup, because the text may come from a pod.
 
 
-def _width(out: Table) -> int:
+def _width(candidate: Table) -> int:
     console = Console(width=1000)
-    return console.measure(out).maximum
+    return console.measure(candidate).maximum

@@ -1,1 +1,1 @@
-"""Where trainings are that can be shown: run folders, processes on this machine, a cluster."""
+"""Sources of data about a training: run folders, local processes and a cluster."""

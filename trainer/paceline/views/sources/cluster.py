@@ -1,4 +1,4 @@
-"""A DistributedTraining in a cluster, looked at through the Kubernetes API; needs neither Prometheus nor a tunnel."""
+"""Inspect a DistributedTraining through the Kubernetes API, without Prometheus or a tunnel."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,25 +15,25 @@ from paceline_core.errors import SpecError
 from paceline_core.launch import Role, replicas
 from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
 
-METRICS_PORT = 9090  # of the first process of each pod
+METRICS_PORT = 9090  # The port of the first process in each pod.
 ENDED = ("Succeeded", "Failed")
 
 
 class Spent(Answer):
-    """Where the time of a training's whole life went, restarts included."""
+    """The productive and lost time of a training over its whole lifetime, including restarts."""
 
     productive: float = Field(default=0.0, alias="productiveSeconds")
     lost: dict[Clean, float] = Field(default_factory=dict, alias="lostSeconds")
 
     def goodput(self) -> GoodputAnswer:
-        """With the sum of it all."""
+        """Convert to a GoodputAnswer, which adds the total time."""
         return GoodputAnswer(
             seconds=self.productive + sum(self.lost.values()), productive=self.productive, lost=self.lost
         )
 
 
 class Condition(Answer):
-    """One of the conditions."""
+    """One entry of `status.conditions`."""
 
     type: Clean
     status: Clean
@@ -53,7 +53,7 @@ class Resource(Answer):
 
     @property
     def goodput(self) -> GoodputAnswer | None:
-        """Where the time went, if it is known."""
+        """Return the training's goodput, or None if it is unknown."""
         return self.spent.goodput() if self.spent else None
 
     def __str__(self) -> str:
@@ -64,73 +64,75 @@ class Resource(Answer):
 
 
 class ClusterTraining:
-    """One training, by its name and namespace; needs the right to get pods/proxy."""
+    """A training in a cluster, identified by name and namespace. Reading it needs permission to get pods/proxy."""
 
-    period, page_port = 2.0, METRICS_PORT
+    period = 2.0
+    page_port = METRICS_PORT
 
     def __init__(self, training: str, namespace: str) -> None:
-        self.training, self.namespace = training, namespace
+        self.training = training
+        self.namespace = namespace
 
     @property
     def name(self) -> str:
-        """With its namespace."""
+        """Return the name as namespace/name."""
         return f"{self.namespace}/{self.training}"
 
     @property
     def trace_file(self) -> Path:
-        """In the current folder."""
+        """Return the default trace path, in the current directory."""
         return Path(f"{self.training}-trace.json")
 
     def snapshot(self) -> Snapshot:
-        """Read the resource, and ask server 0 or the coordinator."""
-        found = self._get()
-        resource = self._resource(found)
+        """Read the resource, and fetch the status from server 0 or the coordinator."""
+        body = self._get()
+        resource = self._resource(body)
         if resource.phase in ENDED:
             return Snapshot(resource.phase, str(resource), goodput=resource.goodput, ended=True)
-        pod = self._first_pod(found)
+        pod = self._first_pod(body)
         try:
-            now = status_answer.read(self._ask(pod, 0, "status"), pod)
+            status = status_answer.read(self._ask(pod, 0, "status"), pod)
         except kubectl.KubectlError as error:
             if error.reason == "Forbidden":
                 raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
             return Snapshot(resource.phase, f"{resource}; no table, because {error}", goodput=resource.goodput)
-        return Snapshot(resource.phase, resource.message, now, resource.goodput)
+        return Snapshot(resource.phase, resource.message, status, resource.goodput)
 
     def has_ended(self) -> bool:
-        """Whether it will not go on. Raises SpecError."""
+        """Return True if the training has succeeded or failed. Raises SpecError."""
         return self._resource(self._get()).phase in ENDED
 
     def first_pod(self) -> str:
-        """That of shard 0 or the coordinator, which knows how the training is. Raises SpecError."""
+        """Return the name of the pod that serves the status: server 0 or the coordinator. Raises SpecError."""
         return self._first_pod(self._get())
 
     def processes(self) -> Sequence[Process]:
-        """Every process of the training."""
-        found = self._get()
-        resource = self._resource(found)
+        """Return every process of the training."""
+        body = self._get()
+        resource = self._resource(body)
         if resource.phase in ENDED:
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so no process can be asked for its trace"])
-        spec = validation.training(found).spec
+        spec = validation.training(body).spec
         return [Process(f"{role}-{ordinal}", self._tracing(spec, role, ordinal)) for role, ordinal in replicas(spec)]
 
     def _tracing(self, spec: TrainingSpec, role: Role, ordinal: int) -> Callable[[], Any]:
-        # the processes of one worker pod listen on one port each, from METRICS_PORT on
+        # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
         pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
         return lambda: self._ask(f"{self.training}-{role}-{pod}", process, "trace")
 
-    def _first_pod(self, found: Mapping[str, Any]) -> str:
-        ring = is_ring((found.get("spec") or {}).get("topology"))
+    def _first_pod(self, body: Mapping[str, Any]) -> str:
+        ring = is_ring((body.get("spec") or {}).get("topology"))
         return f"{self.training}-{Role.COORDINATOR if ring else Role.SERVER}-0"
 
     def _get(self) -> dict[str, Any]:
         path = f"/apis/{API_VERSION}/namespaces/{self.namespace}/distributedtrainings/{self.training}"
         try:
-            found = kubectl.get(path)
+            body = kubectl.get(path)
         except kubectl.KubectlError as error:
             raise SpecError([self._trouble(error)]) from None
-        if not isinstance(found, dict):
+        if not isinstance(body, dict):
             raise SpecError([f"{path}: answered something that is no resource"])
-        return found
+        return body
 
     def _trouble(self, error: kubectl.KubectlError) -> str:
         if error.reason == "Forbidden":
@@ -141,9 +143,9 @@ class ClusterTraining:
             return f"there is no training {self.training} in namespace {self.namespace}, and no run folder of that name"
         return f"{self.name}: {error}"
 
-    def _resource(self, found: dict[str, Any]) -> Resource:
+    def _resource(self, body: dict[str, Any]) -> Resource:
         try:
-            return Resource.model_validate(found.get("status") or {})
+            return Resource.model_validate(body.get("status") or {})
         except ValidationError as error:
             raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
 

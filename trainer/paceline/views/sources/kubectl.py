@@ -1,4 +1,4 @@
-"""Asks the Kubernetes API through the user's kubectl, which brings the cluster's address and ways to sign in."""
+"""Query the Kubernetes API through the user's kubectl, which supplies the cluster address and authentication."""
 
 import re
 import subprocess
@@ -8,15 +8,15 @@ from paceline.files import bounded_reading
 from paceline.terminal import printable
 from paceline_core.errors import SpecError
 
-SECONDS = 20.0  # for one answer
-MOST_VALUES = 20_000_000  # in it: the trace of a server with thousands of workers
+SECONDS = 20.0  # Timeout per request.
+MOST_VALUES = 20_000_000  # JSON values per response; enough for the trace of a server with thousands of workers.
 FORWARDED = re.compile(r"Forwarding from 127\.0\.0\.1:(\d+) ")
 NO_KUBECTL = "kubectl is not on the PATH"
 ERROR = re.compile(r"Error from server \((?P<reason>\w+)\): (?P<message>.*)", re.DOTALL)
 
 
 class KubectlError(SpecError):
-    """The API gave an error, or none answered; `reason` is the API's word for it, or empty."""
+    """An API error or a failure to reach the API. `reason` is the Kubernetes status reason, or empty."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__([message])
@@ -24,12 +24,12 @@ class KubectlError(SpecError):
 
     @property
     def unknown_page(self) -> bool:
-        """Whether there is no such path, in contrast to an object that is missing."""
+        """Return True if the API path does not exist, as opposed to a missing object."""
         return self.reason == "NotFound" and "could not find the requested resource" in str(self)
 
 
 class Forwarding:
-    """A port of this machine's loopback that leads to a pod's, for as long as kubectl keeps it. Raises KubectlError."""
+    """A `kubectl port-forward` from a loopback port to a pod. The constructor raises KubectlError."""
 
     def __init__(self, namespace: str, pod: str, port: int, own: int) -> None:
         command = [
@@ -48,13 +48,13 @@ class Forwarding:
         except FileNotFoundError:
             raise KubectlError("", NO_KUBECTL) from None
         assert self._process.stdout is not None, "it is a pipe"
-        found = FORWARDED.match(self._process.stdout.readline())
-        if found is None:
+        match = FORWARDED.match(self._process.stdout.readline())
+        if match is None:
             raise _error(self._process.communicate()[1])
-        self.port = int(found[1])
+        self.port = int(match[1])
 
     def wait(self) -> None:
-        """Until the connection to the pod is lost."""
+        """Block until the connection to the pod is lost."""
         self._process.communicate()
 
     def __enter__(self) -> Self:
@@ -66,12 +66,12 @@ class Forwarding:
 
 
 def namespace() -> str:
-    """The namespace of the current context. Raises KubectlError."""
+    """Return the namespace of the current context. Raises KubectlError."""
     return _output("config", "view", "--minify", "-o", "jsonpath={..namespace}").strip() or "default"
 
 
 def get(path: str) -> Any:
-    """The JSON at a path of the API. Raises KubectlError."""
+    """Return the JSON at an API path. Raises KubectlError."""
     text = _output("get", "--raw", path)
     try:
         return bounded_reading.json_value(text.encode(), MOST_VALUES)
@@ -93,9 +93,9 @@ def _output(*arguments: str) -> str:
     return done.stdout
 
 
-def _error(told: str) -> KubectlError:
-    found = ERROR.search(told)
-    if found:
-        return KubectlError(found["reason"], printable(found["message"].strip()))
-    last = (told.strip().splitlines() or ["no reason given"])[-1]
+def _error(stderr: str) -> KubectlError:
+    match = ERROR.search(stderr)
+    if match:
+        return KubectlError(match["reason"], printable(match["message"].strip()))
+    last = (stderr.strip().splitlines() or ["no reason given"])[-1]
     return KubectlError("", printable(f"kubectl: {last.removeprefix('error: ')}"))

@@ -1,4 +1,4 @@
-"""Asks a process of a local run."""
+"""Query a process of a local run over HTTP."""
 
 import re
 import time
@@ -11,22 +11,23 @@ from paceline.terminal import printable
 from paceline_core.errors import SpecError
 
 SECONDS = 3.0
-ADDRESS = re.compile(r"http://127\.0\.0\.1:[0-9]{1,5}/[a-z]{1,20}")  # what a run writes down, and nothing else is asked
+# Only URLs of the form that a run records are ever requested.
+ADDRESS = re.compile(r"http://127\.0\.0\.1:[0-9]{1,5}/[a-z]{1,20}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """A process of a run sends nobody elsewhere."""
+    """A handler that refuses redirects, because a run's processes never send any."""
 
     def redirect_request(self, *_: Any) -> None:
         return None
 
 
-# a proxy would not find this machine
+# Bypass proxies, which cannot reach this machine's loopback address.
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirect())
 
 
 class NoAnswer(SpecError):
-    """Nothing useful came back; says why. `silent`: somebody listens, but says nothing yet."""
+    """A request that got no usable response. `silent` means that the port is open but the request timed out."""
 
     def __init__(self, problem: str, silent: bool) -> None:
         super().__init__([problem])
@@ -34,7 +35,7 @@ class NoAnswer(SpecError):
 
 
 def get(url: str) -> Any:
-    """The JSON at an address of this machine. Raises NoAnswer."""
+    """Return the JSON at a loopback URL. Raises NoAnswer."""
     if not ADDRESS.fullmatch(url):
         raise NoAnswer(f"{printable(url)} is not the address of a process of a run", silent=False)
     try:
@@ -46,11 +47,12 @@ def get(url: str) -> Any:
 
 
 def _whole(answer: HTTPResponse) -> bytes:
-    data, until = bytearray(), time.monotonic() + SECONDS
+    data = bytearray()
+    deadline = time.monotonic() + SECONDS
     while chunk := answer.read1(bounded_reading.CHUNK):
         data += chunk
         if len(data) > bounded_reading.MOST_JSON:
             raise ValueError("the answer does not end")
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise TimeoutError("the answer takes too long")
     return bytes(data)

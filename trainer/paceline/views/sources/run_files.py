@@ -1,4 +1,4 @@
-"""The files that a run leaves, as models: checked, because a run folder may come from anybody."""
+"""Models of the files in a run folder. They are validated because the folder may come from an untrusted source."""
 
 from typing import Annotated, Any
 
@@ -24,11 +24,11 @@ def _goodput(value: Any) -> GoodputAnswer | None:
     try:
         return GoodputAnswer.model_validate(value)
     except ValidationError:
-        return None  # nobody told: the run ended before its server did
+        return None  # The run ended before its server reported goodput.
 
 
 class RunFailure(Answer):
-    """Why a run failed."""
+    """The root cause of a failed run."""
 
     replica: Clean
     message: Annotated[str, AfterValidator(lambda text: printable(text, LONGEST_MESSAGE))] = ""
@@ -37,14 +37,14 @@ class RunFailure(Answer):
 
 
 class RestartAnswer(Answer):
-    """Processes that were started again."""
+    """One restart recorded in result.json."""
 
-    alone: bool = True  # one, while the others went on or waited; else all
-    step: Count | None = None  # of the checkpoint from which all went on
+    alone: bool = True  # One process was replaced while the others continued or waited; False for a full restart.
+    step: Count | None = None  # The checkpoint step that a full restart resumed from.
 
 
 class RunResult(Answer):
-    """result.json, as far as it is shown."""
+    """The fields of result.json that are displayed."""
 
     result: Clean = "Unknown"
     training: Clean | None = None
@@ -55,24 +55,24 @@ class RunResult(Answer):
     error: RunFailure | None = None
     restarts: tuple[RestartAnswer, ...] = ()
     weights_sha256: Clean | None = None
-    weights_not_finite: Clean | None = None  # a tensor
+    weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
     replay_of: Clean | None = None
-    resumed_from: Clean | None = None  # a checkpoint
+    resumed_from: Clean | None = None  # The location of a checkpoint.
     machine: dict[Clean, Number | Clean | None] = Field(default_factory=dict, max_length=MOST_NAMES)
 
     @property
     def begun_anew(self) -> list[RestartAnswer]:
-        """Restarts of all processes, each with a log of steps of its own."""
-        return [it for it in self.restarts if not it.alone]
+        """Return the full restarts, each of which starts a new step log."""
+        return [restart for restart in self.restarts if not restart.alone]
 
     @property
     def failure(self) -> str:
-        """Why it failed, in a line; empty when it did not."""
+        """Return a one-line reason for the failure, or an empty string if the run did not fail."""
         return f"{self.error.replica}: {self.error.message}" if self.error else ""
 
 
 class Endpoints(Answer):
-    """endpoints.json: where the processes of a run can be asked while it goes on."""
+    """The contents of endpoints.json: the URLs of a running training's processes."""
 
     watch: str | None = None
     status: str | None = None

@@ -1,4 +1,4 @@
-"""Run folders: which there are, what is written in them, and how a run is that still goes on."""
+"""Find run folders, read their files, and query the runs that are still in progress."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -21,56 +21,62 @@ from paceline_core.spec import DistributedTraining
 
 T = TypeVar("T", bound=BaseModel)
 RUNS = Path("runs")
-MANIFEST, RESULT, STATUS, ENDPOINTS, TRACES = "manifest.yaml", "result.json", "status.json", "endpoints.json", "traces"
+MANIFEST = "manifest.yaml"
+RESULT = "result.json"
+STATUS = "status.json"
+ENDPOINTS = "endpoints.json"
+TRACES = "traces"
 
 
 @dataclass(frozen=True)
 class Run:
-    """A run of `paceline run`, by its folder."""
+    """One `paceline run`, identified by its folder."""
 
     folder: Path
     period = 0.5
 
     @property
     def name(self) -> str:
-        """The folder, as the user named it."""
+        """Return the folder's path as the user gave it."""
         return str(self.folder)
 
     @property
     def trace_file(self) -> Path:
-        """Beside the parts that it is made of."""
+        """Return the default trace path, in the run folder."""
         return self.folder / "trace.json"
 
     def training(self) -> DistributedTraining:
-        """What was asked for. Raises SpecError, also for a manifest that this version cannot read."""
+        """Return the parsed manifest. Raises SpecError, including when this version cannot read it."""
         return manifest.one(self.written(), self.folder / MANIFEST)
 
     def written(self) -> str:
-        """The text of the manifest. Raises SpecError."""
+        """Return the manifest's text. Raises SpecError."""
         data = bounded_reading.whole(self.folder, MANIFEST, manifest.MOST_BYTES)
         return manifest.decoded(data or b"", self.folder / MANIFEST)
 
     def result(self) -> RunResult | None:
-        """What came of the run; None while it goes on, or when it was killed. Raises SpecError."""
-        found = bounded_reading.json_object(self.folder, RESULT)
-        return None if found is None else _read(RunResult, found, self.folder / RESULT)
+        """Return the run's result, or None if it is still running or was killed. Raises SpecError."""
+        data = bounded_reading.json_object(self.folder, RESULT)
+        return None if data is None else _read(RunResult, data, self.folder / RESULT)
 
     def last_status(self) -> Status | None:
-        """What server 0 or the coordinator wrote at its end, or what the runner last heard of it."""
+        """Return the status that server 0 or the coordinator wrote on exit, or else the last one the runner polled."""
         path = self.folder / STATUS
-        found = bounded_reading.json_object(self.folder, STATUS)
-        if found is None:
-            path, found = self.folder / RESULT, bounded_reading.json_object(self.folder, RESULT)
-            if not found or not found.get("workers"):
+        data = bounded_reading.json_object(self.folder, STATUS)
+        if data is None:
+            path = self.folder / RESULT
+            data = bounded_reading.json_object(self.folder, RESULT)
+            if not data or not data.get("workers"):
                 return None
-            found = {**found, "overall_verdict": found.get("verdict"), "verdict": None}
+            data = {**data, "overall_verdict": data.get("verdict"), "verdict": None}
         result = self.result()
-        whole = result.weights_not_finite if result else None  # server 0 has seen its own part of the weights alone
-        found = {**found, "weights_not_finite": whole or found.get("weights_not_finite")}
-        return status_answer.read(found, str(path))
+        # Prefer the runner's check of the merged weights, because server 0 sees only its own shard.
+        non_finite = result.weights_not_finite if result else None
+        data = {**data, "weights_not_finite": non_finite or data.get("weights_not_finite")}
+        return status_answer.read(data, str(path))
 
     def snapshot(self) -> Snapshot:
-        """Ask server 0 or the coordinator; of a run that has ended, read what it wrote."""
+        """Fetch the status from server 0 or the coordinator, or read the run's files if it has ended."""
         result = self.result()
         if result is not None:
             return Snapshot(result.result, result.failure, self.last_status(), result.goodput, ended=True)
@@ -78,16 +84,16 @@ class Run:
         if url is None:
             return Snapshot("Unknown", f"it has neither {ENDPOINTS} nor {RESULT}", lost=True)
         try:
-            found = status_answer.read(local_process.get(url), url)
+            status = status_answer.read(local_process.get(url), url)
         except local_process.NoAnswer as error:
             if error.silent:
                 return Snapshot("Starting", "its processes listen, but do not answer yet")
             why = f"nothing answers: it begins, ends, or was killed ({error})"
             return Snapshot("Unknown", why, self.last_status(), lost=True)
-        return Snapshot(_phase(found), _missing(found), found)
+        return Snapshot(_phase(status), _missing(status), status)
 
     def goes_on(self) -> bool:
-        """Whether its server 0 or coordinator answers, or will."""
+        """Return True if server 0 or the coordinator responds, or is listening and will respond."""
         url = self._endpoints().status
         if url is None or self.result() is not None:
             return False
@@ -98,11 +104,11 @@ class Run:
         return True
 
     def watch(self) -> str | None:
-        """Where a browser shows it while it goes on."""
+        """Return the URL of the run's live page."""
         return self._endpoints().watch
 
     def processes(self) -> Sequence[Process]:
-        """The addresses of a run that goes on, the files of one that has ended."""
+        """Return the processes, whose traces come over HTTP during the run and from files after it."""
         if self.goes_on():
             metrics = self._endpoints().metrics
             return [Process(name, _asking(url.removesuffix("/metrics") + "/trace")) for name, url in metrics.items()]
@@ -112,12 +118,12 @@ class Run:
         return [Process(printable(file.stem), _reading(self.folder, f"{TRACES}/{file.name}")) for file in files]
 
     def _endpoints(self) -> Endpoints:
-        found = bounded_reading.json_object(self.folder, ENDPOINTS)
-        return _read(Endpoints, found or {}, self.folder / ENDPOINTS)
+        data = bounded_reading.json_object(self.folder, ENDPOINTS)
+        return _read(Endpoints, data or {}, self.folder / ENDPOINTS)
 
 
 def at(text: str) -> Run | None:
-    """The run that a user means, by the path of its folder or by its name in ./runs."""
+    """Return the run with this folder path or with this name in ./runs, or None."""
     for folder in (Path(text), RUNS / text):
         if os.path.isfile(folder / MANIFEST):
             return Run(folder)
@@ -125,16 +131,19 @@ def at(text: str) -> Run | None:
 
 
 def newest(going_on_first: bool = False) -> Run:
-    """The newest run in ./runs, if wanted rather one that still goes on. Raises SpecError when there is none."""
+    """Return the newest run in ./runs, preferring a running one if `going_on_first`.
+
+    Raises SpecError if there is no run.
+    """
     folders = sorted((m.parent for m in RUNS.glob(f"*/{MANIFEST}")), key=_made, reverse=True)
     if not folders:
         raise SpecError([f"there is no run in ./{RUNS}: name a run folder, or a training in the cluster"])
-    found = [Run(folder) for folder in folders]
-    return next((run for run in found if _goes_on(run)), found[0]) if going_on_first else found[0]
+    runs = [Run(folder) for folder in folders]
+    return next((run for run in runs if _goes_on(run)), runs[0]) if going_on_first else runs[0]
 
 
 def _goes_on(run: Run) -> bool:
-    """Whether it does; one whose files cannot be read is not in the way of the others."""
+    """Return True if the run is in progress. An unreadable run counts as ended, so that it cannot hide the others."""
     try:
         return run.goes_on()
     except SpecError:
@@ -145,22 +154,22 @@ def _made(folder: Path) -> float:
     return (folder / MANIFEST).stat().st_mtime
 
 
-def _phase(found: Status) -> str:
-    if found.finished:
+def _phase(status: Status) -> str:
+    if status.finished:
         return "Finishing"
-    return "Starting" if found.missing else "Running"
+    return "Starting" if status.missing else "Running"
 
 
-def _missing(found: Status) -> str:
-    if not found.missing or found.finished:
+def _missing(status: Status) -> str:
+    if not status.missing or status.finished:
         return ""
-    names = ", ".join(f"worker-{w}" for w in found.missing[:5]) + (", ..." if len(found.missing) > 5 else "")
+    names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
     return f"waiting for {names} to call paceline.distribute()"
 
 
-def _read(model: type[T], found: Any, path: Path) -> T:
+def _read(model: type[T], data: Any, path: Path) -> T:
     try:
-        return model.model_validate(found)
+        return model.model_validate(data)
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         where = ".".join(printable(str(part)) for part in first["loc"])

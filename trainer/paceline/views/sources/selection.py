@@ -1,4 +1,4 @@
-"""Which training a user means: a run folder, a name in the cluster, or, if none is named, the newest run."""
+"""Resolve a command-line argument to a run folder, a training in the cluster or, by default, the newest run."""
 
 import re
 
@@ -7,11 +7,11 @@ from paceline.views.sources.cluster import ClusterTraining
 from paceline.views.sources.training_source import TrainingSource
 from paceline_core.errors import SpecError
 
-NAME = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")  # of a training
+NAME = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")  # A valid training name.
 
 
 def find(named: str | None, namespace: str | None, going_on_first: bool = False) -> TrainingSource:
-    """The training to look at. Raises SpecError."""
+    """Return the training that the name and namespace refer to. Raises SpecError."""
     if named is None and namespace is not None:
         raise SpecError([f"-n {namespace}: name the training in that namespace, too"])
     if named is None:

@@ -1,4 +1,4 @@
-"""What a place where trainings are can tell: how one is now, and what its processes did."""
+"""The interface for reading a training's current state and its processes' traces."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,39 +10,39 @@ from paceline.report.status_answer import GoodputAnswer, Status
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What is known of a training at one moment."""
+    """The known state of a training at one moment."""
 
     phase: str
     message: str = ""
     status: Status | None = None
-    goodput: GoodputAnswer | None = None  # of its whole life, restarts included, where somebody keeps it
-    ended: bool = False  # nothing will change
-    lost: bool = False  # nobody answers who could know
+    goodput: GoodputAnswer | None = None  # Over its whole lifetime, including restarts, if that is recorded.
+    ended: bool = False  # The state is final.
+    lost: bool = False  # No source of the state responds.
 
 
 @dataclass(frozen=True)
 class Process:
-    """A process that can be asked for its trace; `trace` raises SpecError."""
+    """A process whose trace can be fetched. Calling `trace` can raise SpecError."""
 
     replica: str
     trace: Callable[[], Any]
 
 
 class TrainingSource(Protocol):
-    """A training that can be shown."""
+    """A training that the views can display."""
 
-    period: float  # seconds between two snapshots
+    period: float  # Seconds between snapshots.
 
     @property
     def name(self) -> str:
-        """As people call it."""
+        """Return the display name."""
 
     @property
     def trace_file(self) -> Path:
-        """Where its trace is written to by default."""
+        """Return the default path of the merged trace."""
 
     def snapshot(self) -> Snapshot:
-        """How it is now. Raises SpecError when it cannot be known."""
+        """Return the current state. Raises SpecError if it cannot be determined."""
 
     def processes(self) -> Sequence[Process]:
-        """The processes that have a trace. Raises SpecError when there are none."""
+        """Return the processes that have a trace. Raises SpecError if there are none."""
