@@ -1,20 +1,21 @@
-"""How what local steps changed travels in fewer bits: blocks of numbers that have one scale each.
+"""Quantize the parameter changes of local steps for transfer.
 
-A slice of n numbers is sent as bfloat16, or in blocks of 128 that share a float32 scale: the greatest magnitude becomes
-the greatest integer (127 of Int8, 7 of Int4, of which two share a byte). What is lost by rounding is for the sender to
-keep, and to add to the next change.
+A slice is sent as bfloat16, or in blocks of 128 values that share a float32 scale. The largest magnitude in a block
+maps to the largest integer: 127 for Int8, and 7 for Int4, which packs two values per byte. The sender must keep the
+rounding error and add it to the next change.
 """
 
 import torch
 
 from paceline_core.knobs import Encoding
 
-BLOCK, SCALE_BYTES = 128, 4
+BLOCK = 128
+SCALE_BYTES = 4
 GREATEST = {Encoding.INT8: 127, Encoding.INT4: 7}
 
 
 def nbytes(numel: int, encoding: Encoding) -> int:
-    """Bytes of so many numbers."""
+    """Return the encoded size of `numel` values, in bytes."""
     if encoding is Encoding.BFLOAT16:
         return 2 * numel
     blocks = -(-numel // BLOCK)
@@ -22,25 +23,27 @@ def nbytes(numel: int, encoding: Encoding) -> int:
 
 
 def encode(values: torch.Tensor, encoding: Encoding) -> torch.Tensor:
-    """Finite numbers [n] as bytes (uint8)."""
+    """Encode finite values of shape [n] as a uint8 tensor."""
     if encoding is Encoding.BFLOAT16:
         return values.to(torch.bfloat16).view(torch.uint8)
     blocks = torch.nn.functional.pad(values.float(), (0, -values.numel() % BLOCK)).view(-1, BLOCK)
     scales = blocks.abs().amax(dim=1, keepdim=True) / GREATEST[encoding]
-    whole = (blocks / scales.where(scales > 0, torch.ones_like(scales))).round().to(torch.int8)
+    quantized = (blocks / scales.where(scales > 0, torch.ones_like(scales))).round().to(torch.int8)
     if encoding is Encoding.INT4:
-        low, high = whole[:, ::2], whole[:, 1::2]
-        whole = (low & 15) | (high << 4)
-    return torch.cat([scales.view(torch.uint8).view(-1), whole.contiguous().view(torch.uint8).view(-1)])
+        low, high = quantized[:, ::2], quantized[:, 1::2]
+        quantized = (low & 15) | (high << 4)
+    return torch.cat([scales.view(torch.uint8).view(-1), quantized.contiguous().view(torch.uint8).view(-1)])
 
 
 def decode(data: torch.Tensor, numel: int, encoding: Encoding) -> torch.Tensor:
-    """The numbers [n], as float32 or bfloat16, of the bytes that `encode` made of them."""
+    """Decode the result of `encode` into a float32 or bfloat16 tensor of shape [numel]."""
     if encoding is Encoding.BFLOAT16:
         return data.view(torch.bfloat16)
     blocks = -(-numel // BLOCK)
     scales = data[: blocks * SCALE_BYTES].clone().view(torch.float32).view(-1, 1)
-    whole = data[blocks * SCALE_BYTES :].view(torch.int8).view(blocks, BLOCK // (2 if encoding is Encoding.INT4 else 1))
+    quantized = (
+        data[blocks * SCALE_BYTES :].view(torch.int8).view(blocks, BLOCK // (2 if encoding is Encoding.INT4 else 1))
+    )
     if encoding is Encoding.INT4:
-        whole = torch.stack([(whole << 4) >> 4, whole >> 4], dim=2).view(blocks, BLOCK)
-    return (whole * scales).view(-1)[:numel]
+        quantized = torch.stack([(quantized << 4) >> 4, quantized >> 4], dim=2).view(blocks, BLOCK)
+    return (quantized * scales).view(-1)[:numel]

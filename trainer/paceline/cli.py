@@ -1,4 +1,4 @@
-"""The command `paceline`. Exit codes: 0 succeeded, 1 training failed, 2 bad input, 130 interrupted."""
+"""The `paceline` command. Exit codes: 0 succeeded, 1 training failed, 2 bad input, 130 interrupted."""
 
 import argparse
 import os
@@ -18,9 +18,11 @@ from paceline_core.timeouts import Timeouts
 if TYPE_CHECKING:
     from paceline.views.sources.run_folders import Run
 
-FAILED, BAD_INPUT, INTERRUPTED = 1, 2, 130
+FAILED = 1
+BAD_INPUT = 2
+INTERRUPTED = 130
 ELSEWHERE = "choose another place with --run-dir"
-LONGEST = 2000  # characters of a problem
+LONGEST = 2000  # Characters printed per message.
 EXAMPLES = """examples:
   paceline run training.yaml     train on this machine, and print where to watch it
   paceline top digits -n team    how a training in the cluster is now, and who makes whom wait
@@ -29,7 +31,7 @@ EXAMPLES = """examples:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; gives the exit code."""
+    """Run the command and return its exit code."""
     try:
         with standard_streams.ready():
             return _command(arguments)
@@ -41,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _command(arguments: Sequence[str] | None) -> int:
     parser = _parser()
-    if "_ARGCOMPLETE" in os.environ:  # the shell asks how a command goes on, and nothing else is to be done
+    if "_ARGCOMPLETE" in os.environ:  # The shell requests completions; `autocomplete` prints them and exits.
         import argcomplete
 
         argcomplete.autocomplete(parser)
@@ -57,16 +59,18 @@ def _command(arguments: Sequence[str] | None) -> int:
         return BAD_INPUT
     except KeyboardInterrupt:
         return INTERRUPTED
-    except BrokenPipeError:  # what was to be written into, for example `head`, has seen enough
+    except BrokenPipeError:  # The reader, such as `head`, closed the pipe.
         return FAILED
     return code
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="paceline", description="Train one PyTorch model on many machines.", epilog=EXAMPLES,
+        prog="paceline",
+        description="Train one PyTorch model on many machines.",
+        epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-    )  # fmt: skip
+    )
     parser.add_argument("--version", action="version", version=f"paceline {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     validate = commands.add_parser("validate", help="check manifests")
@@ -79,15 +83,21 @@ def _parser() -> argparse.ArgumentParser:
         "--resume", metavar="RUN", help="go on from the newest checkpoint of a run, or from one: a folder, or its URL"
     )
     run.add_argument(
-        "--slow", action="append", default=[], metavar="WORKER=AMOUNT",
+        "--slow",
+        action="append",
+        default=[],
+        metavar="WORKER=AMOUNT",
         help="make a worker slow: worker-2=30ms adds to each step, worker-2=10x multiplies its computing; "
         "worker-2=data:30ms and send:30ms slow down its data and its sending",
-    )  # fmt: skip
+    )
     run.add_argument(
-        "--kill", action="append", default=[], metavar="NAME@TIME[+TIME]",
+        "--kill",
+        action="append",
+        default=[],
+        metavar="NAME@TIME[+TIME]",
         help="kill a process on purpose: worker-1@45s+15s ends it 45 s after the first update, and starts another 15 s "
         "later",
-    )  # fmt: skip
+    )
     run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON lines")
     run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
@@ -98,29 +108,32 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _given(name: str) -> Path:
-    """The file of this name."""
+    """Return the path for a file argument; `-` means standard input."""
     return Path("/dev/stdin" if name == "-" else name)
 
 
 def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    which = argparse.ArgumentParser(add_help=False)
-    which.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
-    which.add_argument("-n", "--namespace", help="namespace of the training (default: that of kubectl's context)")
-    top = commands.add_parser("top", parents=[which], help="how a training is now, and who makes whom wait")
+    selector = argparse.ArgumentParser(add_help=False)
+    selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
+    selector.add_argument("-n", "--namespace", help="namespace of the training (default: that of kubectl's context)")
+    top = commands.add_parser("top", parents=[selector], help="how a training is now, and who makes whom wait")
     top.add_argument("--once", action="store_true", help="print it once, as when the output is not a terminal")
     top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
     top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON once")
     top.add_argument("--web", action="store_true", help="print where a browser shows it")
     top.set_defaults(command=_top)
-    trace = commands.add_parser("trace", parents=[which], help="what every process did when, for Perfetto")
+    trace = commands.add_parser("trace", parents=[selector], help="what every process did when, for Perfetto")
     trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="where to write it; .gz compresses")
     trace.set_defaults(command=_trace)
     report = commands.add_parser("report", help="a run as one HTML page, or several beside each other")
     report.add_argument("runs", nargs="*", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     report.add_argument(
-        "-o", "--output", type=Path, metavar="FILE",
+        "-o",
+        "--output",
+        type=Path,
+        metavar="FILE",
         help="the page (default: RUN/report.html; for several runs comparison.html in the first)",
-    )  # fmt: skip
+    )
     report.set_defaults(command=_report)
     explain = commands.add_parser("explain", help="what other strategies would bring a run")
     explain.add_argument("training", nargs="?", metavar="RUN", help="a run folder (default: the newest in ./runs)")
@@ -128,34 +141,34 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     checkpoint = commands.add_parser("checkpoint", help="what a run has saved").add_subparsers(
         required=True, metavar="WHAT"
     )
-    for name, about in (
+    for name, help_text in (
         ("list", "every checkpoint of a run"),
         ("verify", "read each file, and compare it with what was written"),
         ("show", "what is in one"),
         ("export", "its weights as one safetensors file"),
     ):
-        what = checkpoint.add_parser(name, help=about)
-        what.add_argument(
+        subcommand = checkpoint.add_parser(name, help=help_text)
+        subcommand.add_argument(
             "run", metavar="RUN", help="a run folder, a folder of checkpoints or a checkpoint, or one's URL"
         )
         if name == "export":
-            what.add_argument("to", type=Path, metavar="FILE")
-        what.set_defaults(command=_checkpoint, what=name)
+            subcommand.add_argument("to", type=Path, metavar="FILE")
+        subcommand.set_defaults(command=_checkpoint, what=name)
     completion = commands.add_parser("completion", help="the script with which a shell completes these commands")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(command=_completion)
 
 
 def _validate(options: argparse.Namespace) -> int:
-    wrong = []
+    problems = []
     for file in options.files:
         try:
             for training in manifest.every(manifest.text(file), file):
                 print(printable(f"{file}: {training.metadata.name} is valid", LONGEST))
         except SpecError as error:
-            wrong += error.problems
-    if wrong:
-        raise SpecError(wrong)
+            problems += error.problems
+    if problems:
+        raise SpecError(problems)
     return 0
 
 
@@ -168,31 +181,41 @@ def _run(options: argparse.Namespace) -> int:
     from paceline.local.run import run
     from paceline.views.checkpoint_command import checkpoint_of, told_as_problems
 
-    written = manifest.text(options.file)  # once: it may be a pipe
-    training = manifest.one(written, options.file)
-    slow, kills = parse_slow(options.slow), tuple(map(PlannedKill.parse, options.kill))
+    text = manifest.text(options.file)  # Read only once, because it may be a pipe.
+    training = manifest.one(text, options.file)
+    slow = parse_slow(options.slow)
+    kills = tuple(map(PlannedKill.parse, options.kill))
     with told_as_problems(), slow_work.told("reading the checkpoints that are there", standard_streams.say):
-        asked = place_of(options.resume) if options.resume else None
-        if asked is None and options.replay is None:
-            asked = earlier_checkpoints(training)
-        resume = asked and checkpoint_of(asked)
+        location = place_of(options.resume) if options.resume else None
+        if location is None and options.replay is None:
+            location = earlier_checkpoints(training)
+        resume = location and checkpoint_of(location)
     try:
         timeouts = Timeouts.from_environment(os.environ)
     except ValueError as error:
         raise SpecError([str(error)]) from None
     folder = options.run_dir or new_folder(training.metadata.name)
     request = Request(
-        options.file, written, training, folder, options.replay, resume, slow, kills, options.port,
-        options.metrics_port, timeouts=timeouts,
-    )  # fmt: skip
+        options.file,
+        text,
+        training,
+        folder,
+        options.replay,
+        resume,
+        slow,
+        kills,
+        options.port,
+        options.metrics_port,
+        timeouts=timeouts,
+    )
     try:
-        lost = lambda trouble: standard_streams.say(f"{trouble}; everything is in {printable(str(folder))}")  # noqa: E731
-        with told_as_problems(), in_background(lost):
+        on_lost = lambda error: standard_streams.say(f"{error}; everything is in {printable(str(folder))}")  # noqa: E731
+        with told_as_problems(), in_background(on_lost):
             return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
     except SpecError:
         if options.run_dir is None:
             with suppress(OSError):
-                folder.rmdir()  # it was made for this run, and nothing is in it
+                folder.rmdir()  # It was created for this run and is still empty.
         raise
 
 
@@ -239,7 +262,7 @@ def _explain(options: argparse.Namespace) -> int:
 
 
 def _run_of(name: str | None = None) -> "Run":
-    """The run that is named, or the newest. Raises SpecError."""
+    """Return the named run, or the newest one. Raises SpecError."""
     from paceline.views.sources import run_folders
 
     run = run_folders.newest() if name is None else run_folders.at(name)
@@ -253,10 +276,10 @@ def _checkpoint(options: argparse.Namespace) -> int:
     from paceline.views import checkpoint_command as those
 
     with those.told_as_problems():
-        given = place_of(options.run)
+        location = place_of(options.run)
         if options.what == "export":
-            return those.export(given, options.to)
-        return {"list": those.show_all, "verify": those.verify, "show": those.show}[options.what](given)
+            return those.export(location, options.to)
+        return {"list": those.show_all, "verify": those.verify, "show": those.show}[options.what](location)
 
 
 def _completion(options: argparse.Namespace) -> int:
@@ -267,9 +290,10 @@ def _completion(options: argparse.Namespace) -> int:
 
 
 def new_folder(name: str) -> Path:
-    """Make a folder for this run alone: others may begin in the same moment. Raises SpecError."""
+    """Create a unique run folder, even if other runs start at the same time. Raises SpecError."""
     first = Path("runs", f"{name}-{datetime.now():%Y%m%d-%H%M%S}")
-    folder, number = first, 1
+    folder = first
+    number = 1
     while True:
         try:
             first.parent.mkdir(exist_ok=True)

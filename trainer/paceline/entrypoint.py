@@ -1,7 +1,7 @@
-"""`python -m paceline.entrypoint COMMAND ...`: the first process of a pod, which runs the replica's processes.
+"""The first process of a pod, which runs the replica's processes: `python -m paceline.entrypoint COMMAND ...`.
 
-A process 1 ignores SIGTERM until it has a handler, and Kubernetes then waits for the whole time of grace: so it has one
-before it imports what takes its time. `supervisor` does the rest.
+PID 1 ignores SIGTERM until it has a handler, and Kubernetes then waits for the whole grace period. This module
+therefore installs a handler before any slow import. `supervisor` does the rest.
 """
 
 import os
@@ -11,7 +11,7 @@ from types import FrameType
 
 
 def main() -> int:
-    """Run the command of this process's arguments, as `supervisor.main` does."""
+    """Install early signal handlers, then pass the command line to `supervisor.main`."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, end)
     from paceline import supervisor
@@ -20,7 +20,7 @@ def main() -> int:
 
 
 def end(number: int, _: FrameType | None) -> None:
-    """Nothing was begun, and nothing is to be done but to end."""
+    """Exit immediately. No child has started yet, so there is nothing to clean up."""
     os._exit(128 + number)
 
 

@@ -1,4 +1,7 @@
-"""The failure file: why this process died, for the runner and, as the termination message, for Kubernetes."""
+"""The failure file, which records why this process died.
+
+The local runner reads it, and Kubernetes uses it as the termination message.
+"""
 
 import json
 import traceback
@@ -10,16 +13,26 @@ from typing import Any
 from paceline import json_text
 from paceline_core.errors import PeerLost
 
-KEPT_BYTES = 4096  # of a termination message, by the kubelet: its end, so that a longer one is no JSON any more
+# The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON.
+KEPT_BYTES = 4096
 TEXT_LIMIT = 3000  # characters
-LIBRARIES = ("gloo", "nccl", "pair closure", "direct sum")  # the third in an error of gloo that leaves out its name
-BROKEN = ("connection closed by peer", "connection reset by peer", "connection abort", "broken pipe",
-          "no route to host", "network is unreachable", "remote process exited", "aborted")  # fmt: skip
+# Some gloo errors contain "pair closure" but not the library's name.
+LIBRARIES = ("gloo", "nccl", "pair closure", "direct sum")
+BROKEN = (
+    "connection closed by peer",
+    "connection reset by peer",
+    "connection abort",
+    "broken pipe",
+    "no route to host",
+    "network is unreachable",
+    "remote process exited",
+    "aborted",
+)
 TOO_LATE = ("timed out", "timing out", "timeout")
 
 
 def describe(error: BaseException) -> dict[str, str | bool]:
-    """The error as the failure file holds it; `victim` when this process died because of another."""
+    """Return the failure file's fields for an error. `victim` is True if another process caused the failure."""
     text = "".join(traceback.format_exception(error))
     return {
         "kind": type(error).__name__,
@@ -30,19 +43,19 @@ def describe(error: BaseException) -> dict[str, str | bool]:
 
 
 def broken_ring(error: BaseException) -> bool:
-    """Whether torch.distributed complains of another process; it has no exception of its own for that."""
+    """Return True if torch.distributed lost a peer or timed out. It has no exception type for this."""
     return _of_a_library(error, (*BROKEN, *TOO_LATE))
 
 
 def too_late(error: BaseException) -> bool:
-    """Whether torch.distributed waited for another process for too long."""
+    """Return True if torch.distributed timed out waiting for a peer."""
     return _of_a_library(error, TOO_LATE)
 
 
 def write_summary(summary: dict[str, Any], path: str | None) -> None:
-    """Leave how the training ended where its failure would stand: the operator reads it from the ended pod.
+    """Write the training's summary to the failure file, where the operator reads it from the terminated pod.
 
-    Of what the script reported it holds as many values as fit.
+    The summary includes as many of the script's reported values as fit.
     """
     if path is None:
         return
@@ -55,47 +68,48 @@ def write_summary(summary: dict[str, Any], path: str | None) -> None:
 
 
 def write(error: BaseException, path: str | None, more: Mapping[str, Any] | None = None) -> None:
-    """Write the failure file, if the launch names one. It tells the reason: a full disk must not hide it.
+    """Write the failure file if `path` is set. A write error, such as a full disk, never hides the original error.
 
-    `more`: what the operator is told beside it, in a few hundred bytes.
+    `more` holds extra fields for the operator, and must fit in a few hundred bytes.
     """
     if path is None:
         return
     described = {**describe(error), **(more or {})}
     try:
         if described["victim"] and Path(path).is_file() and Path(path).stat().st_size:
-            return  # another process of this pod told its own reason
+            return  # Another process in this pod has already recorded its failure.
         Path(path).write_text(_fitting(described))
     except OSError as problem:
         error.add_note(f"the failure file could not be written: {problem}")
 
 
 def read(path: Path) -> dict[str, Any] | None:
-    """What `write` left there; None if there is no such thing, as after the summary of one that had ended well."""
+    """Return the failure that `write` recorded, or None if the file is missing, invalid or holds a summary."""
     try:
-        found = json.loads(path.read_text())
+        record = json.loads(path.read_text())
     except (OSError, ValueError):
         return None
     fields = {"kind": str, "message": str, "traceback": str, "victim": bool}
-    whole = isinstance(found, dict) and all(isinstance(found.get(name), kind) for name, kind in fields.items())
-    return found if whole else None
+    is_valid = isinstance(record, dict) and all(isinstance(record.get(name), kind) for name, kind in fields.items())
+    return record if is_valid else None
 
 
 def _behind(error: BaseException) -> BaseException:
-    """The error that the script caught, when it ended itself because of it."""
+    """Return the error that the script was handling when it raised SystemExit, or else the error itself."""
     return error.__context__ if isinstance(error, SystemExit) and error.__context__ is not None else error
 
 
 def _of_a_library(error: BaseException, words: tuple[str, ...]) -> bool:
-    behind = _behind(error)
-    text = str(behind).lower()
-    told = any(name in text for name in LIBRARIES) and any(each in text for each in words)
-    return isinstance(behind, RuntimeError) and told
+    cause = _behind(error)
+    text = str(cause).lower()
+    matches = any(name in text for name in LIBRARIES) and any(word in text for word in words)
+    return isinstance(cause, RuntimeError) and matches
 
 
 def _fitting(described: Mapping[str, Any]) -> str:
-    """As JSON that Kubernetes keeps whole: the traceback is cut first, at its start, then the end of the message."""
-    trace, message = str(described["traceback"]), str(described["message"])
+    """Return JSON that fits in a termination message. Cut the traceback's start first, then the message's end."""
+    trace = str(described["traceback"])
+    message = str(described["message"])
 
     def shorter_trace(count: int) -> str:
         return json_text.dumps({**described, "traceback": trace[len(trace) - count :]})
@@ -108,5 +122,5 @@ def _fitting(described: Mapping[str, Any]) -> str:
 
 
 def _most_that_fit(most: int, text: Callable[[int], str]) -> int:
-    """The greatest count, up to `most`, whose text is kept whole; 0 if none is. The texts are of ASCII alone."""
+    """Return the largest count up to `most` whose text fits in KEPT_BYTES, or 0. The texts must be ASCII."""
     return max(0, bisect_right(range(most + 1), KEPT_BYTES, key=lambda count: len(text(count))) - 1)

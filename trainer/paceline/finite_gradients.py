@@ -1,7 +1,7 @@
-"""Finds gradients that are not finite: whose norm is infinite or not a number.
+"""Detect non-finite gradients: those whose norm is infinite or NaN.
 
-One pass over the memory, without a copy. A norm that overflows float32 counts as infinite, though each element may be
-finite: its square, which Adam and others keep, is not.
+The check makes one pass over the memory, without a copy. A norm that overflows float32 counts as infinite even if every
+element is finite, because the squares that Adam and similar optimizers keep would overflow too.
 """
 
 import math
@@ -11,23 +11,23 @@ from typing import Any
 import numpy
 import torch
 
-PART = 10_000  # elements up to which BLAS takes a dot product without starting threads
+PART = 10_000  # BLAS computes a dot product of up to this many elements without starting threads.
 DOTTED = (torch.float32, torch.float64)
-HALVES = (torch.float16, torch.bfloat16)  # their norms are taken in float32
+HALVES = (torch.float16, torch.bfloat16)  # Their norms are computed in float32.
 
 
 def first_not_finite(gradients: Sequence[Any | None]) -> int | None:
-    """The place of the first gradient whose norm is not finite; None when all are, or there are none.
+    """Return the index of the first gradient whose norm is not finite, or None if there is none.
 
-    A gradient is a tensor, or an array of numpy of one dimension. On a GPU it waits for the device.
+    A gradient is a tensor or a one-dimensional NumPy array. On a GPU, this synchronizes with the device.
     """
     if all_finite([g for g in gradients if g is not None]):
         return None
-    return next((place for place, g in enumerate(gradients) if g is not None and not all_finite([g])), None)
+    return next((index for index, g in enumerate(gradients) if g is not None and not all_finite([g])), None)
 
 
 def all_finite(gradients: Sequence[Any]) -> bool:
-    """Whether the norm of each is finite: on a GPU one call and one answer for those of a dtype."""
+    """Return True if every norm is finite. On a GPU, this takes one call and one transfer per dtype."""
     groups: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     arrays: list[Any] = []
     with torch.no_grad():
@@ -38,7 +38,7 @@ def all_finite(gradients: Sequence[Any]) -> bool:
             values = gradient.coalesce().values() if gradient.is_sparse else gradient
             if values.is_cpu and values.dtype in DOTTED and values.is_contiguous():
                 flat = values.view(-1)
-                if not math.isfinite(torch.dot(flat, flat)):  # takes half as long as a norm
+                if not math.isfinite(torch.dot(flat, flat)):  # This takes half as long as a norm.
                     return False
             else:
                 groups.setdefault((values.device, values.dtype), []).append(values)
@@ -50,18 +50,18 @@ def all_finite(gradients: Sequence[Any]) -> bool:
 
 
 def surely_finite(values: torch.Tensor) -> bool:
-    """Whether all of these in one dimension are, where that is told in one call, and without waiting for a GPU."""
+    """Return True if one CPU dot product proves a 1-D tensor finite. False may mean that it was not checked."""
     return values.is_cpu and values.dtype in DOTTED and math.isfinite(torch.dot(values, values))
 
 
 def _arrays_finite(arrays: Sequence[Any]) -> bool:
-    """By numpy's dot product, which takes less than torch's to be called."""
+    """Check the arrays with NumPy's dot product, which has less call overhead than torch's."""
     with numpy.errstate(all="ignore"):
         return all(math.isfinite(_squares(array)) for array in arrays)
 
 
 def _squares(array: Any) -> Any:
-    """Their sum, in the gradient's own type, as torch takes it."""
+    """Return the sum of squares, computed in the gradient's own dtype as torch does."""
     if len(array) <= PART:
         return array.dot(array)
     total = array.dtype.type(0)

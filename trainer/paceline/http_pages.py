@@ -1,11 +1,11 @@
-"""What a process shows over HTTP: /metrics for Prometheus, pages of JSON as /status, and one for people. Read-only.
+"""A process's read-only HTTP endpoints: /metrics for Prometheus, JSON pages such as /status, and an HTML page.
 
-`PATHS` is all that there is. Whoever reaches the port may ask for it: nothing of it is secret, and nothing can be
-changed. Every other request ends its own connection, and a server counts it.
+`PATHS` lists all public paths. Anyone who can reach the port may request them, because they expose no secrets and
+change nothing. Any other request is rejected and its connection closed, and a server counts the rejection.
 
-Logs may hold secrets: they are below a path that only the owner of a run folder knows
-(`server/observability/watch_page.py`). Pages for people are shown only by the host's address, or a name that nobody
-else can have: a page from elsewhere whose name is made to lead here (DNS rebinding) reads nothing.
+Logs may contain secrets, so they are served under a path that only the run folder's owner knows
+(`server/observability/watch_page.py`). To prevent DNS rebinding, HTML pages and logs are served only if the Host header
+is an IP address or a name without a dot, which an outside site cannot own.
 """
 
 import ipaddress
@@ -28,18 +28,20 @@ from paceline.wire.bounded_connections import BoundedConnections
 from paceline.wire.endpoint import listen
 
 METHOD = "GET"
-HTML, TEXT = "text/html; charset=utf-8", "text/plain; charset=utf-8"
-PATHS = {  # path -> its content type; a process serves those of them that it has
+HTML = "text/html; charset=utf-8"
+TEXT = "text/plain; charset=utf-8"
+PATHS = {  # Content type by path. Each process serves a subset of these.
     "/metrics": CONTENT_TYPE_LATEST,
     "/trace": "application/json",
-    "/status": "application/json",  # of shard 0 and the coordinator
-    "/": HTML,  # of these too
+    "/status": "application/json",  # Shard 0 and the coordinator only.
+    "/": HTML,  # Shard 0 and the coordinator only.
 }
-MOST_REQUESTS, REQUEST_SECONDS = 64, 1.0  # at the same time; where there are more, the oldest give way after so long
-REQUEST_BYTES = 16 << 10  # of the request line and all headers
-SILENT_SECONDS = 10  # of a client
-REST_FACTOR = 10  # an answer that took a second to make is given again for ten
-HTML_FACTOR = 100  # and a page for people, who look at it for long, takes a hundredth of the time
+MOST_REQUESTS = 64  # Concurrent requests.
+REQUEST_SECONDS = 1.0  # Above that limit, the oldest requests are dropped once they are this old.
+REQUEST_BYTES = 16 << 10  # Limit for the request line and all headers together.
+SILENT_SECONDS = 10  # Timeout for an idle client.
+REST_FACTOR = 10  # A response that took 1 s to render is cached for 10 s.
+HTML_FACTOR = 100  # HTML pages stay open for long, so rendering them may use only 1% of the time.
 FORBIDDEN = 403
 OTHER_NAME = "This page is shown under an IP address, or a name without a dot as localhost, and under no other."
 FOR_PEOPLE = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
@@ -48,18 +50,18 @@ log = logging.getLogger("paceline")
 
 @dataclass(frozen=True)
 class Html:
-    """A page for people, with its Content-Security-Policy."""
+    """An HTML page with its Content-Security-Policy."""
 
     text: str
     policy: str
 
 
 Page = Callable[[], dict[str, Any] | Html]
-Texts = Callable[[str], bytes | None]  # by path
+Texts = Callable[[str], bytes | None]  # Looks up a text by its path.
 
 
 class Server(ThreadingHTTPServer):
-    """One thread for each request; a client that goes away in the middle is no news."""
+    """An HTTP server that uses one thread per request and ignores clients that disconnect early."""
 
     daemon_threads = True
 
@@ -68,38 +70,43 @@ class Server(ThreadingHTTPServer):
     ) -> None:
         super().__init__(("127.0.0.1", 0), PageRequest, bind_and_activate=False)
         self.socket.close()
-        self.socket, self.server_address = listener, listener.getsockname()
-        self.pages, self.texts = pages, texts
+        self.socket = listener
+        self.server_address = listener.getsockname()
+        self.pages = pages
+        self.texts = texts
         self._metrics = metrics
         self._open = BoundedConnections(MOST_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
 
     def refused(self, why: str) -> None:
-        """Count a request that was not answered with a page."""
+        """Count a rejected request."""
         self._metrics.add(PEERS_REJECTED, 1, f"http_{why}")
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Answer in a thread of its own."""
+        """Track the connection and handle its request in a new thread."""
         self._open.add(request)
         super().process_request(request, client_address)
 
     def shutdown_request(self, request: Any) -> None:
-        """The request is over."""
+        """Stop tracking the connection and close it."""
         self._open.remove(request)
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Print the traceback of what is not the client's doing."""
+        """Print the traceback, unless the client disconnected or timed out."""
         if not isinstance(sys.exception(), ConnectionError | TimeoutError):
             super().handle_error(request, client_address)
 
 
 class PageRequest(BaseHTTPRequestHandler):
-    """One request, after which the connection ends."""
+    """The handler of one request. The connection is closed afterwards."""
 
     server: Server
     timeout = SILENT_SECONDS
-    default_request_version = "HTTP/1.0"  # of a line without one
-    command, requestline, request_version = "", "", default_request_version  # until they are read
+    default_request_version = "HTTP/1.0"  # For a request line without a version.
+    # These defaults apply until the request is parsed.
+    command = ""
+    requestline = ""
+    request_version = default_request_version
 
     def handle(self) -> None:
         """Read the request and answer it."""
@@ -115,15 +122,15 @@ class PageRequest(BaseHTTPRequestHandler):
             self.server.refused("slow")
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        """Refuse."""
-        del message, explain  # they repeat what the client sent
+        """Count the rejection and send a plain-text error response."""
+        del message, explain  # They would echo the client's input.
         self.server.refused(str(int(code)))
-        known = f"{METHOD} {' '.join(path for path in self.server.pages if path in PATHS)}"
-        told = OTHER_NAME if code == FORBIDDEN else known
-        self._send(int(code), {"Content-Type": "text/plain"}, f"{told}\n".encode())
+        usage = f"{METHOD} {' '.join(path for path in self.server.pages if path in PATHS)}"
+        body = OTHER_NAME if code == FORBIDDEN else usage
+        self._send(int(code), {"Content-Type": "text/plain"}, f"{body}\n".encode())
 
     def log_message(self, *_: object) -> None:
-        """Requests are not worth a line in the training's log."""
+        """Do nothing, to keep requests out of the training's log."""
 
     def _answer(self, path: str) -> None:
         if self.command != METHOD:
@@ -152,7 +159,7 @@ class PageRequest(BaseHTTPRequestHandler):
 
 
 def is_own(host: str) -> bool:
-    """Whether a browser that names it so has its page from here: an address, `localhost`, or a name without a dot."""
+    """Return True if a Host header is safe from DNS rebinding: an IP address or a dotless name such as `localhost`."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         return "." not in name or bool(ipaddress.ip_address(name))
@@ -161,19 +168,21 @@ def is_own(host: str) -> bool:
 
 
 class _Answer:
-    """A page with its head: made for one request at a time, and for at most a tenth of the time."""
+    """A cached response. One thread renders it at a time, and it is reused for `factor` times its rendering time."""
 
     def __init__(self, make: Callable[[], tuple[Mapping[str, str], bytes]], factor: int) -> None:
-        self._make, self._factor = make, factor
-        self._until: float | None = None  # None: it was never made, which may take long for what has to be imported
+        self._make = make
+        self._factor = factor
+        # None before the first rendering, whose time is not counted because it may include slow imports.
+        self._until: float | None = None
         self._found: tuple[Mapping[str, str], bytes] = {}, b""
         self._lock = threading.Lock()
 
     def get(self) -> tuple[Mapping[str, str], bytes]:
-        """The page, as it is or was a moment ago."""
+        """Return the headers and body, rendering them again if the cached ones have expired."""
         with self._lock:
             if self._until is None or time.monotonic() >= self._until:
-                began = time.thread_time()  # not on the clock: others may have had the processors meanwhile
+                began = time.thread_time()  # CPU time, because wall time includes waiting for a CPU.
                 self._found = self._make()
                 spent = 0.0 if self._until is None else time.thread_time() - began
                 self._until = time.monotonic() + self._factor * spent
@@ -181,17 +190,18 @@ class _Answer:
 
 
 class _TooLongError(Exception):
-    """A request of more bytes than are read."""
+    """The request exceeds the size limit."""
 
 
 class _BoundedReader:
-    """The lines of a request, as long as they are not too many bytes."""
+    """A line reader that limits the total size of a request."""
 
     def __init__(self, file: IO[bytes], most: int) -> None:
-        self._file, self._left = file, most
+        self._file = file
+        self._left = most
 
     def readline(self, most: int = -1) -> bytes:
-        """A line. Raises _TooLongError."""
+        """Read one line. Raises _TooLongError."""
         line = self._file.readline(self._left + 1 if most < 0 else min(most, self._left + 1))
         self._left -= len(line)
         if self._left < 0:
@@ -204,33 +214,34 @@ class _BoundedReader:
 
 
 def serve(address: str, metrics: Instruments, pages: Mapping[str, Page], texts: Texts = lambda _: None) -> Server:
-    """Serve on `host:port`, or an inherited socket `fd:N`, in a thread of its own; `pages` by path.
+    """Start serving in a background thread, on `host:port` or on an inherited socket `fd:N`.
 
-    Those that are not in `PATHS`, and the `texts`, are for who knows their paths.
+    `pages` is keyed by path. The `texts`, and pages that are not in `PATHS`, are unlisted: a client must know their
+    paths.
     """
-    exported = {"Content-Type": PATHS["/metrics"]}
-    made = {"/metrics": _Answer(lambda: (exported, generate_latest(metrics)), REST_FACTOR)}
-    made |= {
+    metrics_headers = {"Content-Type": PATHS["/metrics"]}
+    responses = {"/metrics": _Answer(lambda: (metrics_headers, generate_latest(metrics)), REST_FACTOR)}
+    responses |= {
         path: _Answer(_made(page), HTML_FACTOR if PATHS.get(path, HTML) == HTML else REST_FACTOR)
         for path, page in pages.items()
     }
-    server = Server(listen(address), made, texts, metrics)
+    server = Server(listen(address), responses, texts, metrics)
     threading.Thread(target=_serve, args=(server,), name="web", daemon=True).start()
     return server
 
 
 def _made(page: Page) -> Callable[[], tuple[Mapping[str, str], bytes]]:
     def make() -> tuple[Mapping[str, str], bytes]:
-        found = page()
-        if isinstance(found, Html):
-            return {"Content-Type": HTML, "Content-Security-Policy": found.policy, **FOR_PEOPLE}, found.text.encode()
-        return {"Content-Type": "application/json"}, json_text.dumps(found).encode()
+        body = page()
+        if isinstance(body, Html):
+            return {"Content-Type": HTML, "Content-Security-Policy": body.policy, **FOR_PEOPLE}, body.text.encode()
+        return {"Content-Type": "application/json"}, json_text.dumps(body).encode()
 
     return make
 
 
 def _serve(server: Server) -> None:
-    """Until it is shut down. Whatever else ends it is said, and the training goes on without pages."""
+    """Serve until shutdown. After an error, log a warning; the training continues without these endpoints."""
     try:
         server.serve_forever()
     except Exception as error:

@@ -1,4 +1,4 @@
-"""JSON as everybody reads it: it has no NaN and no infinity, so that numbers which are not finite stand as null."""
+"""Strict JSON output. JSON has no NaN or infinity, so non-finite numbers are written as null."""
 
 import json
 import math
@@ -7,19 +7,19 @@ from typing import Any
 
 
 def dumps(value: Any, indent: int | None = None, separators: tuple[str, str] | None = None) -> str:
-    """The value as text."""
+    """Serialize a value as JSON."""
     try:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
-    except ValueError:  # there is one, which is rare: only then everything is walked through
+    except ValueError:  # Non-finite numbers are rare, so the value is traversed only if it has one.
         return json.dumps(finite(value), indent=indent, separators=separators, allow_nan=False)
 
 
 def finite(value: Any) -> Any:
-    """The value with None for each number that is not finite."""
+    """Return the value with each non-finite number replaced by None."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
-        return {key: finite(each) for key, each in value.items()}
+        return {key: finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [finite(each) for each in value]
+        return [finite(item) for item in value]
     return value

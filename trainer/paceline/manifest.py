@@ -1,4 +1,4 @@
-"""Reads manifests: YAML with line numbers, so that an error says where to look."""
+"""Read YAML manifests, keeping line numbers for error messages."""
 
 from pathlib import Path
 from typing import Any
@@ -13,22 +13,22 @@ from paceline_core import validation
 from paceline_core.errors import SpecError
 from paceline_core.spec import KIND, DistributedTraining
 
-MOST_BYTES = MIB  # of a file: what Kubernetes takes is not much more
-Lines = dict[tuple[str | int, ...], int]  # path of a field -> its line, from 1
+MOST_BYTES = MIB  # File size limit. Kubernetes accepts little more than this.
+Lines = dict[tuple[str | int, ...], int]  # The 1-based line number of each field path.
 
 
 def read(path: Path) -> DistributedTraining:
-    """The one DistributedTraining in a file. Raises SpecError, with the line of each problem."""
+    """Read the single DistributedTraining in a file. Raises SpecError with the line of each problem."""
     return one(text(path), path)
 
 
 def text(path: Path) -> str:
-    """What is written in a file or pipe that the user named. Raises SpecError."""
+    """Read the text of a file or pipe that the user named. Raises SpecError."""
     return decoded(bounded_reading.given(path, MOST_BYTES), path)
 
 
 def decoded(data: bytes, path: Path) -> str:
-    """The text of a file. Raises SpecError when it is none."""
+    """Decode a file's contents. Raises SpecError if they are not UTF-8."""
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -37,32 +37,33 @@ def decoded(data: bytes, path: Path) -> str:
 
 
 def one(written: str, path: Path) -> DistributedTraining:
-    """The one DistributedTraining in the text of `path`. Raises SpecError."""
-    found = every(written, path)
-    if len(found) != 1:
-        raise SpecError([f"{path}: holds {len(found)} trainings; `paceline run` takes exactly one"])
-    return found[0]
+    """Parse the single DistributedTraining in the text read from `path`. Raises SpecError."""
+    trainings = every(written, path)
+    if len(trainings) != 1:
+        raise SpecError([f"{path}: holds {len(trainings)} trainings; `paceline run` takes exactly one"])
+    return trainings[0]
 
 
 def every(written: str, path: Path) -> list[DistributedTraining]:
-    """Every DistributedTraining in the text of `path`; documents of other kinds are errors. Raises SpecError."""
-    trainings, wrong = [], []
+    """Parse every DistributedTraining in the text read from `path`. Raises SpecError, also for other kinds."""
+    trainings = []
+    messages = []
     for node, data in _documents(written, path):
         problems = validation.problems(data)
         if data.get("kind") not in (None, KIND):
-            problems = [p for p in problems if p.path == ("kind",)]  # the rest follows from it
+            problems = [p for p in problems if p.path == ("kind",)]  # The wrong kind causes all other problems.
         lines = _lines(node)
-        wrong += [f"{path}:{_line(lines, p.path)}: {p}" for p in problems]
+        messages += [f"{path}:{_line(lines, p.path)}: {p}" for p in problems]
         if not problems:
             trainings.append(_training(node, data, path))
-    if wrong:
-        raise SpecError(wrong)
+    if messages:
+        raise SpecError(messages)
     return trainings
 
 
 def _training(node: yaml.Node, data: Any, path: Path) -> DistributedTraining:
     try:
-        manifest_nodes.check_finite(node)  # in fields that pass through; of the others their own problem is told
+        manifest_nodes.check_finite(node)  # Only pass-through fields need this; validation has covered the others.
     except BadYaml as error:
         raise SpecError([f"{path}:{error.line}: {error}"]) from None
     return validation.training(data)
@@ -95,7 +96,7 @@ def _lines(node: yaml.Node, path: tuple[str | int, ...] = ()) -> Lines:
 
 
 def _line(lines: Lines, path: tuple[str | int, ...]) -> int:
-    """The line of a field, or of the nearest one around it when it is missing."""
+    """Return the line of a field, or of its nearest ancestor if the field is missing."""
     while path not in lines:
         path = path[:-1]
     return lines[path]

@@ -1,6 +1,7 @@
-"""YAML within limits: a few letters of it can ask for more memory than there is, or never end.
+"""Parse YAML within limits, because a tiny document can exhaust memory or never finish loading.
 
-Limits hold before anything is built: of the events for what is written, of the nodes for what aliases repeat.
+The limits are checked before any data is constructed: on parser events for the literal text, and on nodes for what
+aliases expand to.
 """
 
 import re
@@ -11,19 +12,19 @@ import yaml
 
 from paceline.terminal import printable
 
-MOST_NODES = 20_000  # keys, values, lists and mappings of a file, those that aliases repeat included
+MOST_NODES = 20_000  # Keys, values, lists and mappings per file, with aliases expanded.
 MOST_DEPTH = 64
-MOST_DIGITS = 40  # characters of a number: it takes long to read one of a million
+MOST_DIGITS = 40  # Characters per number. Parsing a million digits is slow.
 _TAG = "tag:yaml.org,2002:"
 _PLAIN = {_TAG + kind for kind in ("str", "int", "float", "bool", "null", "timestamp", "seq", "map", "merge")}
 _NUMBERS = (_TAG + "int", _TAG + "float")
 _CONTROL = re.compile(r"[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-_TAB = re.compile(r" *\t")  # at the beginning of a line
-_Loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # written in C: some ten times as fast
+_TAB = re.compile(r" *\t")  # Matches a tab in a line's indentation.
+_Loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # The C loader is about ten times faster.
 
 
 class BadYaml(ValueError):
-    """The text cannot be used; `line` is counted from 1."""
+    """An error in the YAML text, with its 1-based `line`."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
@@ -31,7 +32,7 @@ class BadYaml(ValueError):
 
 
 def compose(text: str) -> list[yaml.Node]:
-    """The documents in a text. Raises BadYaml."""
+    """Parse a text into one node tree per document. Raises BadYaml."""
     control = _CONTROL.search(text)
     if control:
         line = text.count("\n", 0, control.start()) + 1
@@ -44,16 +45,16 @@ def compose(text: str) -> list[yaml.Node]:
             _check_nodes(node)
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
-        has_tab = any(_TAB.match(written) for written in text.split("\n")[line - 1 : line])
-        why = "a tab stands before the text; write spaces" if has_tab else printable(str(error.problem))
-        raise BadYaml(line, f"not valid YAML: {why}") from None
+        has_tab = any(_TAB.match(source_line) for source_line in text.split("\n")[line - 1 : line])
+        reason = "a tab stands before the text; write spaces" if has_tab else printable(str(error.problem))
+        raise BadYaml(line, f"not valid YAML: {reason}") from None
     except yaml.YAMLError as error:
         raise BadYaml(1, f"not valid YAML: {printable(str(error))}") from None
     return documents
 
 
 def data(document: yaml.Node) -> Any:
-    """A document as plain data: what JSON can say, and nothing else. Raises BadYaml."""
+    """Convert a document to JSON-compatible data. Raises BadYaml."""
     loader = _PlainData("")
     try:
         return loader.construct_document(document)
@@ -65,29 +66,29 @@ def data(document: yaml.Node) -> Any:
 
 
 def check_finite(document: yaml.Node) -> None:
-    """Raise BadYaml for a number that JSON, and so Kubernetes, cannot say."""
+    """Raise BadYaml for a non-finite number, which JSON, and therefore Kubernetes, cannot represent."""
     for node in nodes(document):
         if node.tag == _TAG + "float" and node.value.lower().lstrip("+-") in (".inf", ".nan"):
             raise BadYaml(_line(node), f"`{node.value}` is not finite; as a text write it in quotes")
 
 
 class _PlainData(yaml.SafeLoader):
-    """Says where a value stands that cannot be read, and leaves dates as they are written, as Kubernetes does."""
+    """A loader that reports the line of an unreadable value and keeps dates as strings, as Kubernetes does."""
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
-            found = super().construct_object(node, deep)
+            value = super().construct_object(node, deep)
         except (ValueError, ArithmeticError, TypeError) as error:
             shown = printable(str(node.value), 60)
             raise BadYaml(_line(node), f"`{shown}` cannot be read ({error}); as a text write it in quotes") from None
-        return node.value if node.tag == _TAG + "timestamp" else found
+        return node.value if node.tag == _TAG + "timestamp" else value
 
 
 class _Expansion:
-    """Counts what a document is with every alias replaced by what it stands for."""
+    """A counter of a document's nodes and depth, with all aliases expanded."""
 
     def __init__(self) -> None:
-        self._sizes: dict[int, tuple[int, int]] = {}  # nodes, depth
+        self._sizes: dict[int, tuple[int, int]] = {}  # (nodes, depth) by node ID
         self._open: set[int] = set()
 
     def size(self, node: yaml.Node) -> tuple[int, int]:
@@ -96,10 +97,12 @@ class _Expansion:
         if id(node) in self._open:
             raise BadYaml(_line(node), "an alias in it stands for the whole of it: write it out")
         self._open.add(id(node))
-        nodes, depth = 1, 0
+        nodes = 1
+        depth = 0
         for child in _children(node):
-            more, below = self.size(child)
-            nodes, depth = nodes + more, max(depth, below)
+            child_nodes, child_depth = self.size(child)
+            nodes = nodes + child_nodes
+            depth = max(depth, child_depth)
         self._open.discard(id(node))
         if nodes > MOST_NODES:
             raise BadYaml(_line(node), f"with its aliases it holds more than {MOST_NODES:,} values: write it shorter")
@@ -124,7 +127,7 @@ def _check_events(text: str) -> None:
 
 
 def _check_nodes(document: yaml.Node) -> None:
-    """What is only seen from the nodes: keys, tags, lengths of numbers."""
+    """Check what only the node tree shows: keys, tags and the length of numbers."""
     for node in nodes(document):
         if node.tag not in _PLAIN:
             raise BadYaml(_line(node), f"the tag {printable(node.tag, 60)} has no meaning in a manifest; remove it")
@@ -148,8 +151,9 @@ def _check_keys(mapping: yaml.MappingNode) -> None:
 
 
 def nodes(document: yaml.Node) -> Iterator[yaml.Node]:
-    """Every node once, however many aliases it has."""
-    waiting, seen = [document], set()
+    """Yield each node once, even if it has aliases."""
+    waiting = [document]
+    seen = set()
     while waiting:
         node = waiting.pop()
         if id(node) not in seen:

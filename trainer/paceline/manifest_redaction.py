@@ -1,5 +1,7 @@
-"""A manifest without what may be secret: in a page, which is for others, without any value of a variable; in the copy
-that a run keeps, without those whose names or values look like a secret, so that the rest is still on record.
+"""Remove possible secrets from a manifest.
+
+`redacted` is for pages that others may see, and hides the value of every environment variable. `masked` is for the copy
+that a run keeps, and hides only variables whose name or value looks secret, so that the rest stays on record.
 """
 
 import re
@@ -12,7 +14,7 @@ from paceline import manifest_nodes
 from paceline.manifest_nodes import BadYaml
 
 HIDDEN = "(not shown)"
-LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"  # an annotation that holds a whole manifest
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"  # This annotation holds a whole manifest.
 _NAME = re.compile(
     r"secret|token|passw|passphrase|pwd|credential|keys?($|_)|private|auth|bearer|jwt|cert|dsn|cookie|session|salt|"
     r"signature|webhook|conn(ection)?_?str|pass($|_)|_pat$",
@@ -22,16 +24,16 @@ _VALUE = re.compile(
     r"://[^/\s]*:[^/\s]*@|-----BEGIN|[?&](sig|token|key|password|secret)=|"
     r"\b(gh[pousr]_|github_pat_|hf_|sk-|xox[abp]-|AKIA|AIza|glpat-|eyJ)[\w-]{10,}"
 )
-_BEFORE = re.compile(r"(?:[&!]\S*\s+)*")  # an anchor or a tag, which stays
+_BEFORE = re.compile(r"(?:[&!]\S*\s+)*")  # Anchors and tags before a value are kept.
 
 
 def secret(name: str, value: str) -> bool:
-    """Whether a variable looks like one that nobody else may read."""
+    """Return True if an environment variable's name or value looks like a secret."""
     return bool(_NAME.search(name) or _VALUE.search(value))
 
 
 def redacted(text: str) -> str:
-    """The text of a manifest with its comments and order, but no value of a variable."""
+    """Return the manifest with all environment values hidden, keeping its comments and order."""
     try:
         return _without(text, [node for _, node in _values(text)])
     except BadYaml:
@@ -39,25 +41,26 @@ def redacted(text: str) -> str:
 
 
 def masked(text: str) -> str:
-    """The text of a manifest, still one, without the values that look like secrets. Raises BadYaml."""
+    """Return the manifest, still valid, with the values that look like secrets hidden. Raises BadYaml."""
     out = _without(text, [node for name, node in _values(text) if name is None or secret(name, str(node.value))])
     try:
-        whole = [manifest_nodes.data(node) for node in manifest_nodes.compose(out)]
-        if [_hidden(each) for each in whole] == whole:
+        parsed = [manifest_nodes.data(node) for node in manifest_nodes.compose(out)]
+        if [_hidden(document) for document in parsed] == parsed:
             return out
     except BadYaml:
-        pass  # something odd stood around a value
+        pass  # Unusual syntax around a value broke the text edit, so serialize the data instead.
     documents = [manifest_nodes.data(node) for node in manifest_nodes.compose(text)]
-    return yaml.safe_dump_all([_hidden(each) for each in documents], sort_keys=False, allow_unicode=True)
+    return yaml.safe_dump_all([_hidden(document) for document in documents], sort_keys=False, allow_unicode=True)
 
 
 def _without(text: str, values: list[yaml.Node]) -> str:
     marks = {(_index(node.start_mark), _index(node.end_mark)) for node in values}
     for begin, end in sorted(marks, reverse=True):
-        was = text[begin:end]
-        before, inside = _BEFORE.match(was), was.rstrip()
-        if before is not None and inside:
-            text = text[:begin] + before[0] + HIDDEN + was[len(inside) :] + text[end:]
+        original = text[begin:end]
+        prefix = _BEFORE.match(original)
+        stripped = original.rstrip()
+        if prefix is not None and stripped:
+            text = text[:begin] + prefix[0] + HIDDEN + original[len(stripped) :] + text[end:]
     return text
 
 
@@ -66,7 +69,7 @@ def _index(mark: Any) -> int:
 
 
 def _values(text: str) -> Iterator[tuple[str | None, yaml.Node]]:
-    """The values of variables, each with its variable's name; None where that is not known. Raises BadYaml."""
+    """Yield the name, or None if unknown, and value node of each environment variable. Raises BadYaml."""
     for document in manifest_nodes.compose(text):
         for node in manifest_nodes.nodes(document):
             for key, value in node.value if isinstance(node, yaml.MappingNode) else ():
@@ -78,7 +81,7 @@ def _values(text: str) -> Iterator[tuple[str | None, yaml.Node]]:
 
 
 def _of_variable(variable: yaml.Node) -> Iterator[tuple[str | None, yaml.Node]]:
-    """One value, as a rule; what stands in a mapping that is merged into the variable has no name of its own."""
+    """Yield a variable's name and value node. Values from merged mappings (`<<`) are yielded without a name."""
     fields = variable.value if isinstance(variable, yaml.MappingNode) else []
     names = [str(value.value) for key, value in fields if key.value == "name"]
     for key, value in fields:
@@ -86,14 +89,14 @@ def _of_variable(variable: yaml.Node) -> Iterator[tuple[str | None, yaml.Node]]:
             yield (names[0] if names else None), value
         elif key.value == "<<":
             merged = value.value if isinstance(value, yaml.SequenceNode) else [value]
-            for each in merged:
-                yield from ((None, node) for _, node in _of_variable(each))
+            for mapping in merged:
+                yield from ((None, node) for _, node in _of_variable(mapping))
 
 
 def _hidden(data: Any) -> Any:
-    """Plain data in the same way."""
+    """Return a copy of parsed manifest data in which the values that look like secrets are hidden."""
     if isinstance(data, list):
-        return [_hidden(each) for each in data]
+        return [_hidden(item) for item in data]
     if not isinstance(data, dict):
         return data
     out: dict[str, Any] = {}
@@ -101,7 +104,7 @@ def _hidden(data: Any) -> Any:
         if key == LAST_APPLIED:
             out[key] = HIDDEN
         elif key == "env" and isinstance(value, list):
-            out[key] = [_hidden_variable(each) for each in value]
+            out[key] = [_hidden_variable(item) for item in value]
         else:
             out[key] = _hidden(value)
     return out

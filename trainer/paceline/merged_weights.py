@@ -1,6 +1,7 @@
-"""The servers' slices of the weights made into one safetensors file for each model, by their bytes: it needs no torch.
+"""Merge the servers' weight slices into one safetensors file per model.
 
-So a run need not wait for the import of torch at its end. What is written is what `paceline.weights.save` would write.
+This module works on raw bytes, so that the end of a run does not wait for torch to be imported. Its output is the same
+as that of `paceline.weights.save`.
 """
 
 import hashlib
@@ -20,14 +21,16 @@ from paceline.files.safetensors_errors import as_system_errors
 from paceline.model_signature import Signature, TensorInfo
 from paceline.weight_files import FILE, file, shard_file, signature_file
 
-PLAIN = ("float16", "float32", "float64", "complex64")  # numpy knows these by their names
-READ_BYTES = 1 << 20  # at a time
-EXPONENT, FRACTION = 0x7F80, 0x007F  # of a bfloat16: all ones, and whether it is NaN
+PLAIN = ("float16", "float32", "float64", "complex64")  # NumPy uses the same names for these dtypes.
+READ_BYTES = 1 << 20  # Per read.
+# Bit masks for bfloat16. An all-ones exponent means NaN if the fraction is nonzero, and infinity otherwise.
+EXPONENT = 0x7F80
+FRACTION = 0x007F
 
 
 @dataclass(frozen=True)
 class Stored:
-    """A tensor as its bytes; `dtype` as torch names it."""
+    """A tensor as raw bytes. `dtype` is torch's name for its type."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -35,13 +38,14 @@ class Stored:
 
 
 def merge(folder: Path) -> tuple[str, str | None]:
-    """Write the files of weights from the shards' files and remove them.
+    """Merge the shard files into weight files, and remove the shard files.
 
-    Gives the SHA-256 of what is there, and the first tensor that is not finite; of an all-reduce worker 0 tells that.
+    Returns the SHA-256 of the weight files, and the name of the first non-finite tensor or None. With all-reduce, the
+    files already exist and worker 0 reports non-finite tensors instead.
 
-    Raises FileNotFoundError when the servers wrote nothing, ValueError when one did not, and OSError.
+    Raises FileNotFoundError if no server wrote anything, ValueError if one server's part is missing, and OSError.
     """
-    odd = None
+    non_finite = None
     if not (folder / FILE).exists():
         models: dict[int, dict[str, Stored]] = {}
         trained: dict[int, dict[str, Stored]] = {}
@@ -55,27 +59,30 @@ def merge(folder: Path) -> tuple[str, str | None]:
             aliases.setdefault(signature.model, {}).update(signature.aliases)
             pair += 1
         for model, tensors in models.items():
-            whole = tensors | trained[model]
-            odd = odd or first_not_finite(trained[model], tensors)
-            whole |= {alias: whole[name] for alias, name in aliases[model].items() if name in whole}
-            _save(whole, folder / file(model))
+            state_dict = tensors | trained[model]
+            non_finite = non_finite or first_not_finite(trained[model], tensors)
+            state_dict |= {alias: state_dict[name] for alias, name in aliases[model].items() if name in state_dict}
+            _save(state_dict, folder / file(model))
         for part in folder.glob(shard_file("*")):
             part.unlink()
     written = [folder / FILE, *sorted(folder.glob("weights-[0-9]*.safetensors"))]
-    return _digest(written), odd
+    return _digest(written), non_finite
 
 
 def _digest(files: Iterable[Path]) -> str:
-    made = hashlib.sha256()
+    digest = hashlib.sha256()
     for path in files:
         with path.open("rb") as file:
             while part := file.read(READ_BYTES):
-                made.update(part)
-    return made.hexdigest()
+                digest.update(part)
+    return digest.hexdigest()
 
 
 def first_not_finite(trained: Mapping[str, Stored], untrained: Mapping[str, Stored]) -> str | None:
-    """The name of the first tensor that holds NaN or, if it is trained, an infinity: a mask may be made of them."""
+    """Return the name of the first tensor with a NaN, or of a trained one with an infinity, or None.
+
+    Untrained tensors, such as masks, may contain infinities.
+    """
     for name, tensor in trained.items():
         if not _is_finite(tensor, infinities=False):
             return name
@@ -83,7 +90,7 @@ def first_not_finite(trained: Mapping[str, Stored], untrained: Mapping[str, Stor
 
 
 def _is_finite(tensor: Stored, infinities: bool) -> bool:
-    """Whether it is; with `infinities` these are allowed."""
+    """Return True if all values are finite. With `infinities`, reject only NaN."""
     if tensor.dtype in PLAIN:
         values = numpy.frombuffer(tensor.data, dtype=tensor.dtype)
         return not numpy.isnan(values).any() if infinities else bool(numpy.isfinite(values).all())
@@ -91,16 +98,19 @@ def _is_finite(tensor: Stored, infinities: bool) -> bool:
         bits = numpy.frombuffer(tensor.data, dtype=numpy.uint16)
         special = bits[bits & EXPONENT == EXPONENT]
         return not (special & FRACTION).any() if infinities else not len(special)
-    return True  # a whole number
+    return True  # Other dtypes, such as integers, are not checked.
 
 
 def _save(tensors: Mapping[str, Stored], path: Path) -> None:
-    """Write a safetensors file whole or not at all."""
+    """Write a safetensors file atomically."""
     temporary = path.with_suffix(".tmp")
-    memory = {name: numpy.frombuffer(it.data, dtype=numpy.uint8) for name, it in tensors.items()}  # held while written
+    # These arrays must stay alive until the file is written.
+    memory = {name: numpy.frombuffer(tensor.data, dtype=numpy.uint8) for name, tensor in tensors.items()}
     specs = {
-        name: TensorSpec(dtype=it.dtype, shape=it.shape, data_ptr=memory[name].ctypes.data, data_len=len(it.data))
-        for name, it in tensors.items()
+        name: TensorSpec(
+            dtype=tensor.dtype, shape=tensor.shape, data_ptr=memory[name].ctypes.data, data_len=len(tensor.data)
+        )
+        for name, tensor in tensors.items()
     }
     with as_system_errors(path):
         serialize_file(specs, temporary)
@@ -110,39 +120,39 @@ def _save(tensors: Mapping[str, Stored], path: Path) -> None:
 
 def _pieces(folder: Path, pair: int) -> dict[str, memoryview]:
     parts = sorted(folder.glob(shard_file("*", pair)))
-    if pair == 0:  # the pattern fits the further pairs' files too
+    if pair == 0:  # The pattern also matches the files of other optimizer groups.
         parts = [p for p in parts if p.name.count(".") == 1]
     return {name: piece for part in parts for name, piece in _tensors(part)}
 
 
 def _tensors(path: Path) -> Iterator[tuple[str, memoryview]]:
-    """The tensors of a safetensors file where they are, in the file: memory is only needed for what is put together.
+    """Yield a safetensors file's tensors as memory-mapped views, so that only joined tensors need memory.
 
-    Its length, a header in JSON, and the bytes that this gives the places of.
+    The file consists of the header's length, a JSON header with each tensor's offsets, and the data.
     """
     with path.open("rb") as file:
-        whole = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-    start = 8 + struct.unpack_from("<Q", whole)[0]
-    for name, told in json.loads(bytes(whole[8:start])).items():
+        contents = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+    start = 8 + struct.unpack_from("<Q", contents)[0]
+    for name, entry in json.loads(bytes(contents[8:start])).items():
         if name != "__metadata__":
-            first, end = told["data_offsets"]
-            yield name, whole[start + first : start + end]
+            first, end = entry["data_offsets"]
+            yield name, contents[start + first : start + end]
 
 
 def _trained(signature: Signature, pieces: Mapping[str, memoryview]) -> dict[str, Stored]:
-    cut: dict[int, list[tuple[int, memoryview]]] = {}
+    slices: dict[int, list[tuple[int, memoryview]]] = {}
     for name, piece in pieces.items():
         index, colon, start = name.partition(":")
         if colon and index.isdigit():
-            cut.setdefault(int(index), []).append((int(start), piece))
-    return {info.name: _joined(info, sorted(cut.get(i, []))) for i, info in enumerate(signature.parameters)}
+            slices.setdefault(int(index), []).append((int(start), piece))
+    return {info.name: _joined(info, sorted(slices.get(i, []))) for i, info in enumerate(signature.parameters)}
 
 
 def _joined(info: TensorInfo, pieces: Sequence[tuple[int, memoryview]]) -> Stored:
     data = pieces[0][1] if len(pieces) == 1 else b"".join(piece for _, piece in pieces)
     if len(data) != info.nbytes:
         raise ValueError(f"of {info.name} there are {len(data)} bytes, and {info.nbytes} are wanted")
-    if info.dtype == "complex128":  # as paceline.tensor_bytes.storable has it
+    if info.dtype == "complex128":  # This matches `paceline.tensor_bytes.storable`.
         return Stored("float64", (*info.shape, 2), data)
     return Stored(info.dtype, tuple(info.shape), data)
 

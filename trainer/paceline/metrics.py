@@ -1,6 +1,7 @@
-"""Every metric of workers and servers, declared once; docs/metrics.md is generated from here.
+"""The declarations of all worker and server metrics. docs/metrics.md is generated from them.
 
-Histograms are classic, units base units, workers and servers ordinals. What a training exports depends on its level.
+Histograms are classic, units are base units, and workers and servers are labeled by ordinal. The observability level
+determines which metrics a training exports.
 """
 
 import platform
@@ -14,15 +15,18 @@ from paceline_core.metric_series import Metric, MetricKind, exported
 from paceline_core.modes import NOT_WAITING, WAITING, names
 from paceline_core.spec import Level
 
-C, G, H = MetricKind.COUNTER, MetricKind.GAUGE, MetricKind.HISTOGRAM
-DETAILED, STANDARD = Level.DETAILED, Level.STANDARD
+C = MetricKind.COUNTER
+G = MetricKind.GAUGE
+H = MetricKind.HISTOGRAM
+DETAILED = Level.DETAILED
+STANDARD = Level.STANDARD
 SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-FEW_SECONDS = (0.005, 0.025, 0.1, 0.5, 1, 5, 30)  # of a worker at level Standard
+FEW_SECONDS = (0.005, 0.025, 0.1, 0.5, 1, 5, 30)  # Worker latency buckets at level Standard.
 STALENESS = (0, 1, 2, 4, 8, 16, 32, 64, 128)  # updates
-COUNTS = (1, 2, 4, 8, 12, 16, 24, 28, 32, 64, 128, 256)  # of workers
-# At level Standard the phases are these four, by what they mean for whoever looks.
+COUNTS = (1, 2, 4, 8, 12, 16, 24, 28, 32, 64, 128, 256)  # workers
+# Level Standard merges the phases into four: data, compute, send and wait.
 COARSE = {"data": "data", "send": "send", "wait": "wait", "receive": "wait"}
-COMPUTE = "compute"  # all others
+COMPUTE = "compute"  # Covers every phase that is not in COARSE.
 
 # Workers. Constant labels: training, worker.
 LATENCY = Metric(
@@ -100,11 +104,24 @@ INFO = Metric(
     level=DETAILED,
 )
 WORKER = (
-    LATENCY, PHASE, STEPS, STEP, LAST_STEP, SAMPLES, BYTES, RAW_BYTES, NORM, LOSS, NONFINITE, RETRIES, CLOCK_OFFSET,
-    MEMORY, INFO,
-)  # fmt: skip
+    LATENCY,
+    PHASE,
+    STEPS,
+    STEP,
+    LAST_STEP,
+    SAMPLES,
+    BYTES,
+    RAW_BYTES,
+    NORM,
+    LOSS,
+    NONFINITE,
+    RETRIES,
+    CLOCK_OFFSET,
+    MEMORY,
+    INFO,
+)
 
-# Servers and the coordinator. Constant labels: training, server. Those about rounds come from server 0 alone.
+# Servers and the coordinator. Constant labels: training, server. Only server 0 exports metrics about rounds.
 LAG = Metric(
     "paceline_server_worker_lag_seconds_total",
     C,
@@ -167,20 +184,20 @@ MAX_STALENESS = Metric(
     "paceline_server_max_staleness_steps",
     G,
     "Greatest staleness that is applied, in updates.",
-    only=", ".join(names(lambda it: it.knobs.rejects_late)),
+    only=", ".join(names(lambda mode: mode.knobs.rejects_late)),
 )
 PARTICIPANTS = Metric(
     "paceline_server_update_participants",
     H,
     "Workers whose steps an update merges.",
     buckets=COUNTS,
-    only=", ".join(names(lambda it: it.knobs.local is not None)),
+    only=", ".join(names(lambda mode: mode.knobs.local is not None)),
 )
 OUTER_GAIN = Metric(
     "paceline_server_outer_gain",
     G,
     "How many times as far as the workers' merged change the last update went: more than 1 for the outer momentum.",
-    only=", ".join(names(lambda it: it.knobs.local is not None)),
+    only=", ".join(names(lambda mode: mode.knobs.local is not None)),
 )
 LAST_SEEN = Metric(
     "paceline_server_worker_last_seen_timestamp_seconds",
@@ -276,26 +293,55 @@ WORKER_LATENCY = Metric(
 )
 BUILD = Metric("paceline_build_info", G, "1; the labels tell the versions.", ("version", "torch", "python"))
 SERVER = (
-    LAG, LAST_ARRIVALS, ROUND, SPREAD, STRAGGLER, APPLIED, REJECTED, PEERS_REJECTED, DELAY, WORKER_DELAY,
-    MAX_STALENESS, PARTICIPANTS, OUTER_GAIN, LAST_SEEN, APPLY, LOCK_WAIT, QUEUE, CONNECTED, VERSION, PROGRESS,
-    PARAMETER_BYTES, SERVER_BYTES,
-    PRODUCTIVE, LOST, CHECKPOINT_SECONDS, CHECKPOINT_TIME, CHECKPOINT_STEP, CHECKPOINT_BYTES, CHECKPOINT_FAILURES,
-    CHECKPOINT_MISSED, TRAINING_LATENCY, WORKER_LATENCY, BUILD,
-)  # fmt: skip
+    LAG,
+    LAST_ARRIVALS,
+    ROUND,
+    SPREAD,
+    STRAGGLER,
+    APPLIED,
+    REJECTED,
+    PEERS_REJECTED,
+    DELAY,
+    WORKER_DELAY,
+    MAX_STALENESS,
+    PARTICIPANTS,
+    OUTER_GAIN,
+    LAST_SEEN,
+    APPLY,
+    LOCK_WAIT,
+    QUEUE,
+    CONNECTED,
+    VERSION,
+    PROGRESS,
+    PARAMETER_BYTES,
+    SERVER_BYTES,
+    PRODUCTIVE,
+    LOST,
+    CHECKPOINT_SECONDS,
+    CHECKPOINT_TIME,
+    CHECKPOINT_STEP,
+    CHECKPOINT_BYTES,
+    CHECKPOINT_FAILURES,
+    CHECKPOINT_MISSED,
+    TRAINING_LATENCY,
+    WORKER_LATENCY,
+    BUILD,
+)
 DECLARED = WORKER + SERVER
 
 
 class Instruments:
-    """What one process records. A metric that its level does not export is recorded nowhere, at no cost."""
+    """The metrics of one process. Recording a metric that its level does not export is a cheap no-op."""
 
     def __init__(self, declared: Sequence[Metric], constant: Mapping[str, str], level: Level) -> None:
-        self.registry, self.level = CollectorRegistry(), level
+        self.registry = CollectorRegistry()
+        self.level = level
         self._constant = tuple(constant.values())
         self._families = {m: self._make(m, tuple(constant)) for m in exported(declared, level)}
         self._children: dict[tuple[Metric, tuple[str, ...]], Counter | Gauge | Histogram] = {}
 
     def add(self, metric: Metric, amount: float = 1.0, *labels: str) -> None:
-        """Count on."""
+        """Increment a counter."""
         if metric in self._families:
             self._child(metric, labels).inc(amount)  # type: ignore[union-attr]
 
@@ -305,24 +351,24 @@ class Instruments:
             self._child(metric, labels).set(value)  # type: ignore[union-attr]
 
     def observe(self, metric: Metric, value: float, *labels: str) -> None:
-        """Count into a histogram."""
+        """Record a value in a histogram."""
         if metric in self._families:
             self._child(metric, labels).observe(value)  # type: ignore[union-attr]
 
     def clear(self, metric: Metric) -> None:
-        """Forget what was recorded."""
+        """Remove all series of a metric."""
         if metric in self._families:
             self._families[metric].clear()
             self._children = {key: child for key, child in self._children.items() if key[0] != metric}
 
     def collect(self) -> Iterator[Family]:
-        """What to export: the library's `_created` series, one for each counter and histogram, are left out."""
+        """Yield the metric families, without the `_created` series that the library adds to counters and histograms."""
         for family in self.registry.collect():
             family.samples = [s for s in family.samples if not s.name.endswith("_created")]
             yield family
 
     def _child(self, metric: Metric, labels: tuple[str, ...]) -> Counter | Gauge | Histogram:
-        """Looked up once: `labels` of the library costs ten times as much as counting."""
+        """Return the series with these labels. It is cached because `labels()` costs ten times as much as `inc()`."""
         key = (metric, labels)
         if key not in self._children:
             self._children[key] = self._families[metric].labels(*self._constant, *labels)
@@ -341,19 +387,19 @@ class Instruments:
 
 
 def of_worker(training: str, worker: int, level: Level) -> Instruments:
-    """The instruments of a worker."""
+    """Create the instruments of a worker."""
     return Instruments(WORKER, {"training": training, "worker": str(worker)}, level)
 
 
 def of_server(training: str, server: int, level: Level) -> Instruments:
-    """The instruments of a parameter server or of the coordinator."""
-    made = Instruments(SERVER, {"training": training, "server": str(server)}, level)
-    made.set(BUILD, 1, installed("paceline"), installed("torch"), platform.python_version())
-    return made
+    """Create the instruments of a parameter server or of the coordinator."""
+    instruments = Instruments(SERVER, {"training": training, "server": str(server)}, level)
+    instruments.set(BUILD, 1, installed("paceline"), installed("torch"), platform.python_version())
+    return instruments
 
 
 def phases_at(level: Level, phases: Mapping[str, float]) -> Mapping[str, float]:
-    """The phases of a step as they are exported at a level."""
+    """Return a step's phase durations, grouped as this level exports them."""
     if level is not STANDARD:
         return phases
     out: dict[str, float] = {}
@@ -364,7 +410,7 @@ def phases_at(level: Level, phases: Mapping[str, float]) -> Mapping[str, float]:
 
 
 def installed(package: str) -> str:
-    """The version of a package; empty if there is none."""
+    """Return the installed version of a package, or an empty string if it is not installed."""
     try:
         return version(package)
     except PackageNotFoundError:

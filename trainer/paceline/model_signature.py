@@ -1,4 +1,4 @@
-"""What a worker trains, as plain data: workers must agree on it, and servers build their shard from it."""
+"""A plain-data description of a model and optimizer. Workers must agree on it; servers build their shards from it."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -13,7 +13,7 @@ ITEM_BYTES = {
     **dict.fromkeys(("int64", "float64", "complex64"), 8),
     "complex128": 16,
 }
-MOST_BYTES = 1 << 48  # of a tensor
+MOST_BYTES = 1 << 48  # Per tensor.
 TRAINABLE = ("float64", "float32", "bfloat16", "float16")
 
 
@@ -27,7 +27,7 @@ class TensorInfo:
 
     @property
     def numel(self) -> int:
-        """How many elements it has."""
+        """Return the number of elements."""
         count = 1
         for size in self.shape:
             count *= size
@@ -35,35 +35,36 @@ class TensorInfo:
 
     @property
     def nbytes(self) -> int:
-        """Its size in bytes."""
+        """Return the size in bytes."""
         return self.numel * ITEM_BYTES[self.dtype]
 
 
 @dataclass(frozen=True)
 class Signature:
-    """Model and optimizer of a worker.
+    """The description of a worker's model and optimizer.
 
-    `parameters` are those the optimizer updates, in the order of its groups, and `groups` holds for each of them the
-    index of its group; `frozen` are the others; `aliases` maps each further name of a tied tensor to its first name.
+    `parameters` are the ones that the optimizer updates, in the order of its parameter groups, and `groups` holds the
+    group index of each. `frozen` are the other parameters. `aliases` maps each additional name of a tied tensor to its
+    first name.
     """
 
     optimizer: str
-    settings: tuple[dict[str, Any], ...]  # one for each parameter group
+    settings: tuple[dict[str, Any], ...]  # One per parameter group.
     parameters: tuple[TensorInfo, ...]
     groups: tuple[int, ...]
     frozen: tuple[TensorInfo, ...]
     buffers: tuple[TensorInfo, ...]
-    transient: tuple[str, ...]  # buffers that are not part of the state dict
+    transient: tuple[str, ...]  # Buffers that are not in the state dict.
     aliases: dict[str, str]
-    model: int = 0  # which of the script's models, in the order of their first paceline.distribute()
+    model: int = 0  # The model's index, in the order of each model's first `paceline.distribute()` call.
 
     def to_json(self) -> dict[str, Any]:
-        """Its form on the wire and in signature.json."""
+        """Return the JSON form that is used on the wire and in signature.json."""
         return asdict(self)
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> "Signature":
-        """Read that form. Raises ValueError when it is not one."""
+        """Parse the result of `to_json`. Raises ValueError if it is malformed."""
         try:
             tensors = {key: tuple(map(_tensor, value[key])) for key in ("parameters", "frozen", "buffers")}
             return cls(
@@ -80,17 +81,17 @@ class Signature:
 
     @property
     def untrained(self) -> tuple[TensorInfo, ...]:
-        """What travels whole, and only when it changed: frozen parameters, then buffers."""
+        """Return the frozen parameters, then the buffers. These are sent unsliced, and only when they change."""
         return self.frozen + self.buffers
 
     def plan(self, shards: int, bucket_bytes: int) -> tuple[ShardPlan, ...]:
-        """How the parameters are cut over the shards."""
+        """Return the partitioning of the parameters across the shards."""
         return plan([Parameter(p.name, p.numel, ITEM_BYTES[p.dtype]) for p in self.parameters], shards, bucket_bytes)
 
     def difference(self, other: "Signature", ignore_values: bool = False) -> str | None:
-        """The first thing in which `other` differs, in words; None when they agree.
+        """Describe the first way in which `other` differs, or return None if the signatures match.
 
-        With `ignore_values` the optimizers need the same settings, and not the same values of them.
+        With `ignore_values`, the optimizers' settings must have the same names but may have different values.
         """
         if self.model != other.model:
             return f"model number {other.model} instead of {self.model} in this call of paceline.distribute()"
@@ -106,17 +107,17 @@ class Signature:
                 return f"{len(theirs)} {kind} instead of {len(mine)} (for example {extra[0].name})"
         if self.groups != other.groups:
             return "another assignment of parameters to groups"
-        names = [[s.keys() for s in it.settings] for it in (self, other)]
+        names = [[s.keys() for s in signature.settings] for signature in (self, other)]
         if names[0] != names[1] or (self.settings != other.settings and not ignore_values):
             return f"optimizer settings {list(other.settings)} instead of {list(self.settings)}"
         return None
 
 
 def _tensor(value: Mapping[str, Any]) -> TensorInfo:
-    found = TensorInfo(str(value["name"]), tuple(map(int, value["shape"])), str(value["dtype"]))
-    if found.dtype not in ITEM_BYTES or any(size < 0 for size in found.shape) or found.nbytes > MOST_BYTES:
-        raise ValueError(f"{found.name[:40]} is no tensor")
-    return found
+    info = TensorInfo(str(value["name"]), tuple(map(int, value["shape"])), str(value["dtype"]))
+    if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MOST_BYTES:
+        raise ValueError(f"{info.name[:40]} is no tensor")
+    return info
 
 
 def _described(tensor: TensorInfo) -> str:

@@ -1,4 +1,4 @@
-"""What a process did when: the newest steps or updates, kept for /trace and, at the end, for the run folder."""
+"""A process's timeline of recent steps or updates, served at /trace and written to the run folder at the end."""
 
 import time
 from collections import deque
@@ -10,28 +10,31 @@ from typing import Any
 from paceline import json_text
 from paceline.files import private_writing
 
-KEPT = 2000  # steps, or updates
+KEPT = 2000  # steps or updates
 FOLDER = "traces"
 
 
 @dataclass(frozen=True)
 class Update:
-    """One update of a shard; times of time.monotonic."""
+    """One update of a shard. Times are from `time.monotonic`."""
 
     version: int
     begin: float
     end: float
-    waited: float  # seconds between the decision and the beginning
-    pushes: Sequence[tuple[int, int, float]] = ()  # worker, step, when its gradient was here whole
+    waited: float  # Seconds from the decision to update until `begin`.
+    pushes: Sequence[tuple[int, int, float]] = ()  # (worker, step, time when its gradient had fully arrived)
 
 
 @dataclass
 class ProcessTrace:
-    """Safe to write in one thread and read in another. Times come from one steady clock and go out as Unix time."""
+    """The timeline of one process. One thread may write it while another reads it.
+
+    Times are recorded on one monotonic clock and exported as Unix time.
+    """
 
     replica: str
-    steady_now: float  # what that clock shows now
-    offset: float = 0.0  # seconds to add to get the clock of server 0 or the coordinator
+    steady_now: float  # The monotonic clock's reading at construction.
+    offset: float = 0.0  # Seconds to add to convert to the clock of server 0 or the coordinator.
     _steps: deque[tuple[int, Sequence[tuple[str, float]], float]] = field(default_factory=lambda: deque(maxlen=KEPT))
     _updates: deque[Update] = field(default_factory=lambda: deque(maxlen=KEPT))
 
@@ -39,15 +42,15 @@ class ProcessTrace:
         self._epoch = time.time() - self.steady_now
 
     def step(self, number: int, marks: Sequence[tuple[str, float]], end: float) -> None:
-        """A step: the phases in order, each with its beginning, and the end of the last."""
+        """Record a step. `marks` lists each phase in order with its start time, and `end` is when the last ended."""
         self._steps.append((number, marks, end))
 
     def update(self, update: Update) -> None:
-        """An update of a shard."""
+        """Record an update of a shard."""
         self._updates.append(update)
 
     def to_json(self) -> dict[str, Any]:
-        """Everything that is kept."""
+        """Return the retained steps and updates as JSON data."""
         return {
             "replica": self.replica,
             "offset": self.offset,
@@ -56,7 +59,7 @@ class ProcessTrace:
         }
 
     def write(self, folder: str | None) -> None:
-        """Leave it in the run folder, if there is one. Raises OSError."""
+        """Write the trace to the run folder, if there is one. Raises OSError."""
         if folder is not None:
             path = Path(folder, FOLDER, f"{self.replica}.json")
             path.parent.mkdir(mode=private_writing.FOLDER, exist_ok=True)
@@ -70,9 +73,9 @@ class ProcessTrace:
             if until > begin
         ]
 
-    def _update(self, it: Update) -> Sequence[Any]:
-        pushes = [(worker, step, self._unix(arrived)) for worker, step, arrived in it.pushes]
-        return (it.version, self._unix(it.begin), self._unix(it.end), pushes)
+    def _update(self, update: Update) -> Sequence[Any]:
+        pushes = [(worker, step, self._unix(arrived)) for worker, step, arrived in update.pushes]
+        return (update.version, self._unix(update.begin), self._unix(update.end), pushes)
 
     def _unix(self, at: float) -> float:
         return round(self._epoch + at, 6)

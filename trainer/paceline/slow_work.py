@@ -1,4 +1,4 @@
-"""Says what is being done once it takes long: nobody looks at a silent terminal for more than a moment."""
+"""Show a progress message when an operation is slow, so that the terminal does not appear to hang."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -8,9 +8,9 @@ SECONDS = 1.0
 
 
 @contextmanager
-def told(what: str, tell: Callable[[str], None]) -> Iterator[None]:
-    """Tell it after some time, unless this is over by then."""
-    timer = threading.Timer(SECONDS, tell, [what])
+def told(message: str, tell: Callable[[str], None]) -> Iterator[None]:
+    """Call `tell` with the message if the block is still running after SECONDS."""
+    timer = threading.Timer(SECONDS, tell, [message])
     timer.daemon = True
     timer.start()
     try:

@@ -1,4 +1,4 @@
-"""Standard input, output and error of a command: all there, able to write every character, and dropped when broken."""
+"""Prepare a command's standard streams: reopen closed ones, escape unencodable characters, and discard broken ones."""
 
 import io
 import os
@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
-NAMES = ("stdin", "stdout", "stderr")  # by their numbers
+NAMES = ("stdin", "stdout", "stderr")  # In file descriptor order.
 
 
 class OutputLost(Exception):
-    """Standard output could not be written; `closed` when its reader, for example `head`, has seen enough."""
+    """A failure to write standard output. `closed` is True if the reader, such as `head`, closed the pipe."""
 
     def __init__(self, problem: OSError) -> None:
         super().__init__(f"standard output cannot be written: {problem.strerror}")
@@ -20,7 +20,7 @@ class OutputLost(Exception):
 
 @contextmanager
 def ready() -> Iterator[None]:
-    """Make the streams ready for a command, and at its end write what is left. Raises OutputLost."""
+    """Prepare the streams for a command, and flush them when it ends. Raises OutputLost."""
     for name in NAMES:
         setattr(sys, name, _ready(name, getattr(sys, name)))
     try:
@@ -32,7 +32,7 @@ def ready() -> Iterator[None]:
 
 
 def say(text: str) -> None:
-    """A line on standard error, if that can be written."""
+    """Print a line to standard error, ignoring write errors."""
     try:
         print(text, file=sys.stderr, flush=True)
     except OSError:
@@ -40,25 +40,24 @@ def say(text: str) -> None:
 
 
 def _ready(name: str, stream: TextIO | None) -> TextIO:
-    if stream is None:  # it was closed: nobody else, for example a socket, shall get its number
+    if stream is None:  # The stream is closed. Occupy its descriptor so that no socket or file gets it.
         return os.fdopen(os.open(os.devnull, os.O_RDWR), "r" if name == "stdin" else "w", closefd=False)
     if not isinstance(stream, io.TextIOWrapper) or name == "stdin":
         return stream
-    if name == "stdout" and isinstance(
-        stream.buffer, io.RawIOBase
-    ):  # PYTHONUNBUFFERED: it forgets what it could not write
+    if name == "stdout" and isinstance(stream.buffer, io.RawIOBase):
+        # With PYTHONUNBUFFERED, the stream drops data that it fails to write, so use a buffered one.
         stream = open(stream.fileno(), "w", encoding=stream.encoding, closefd=False)
-    stream.reconfigure(errors="backslashreplace")  # what the encoding lacks is written as \\u2192
+    stream.reconfigure(errors="backslashreplace")  # Unencodable characters are written as escapes such as \u2192.
     return stream
 
 
 def _end(stream: TextIO) -> OSError | None:
-    """Write what is left. What cannot be written is dropped: Python would change the exit code because of it."""
+    """Flush a stream and return any error. Discard unwritable data, or Python would change the exit code."""
     try:
         stream.flush()
     except OSError as error:
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, stream.fileno())
-        os.close(nowhere)
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, stream.fileno())
+        os.close(devnull)
         return error
     return None

@@ -1,20 +1,19 @@
-"""Finds processes that are stopped (SIGSTOP), for who started them: they cannot tell it, and their connections stay.
-Looks through shells, which wait for the process that matters.
+"""Detect child processes that are stopped (SIGSTOP). They cannot report it, and their connections stay open.
 
-One that computes for an hour, or waits, is not stopped; nor is one that a debugger holds. Reads /proc: on other systems
-than Linux nothing is found.
+For a shell, the processes that it runs are checked too. A process that is busy, waiting or held by a debugger does not
+count as stopped. This module reads /proc, so it detects nothing on systems other than Linux.
 """
 
 from collections.abc import Iterable
 from pathlib import Path
 
 LOOK_SECONDS = 1.0
-STOPPED = "T"  # as proc_pid_stat(5) has it; "t" is of a debugger
-SHELLS = frozenset({"sh", "ash", "bash", "dash", "zsh"})  # they wait for the process that matters
+STOPPED = "T"  # See proc_pid_stat(5). "t" means stopped by a debugger.
+SHELLS = frozenset({"sh", "ash", "bash", "dash", "zsh"})  # A shell only waits for the process that does the work.
 
 
 class StoppedProcesses:
-    """Since when which process is stopped."""
+    """A record of how long each process has been stopped."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -22,27 +21,28 @@ class StoppedProcesses:
         self._looked = float("-inf")
 
     def overdue(self, pids: Iterable[int], now: float) -> dict[int, int]:
-        """Of these processes the ones that have been stopped for `seconds`, and what is stopped of each.
+        """Map each PID that has been stopped for `seconds` to the stopped process: itself, or a child of its shell.
 
-        Looks once in LOOK_SECONDS; who was stopped together with them has to see for as long again that they are.
+        Polls at most once per LOOK_SECONDS. After a gap in polling, the timers restart, because the caller may have
+        been stopped together with the processes.
         """
         if now < self._looked + LOOK_SECONDS:
             return {}
         if now > self._looked + 2 * LOOK_SECONDS:
             self._since.clear()
         self._looked = now
-        found = {pid: it for pid in pids if (it := _stopped(pid)) is not None}
-        self._since = {pid: self._since.get(pid, now) for pid in found}
-        return {pid: it for pid, it in found.items() if now >= self._since[pid] + self.seconds}
+        stopped = {pid: stopped_pid for pid in pids if (stopped_pid := _stopped(pid)) is not None}
+        self._since = {pid: self._since.get(pid, now) for pid in stopped}
+        return {pid: stopped_pid for pid, stopped_pid in stopped.items() if now >= self._since[pid] + self.seconds}
 
 
 def behind_shells(pid: int) -> int:
-    """This process, or the first one that it runs as a shell."""
+    """Return the PID itself or, for a shell, the PID of the first process that it runs, preferring Python."""
     try:
         children = _run_as_a_shell(pid, _stat(pid)[0])
     except OSError:
-        return pid  # it has ended
-    scripts = [child for child in children if _is_python(child)]  # not what runs beside it, as `tensorboard &`
+        return pid  # The process has exited.
+    scripts = [child for child in children if _is_python(child)]  # Skip background jobs such as `tensorboard &`.
     return behind_shells((scripts or children)[0]) if children else pid
 
 
@@ -54,15 +54,15 @@ def _is_python(pid: int) -> bool:
 
 
 def _stopped(pid: int) -> int | None:
-    """This process if it is stopped, or the one that it runs as a shell."""
+    """Return the PID if the process is stopped, else that of a stopped process that it runs as a shell, or None."""
     try:
         name, state = _stat(pid)
         if state == STOPPED:
             return pid
         children = _run_as_a_shell(pid, name)
     except OSError:
-        return None  # it has ended
-    return next((it for child in children if (it := _stopped(child)) is not None), None)
+        return None  # The process has exited.
+    return next((stopped_pid for child in children if (stopped_pid := _stopped(child)) is not None), None)
 
 
 def _run_as_a_shell(pid: int, name: str) -> list[int]:
@@ -70,6 +70,6 @@ def _run_as_a_shell(pid: int, name: str) -> list[int]:
 
 
 def _stat(pid: int) -> tuple[str, str]:
-    """Its name and its state."""
+    """Return the name and state of a process."""
     before, _, after = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
     return before.partition("(")[2], after.split()[0]

@@ -1,8 +1,8 @@
-"""Runs the processes of a replica in its pod, as process 1.
+"""Run a replica's processes in its pod, as PID 1.
 
-It forwards signals, reaps orphans, starts one process for each GPU when the replica has several, and exits with the
-code of the first that fails. A process that was stopped, and stays so, is ended where the training can go on without
-it. With local steps the processes are one learner: when one is lost there is nothing that the others could save.
+The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
+the code of the first process that fails. It kills a process that stays stopped if the training can recover from that.
+With local steps, the processes form one learner: if one is lost, the others have nothing to save and are killed.
 """
 
 import ctypes
@@ -25,11 +25,13 @@ from paceline_core.timeouts import Timeouts
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
-NOT_FOUND, NOT_RUNNABLE = 127, 126  # as a shell says it
+# These are the exit codes that a shell uses.
+NOT_FOUND = 127
+NOT_RUNNABLE = 126
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command and give its exit code; 128 + n when it died of signal n."""
+    """Run the command and return its exit code, or 128 + n if signal n killed it."""
     command = list(arguments)
     if not command:
         print("usage: python -m paceline.entrypoint COMMAND [ARGUMENT ...]", file=sys.stderr)
@@ -44,22 +46,25 @@ def main(arguments: Sequence[str]) -> int:
 def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
     children: dict[int, subprocess.Popen[bytes]] = {}
     awaited = set[int]()
-    told: list[int] = []
+    received: list[int] = []
     _adopt_orphans()
 
     def forward(number: int, _: object) -> None:
-        told.append(number)
-        awaited.update(it for pid in list(children) if (it := behind_shells(pid)) != pid)  # shells end without waiting
+        received.append(number)
+        # A signaled shell exits without waiting for its children.
+        awaited.update(inner_pid for pid in list(children) if (inner_pid := behind_shells(pid)) != pid)
         _tell([*children, *awaited], number)
 
     for number in FORWARDED:
         signal.signal(number, forward)
     try:
         for environment in environments:
-            own = {SUPERVISOR: str(os.getpid())}
-            child = subprocess.Popen(command, env={**startup.environment(os.environ), **environment, **own})
+            supervisor_variable = {SUPERVISOR: str(os.getpid())}
+            child = subprocess.Popen(
+                command, env={**startup.environment(os.environ), **environment, **supervisor_variable}
+            )
             children[child.pid] = child
-            for early in tuple(told):  # while it was being started
+            for early in tuple(received):  # Forward the signals that arrived while the child was starting.
                 _tell([child.pid], early)
     except OSError as error:
         print(f"cannot run {command[0]}: {error.strerror}", file=sys.stderr)
@@ -73,18 +78,19 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
 
 
 def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
-    """From now on end what stays stopped, or say it: `_wait` is interrupted for that."""
+    """Start a timer that interrupts `_wait` to kill or report processes that stay stopped."""
     stopped = StoppedProcesses(Timeouts.from_environment(os.environ).stopped)
-    told, goes_on = set[int](), _goes_on_without(os.environ)
+    reported = set[int]()
+    can_recover = _goes_on_without(os.environ)
 
     def look(*_: object) -> None:
         for pid in stopped.overdue(list(children), time.monotonic()).values():
-            if goes_on:
+            if can_recover:
                 _tell([pid], signal.SIGKILL)
                 error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s, and was ended")
                 failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
-            elif pid not in told:
-                told.add(pid)
+            elif pid not in reported:
+                reported.add(pid)
                 print(f"process {pid} is stopped: the training waits until somebody sends it SIGCONT", file=sys.stderr)
 
     signal.signal(signal.SIGALRM, look)
@@ -92,40 +98,42 @@ def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None
 
 
 def _goes_on_without(environment: Mapping[str, str]) -> bool:
-    """Whether the training goes on from where it is, or was saved, when this replica is lost."""
+    """Return True if the training can continue, or resume from a checkpoint, after losing this replica."""
     spec = json.loads(environment.get(PREFIX + "SPEC", "{}"))
-    alone = environment.get(PREFIX + "ROLE") == "worker" and environment.get(PREFIX + "REPLACED") == "1"
-    returns = environment.get(PREFIX + "ROLE") == "coordinator" and spec.get("runPolicy", {}).get("backoffLimit") != 0
-    return spec.get("checkpoint") is not None or alone or returns
+    is_replaced = environment.get(PREFIX + "ROLE") == "worker" and environment.get(PREFIX + "REPLACED") == "1"
+    is_restarted = (
+        environment.get(PREFIX + "ROLE") == "coordinator" and spec.get("runPolicy", {}).get("backoffLimit") != 0
+    )
+    return spec.get("checkpoint") is not None or is_replaced or is_restarted
 
 
 def _is_learner(environment: Mapping[str, str]) -> bool:
-    """Whether the processes are one worker for the servers."""
+    """Return True if the servers see this replica's processes as a single worker."""
     spec = environment.get(PREFIX + "SPEC")
     return spec is not None and TrainingSpec.model_validate_json(spec).knobs.learner > 1
 
 
 def _adopt_orphans() -> None:
-    """As process 1 does: what a shell ran is waited for when the shell has ended."""
-    with suppress(OSError, AttributeError):  # of another system
+    """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
+    with suppress(OSError, AttributeError):  # Only Linux has prctl.
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def _wait(children: dict[int, subprocess.Popen[bytes]], awaited: set[int]) -> int:
-    """Wait for all; when one fails the others are told to end, and its code is the answer.
+    """Wait for all children. If one fails, terminate the others and return its exit code.
 
-    `awaited` are what shells ran that were told to end: they may be saving.
+    `awaited` holds the signaled children of shells. They are waited for too, because they may be saving a checkpoint.
     """
     first = 0
     while children or any(Path(f"/proc/{pid}").exists() for pid in awaited):
         try:
             pid, status = os.wait()
         except ChildProcessError:
-            break  # another adopts orphans here
+            break  # Another process adopts the orphans on this system.
         awaited.discard(pid)
         child = children.pop(pid, None)
         if child is None:
-            continue  # an orphan that fell to process 1
+            continue  # This was an adopted orphan.
         code = os.waitstatus_to_exitcode(status)
         child.returncode = code
         code = 128 - code if code < 0 else code
@@ -137,7 +145,7 @@ def _wait(children: dict[int, subprocess.Popen[bytes]], awaited: set[int]) -> in
 
 
 def _tell(children: Iterable[int], number: int) -> None:
-    """Not by Popen.send_signal, which may reap the child that `_wait` waits for."""
+    """Send a signal to the processes. Popen.send_signal is avoided because it may reap a child before `_wait` does."""
     for pid in list(children):
         with suppress(ProcessLookupError):
             os.kill(pid, number)

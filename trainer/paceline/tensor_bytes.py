@@ -1,4 +1,4 @@
-"""Tensors as bytes: what leaves and arrives on the wire, without copies."""
+"""Zero-copy byte views of tensors, for sending and receiving them."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,24 +10,27 @@ from paceline_core.buckets import Bucket
 
 
 def memory(tensor: torch.Tensor) -> memoryview:
-    """A contiguous CPU tensor's bytes, shared."""
+    """Return a view of a contiguous CPU tensor's bytes."""
     if not tensor.numel():
         return memoryview(b"")
     return memory_of(tensor.detach().view(-1).view(torch.uint8).numpy())
 
 
 def memory_of(array: Any) -> memoryview:
-    """A contiguous array's bytes, shared."""
+    """Return a view of a contiguous array's bytes."""
     return memoryview(array).cast("B")
 
 
 def storable(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor as safetensors knows it: pairs of float64 for complex128, of which torch.view_as_complex makes it."""
+    """Return the tensor in a dtype that safetensors supports.
+
+    complex128 becomes pairs of float64, which `torch.view_as_complex` converts back.
+    """
     return torch.view_as_real(tensor.resolve_conj()) if tensor.dtype is torch.complex128 else tensor
 
 
 class Bytes:
-    """The memory of one bucket, seen whole and by slice."""
+    """The buffer of one bucket, with views of the whole and of each slice."""
 
     def __init__(self, bucket: Bucket, infos: Sequence[TensorInfo]) -> None:
         self.raw = torch.zeros(bucket.nbytes, dtype=torch.uint8, device="cpu")
@@ -38,4 +41,5 @@ class Bytes:
             end = cut.offset + (cut.stop - cut.start) * dtype.itemsize
             self.slices.append(self.raw[cut.offset : end].view(dtype))
         dtypes = {piece.dtype for piece in self.slices}
-        self.values = self.raw.view(*dtypes) if len(dtypes) == 1 else None  # all of them, where they are of one type
+        # `values` is a typed view of the whole buffer, or None if the slices have different dtypes.
+        self.values = self.raw.view(*dtypes) if len(dtypes) == 1 else None

@@ -1,29 +1,30 @@
-"""Text from outside as it may be shown: a terminal obeys control characters, wherever they come from."""
+"""Sanitize untrusted text for display, because a terminal obeys control characters from any source."""
 
 import shlex
 import shutil
 import sys
 from pathlib import Path
 
-LONGEST = 500  # characters of a text that is shown
+LONGEST = 500  # Characters shown per text.
 NAME = "paceline"
 
 
 def own_command() -> str:
-    """What to type for this command: its name where a shell finds it, else the path by which it was called."""
-    called, found = Path(sys.argv[0]), shutil.which(NAME)
-    if called.name != NAME or (found is not None and called.exists() and called.samefile(found)):
+    """Return how to invoke this command: its name if it is on PATH, otherwise the path that it was called by."""
+    called = Path(sys.argv[0])
+    on_path = shutil.which(NAME)
+    if called.name != NAME or (on_path is not None and called.exists() and called.samefile(on_path)):
         return NAME
     return shlex.quote(sys.argv[0])
 
 
 def printable(text: str, longest: int = LONGEST) -> str:
-    """The text without what a terminal would obey: control characters, line ends, and marks that turn its direction."""
-    cut = text[:longest]
-    return cut if cut.isprintable() else "".join(c if c.isprintable() else "?" for c in cut)
+    """Truncate the text, and replace control characters, line breaks and bidirectional marks with `?`."""
+    truncated = text[:longest]
+    return truncated if truncated.isprintable() else "".join(c if c.isprintable() else "?" for c in truncated)
 
 
 def printable_lines(text: str, most: int) -> str:
-    """The last lines of a longer text, each without what a terminal would obey; of a line drawn anew, the last."""
+    """Return the last `most` lines, sanitized. A line redrawn with carriage returns keeps only its final version."""
     lines = (line.rstrip("\r").rpartition("\r")[2] for line in text.rstrip("\n").split("\n")[-most:])
     return "\n".join(printable(line.replace("\t", "    ")) for line in lines)

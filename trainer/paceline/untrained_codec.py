@@ -1,6 +1,8 @@
-"""How frozen parameters and buffers travel: in one frame, those that changed, by their numbers in the signature.
+"""The wire format of frozen parameters and buffers.
 
-count u32 | number u32, count times | the bytes of each, in the same order
+One frame carries the tensors that changed, identified by their indices in the signature:
+
+    count u32 | index u32, count times | the bytes of each tensor, in the same order
 """
 
 import struct
@@ -12,19 +14,19 @@ from paceline_core.errors import ProtocolError
 WORD = 4
 
 
-def encode(given: Mapping[int, bytes | memoryview]) -> list[memoryview]:
-    """The payload of a STATICS frame, in pieces."""
-    numbers = struct.pack(f"!{len(given) + 1}I", len(given), *given)
-    return [memoryview(numbers), *(memoryview(data) for data in given.values())]
+def encode(tensors: Mapping[int, bytes | memoryview]) -> list[memoryview]:
+    """Return the payload of a STATICS frame as a list of buffers."""
+    numbers = struct.pack(f"!{len(tensors) + 1}I", len(tensors), *tensors)
+    return [memoryview(numbers), *(memoryview(data) for data in tensors.values())]
 
 
 def limit(infos: Sequence[TensorInfo]) -> int:
-    """The size of the largest payload, in bytes."""
+    """Return the maximum payload size, in bytes."""
     return WORD * (1 + len(infos)) + sum(info.nbytes for info in infos)
 
 
 def decode(payload: bytes | bytearray, infos: Sequence[TensorInfo]) -> dict[int, bytes]:
-    """Read a payload. Raises ProtocolError."""
+    """Parse a payload into each tensor's bytes, keyed by index. Raises ProtocolError."""
     try:
         (count,) = struct.unpack_from("!I", payload)
         if count > len(infos):
@@ -36,8 +38,8 @@ def decode(payload: bytes | bytearray, infos: Sequence[TensorInfo]) -> dict[int,
     start = WORD * (1 + count)
     if len(payload) != start + sum(sizes) or len(set(numbers)) != count:
         raise ProtocolError("bad_size", f"buffers of {len(payload)} bytes, {start + sum(sizes)} expected")
-    found = {}
+    tensors = {}
     for number, size in zip(numbers, sizes, strict=True):
-        found[number] = bytes(payload[start : start + size])
+        tensors[number] = bytes(payload[start : start + size])
         start += size
-    return found
+    return tensors

@@ -1,21 +1,25 @@
-"""Names of the files with weights.
+"""The names of weight files.
 
-The script's first model is in weights.safetensors, a second one (of a GAN, say) in weights-1.safetensors.
+The script's first model is in weights.safetensors. A second one, as in a GAN, is in weights-1.safetensors.
 """
 
 FILE = "weights.safetensors"
 
 
 def file(model: int) -> str:
-    """Name of the file with the weights of the script's model number `model`."""
+    """Return the name of the weight file for the model with this index."""
     return f"weights-{model}.safetensors" if model else FILE
 
 
 def signature_file(pair: int = 0) -> str:
-    """Name of the file that describes a pair of a model and an optimizer."""
+    """Return the name of the file that describes an optimizer group: a model and one of its optimizers."""
     return f"signature-{pair}.json" if pair else "signature.json"
 
 
 def shard_file(ordinal: int | str, pair: int = 0) -> str:
-    """Name of one shard's file; its tensors are named `index:start` (optimizer order, first element) or by name."""
+    """Return the name of one shard's file.
+
+    In the file, a trained slice is named `index:start`, for the parameter's index in the optimizer and the slice's
+    first element. Other tensors keep their names.
+    """
     return f"weights-ps-{ordinal}{f'.{pair}' if pair else ''}.safetensors"

@@ -1,4 +1,4 @@
-"""The weights as files: each shard writes its slices, of which paceline/merged_weights.py makes one for each model."""
+"""Save and load weights. Each shard writes its slices, and paceline/merged_weights.py merges them per model."""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -16,17 +16,20 @@ from paceline.tensor_bytes import storable
 
 
 def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
-    """Write a safetensors file whole or not at all, copying nothing; tensors that share memory stand in it twice.
+    """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
 
-    Raises OSError.
+    Tensors that share memory are each stored in full.
     """
     temporary = path.with_suffix(".tmp")
-    held = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
+    cpu_tensors = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
     specs = {
         name: TensorSpec(
-            dtype=str(it.dtype).removeprefix("torch."), shape=it.shape, data_ptr=it.data_ptr(), data_len=it.nbytes
+            dtype=str(tensor.dtype).removeprefix("torch."),
+            shape=tensor.shape,
+            data_ptr=tensor.data_ptr(),
+            data_len=tensor.nbytes,
         )
-        for name, it in held.items()
+        for name, tensor in cpu_tensors.items()
     }
     with as_system_errors(path):
         serialize_file(specs, temporary)
@@ -37,7 +40,10 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
 def first_not_finite(
     trained: Iterable[tuple[str, torch.Tensor]], untrained: Iterable[tuple[str, torch.Tensor]]
 ) -> str | None:
-    """The name of the first tensor that holds NaN or, if it is trained, an infinity: a mask may be made of them."""
+    """Return the name of the first tensor with a NaN, or of a trained one with an infinity, or None.
+
+    Untrained tensors, such as masks, may contain infinities.
+    """
     for name, tensor in trained:
         if _is_real(tensor) and not bool(torch.isfinite(_wide(tensor)).all()):
             return name
@@ -47,20 +53,20 @@ def first_not_finite(
     return None
 
 
-def untrained_tensors(signature: Signature, held: Mapping[str, bytes]) -> dict[str, torch.Tensor]:
-    """Frozen parameters and buffers from their bytes, by name."""
-    found = {}
+def untrained_tensors(signature: Signature, bytes_by_name: Mapping[str, bytes]) -> dict[str, torch.Tensor]:
+    """Rebuild frozen parameters and buffers from their bytes, keyed by name."""
+    tensors = {}
     for info in signature.untrained:
         dtype = getattr(torch, info.dtype)
-        data = held.get(info.name, b"")
+        data = bytes_by_name.get(info.name, b"")
         flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
-        found[info.name] = flat.view(info.shape)
-    return found
+        tensors[info.name] = flat.view(info.shape)
+    return tensors
 
 
 def of_checkpoint(restored: Restored) -> dict[str, torch.Tensor]:
-    """The state dict of the first model in a checkpoint. Raises CheckpointDamaged."""
-    found: dict[str, torch.Tensor] = {}
+    """Return the state dict of the first model in a checkpoint. Raises CheckpointDamaged."""
+    state_dict: dict[str, torch.Tensor] = {}
     for pair in range(len(restored.manifest.versions)):
         signature = restored.signature(pair)
         if signature.model != 0:
@@ -69,9 +75,9 @@ def of_checkpoint(restored: Restored) -> dict[str, torch.Tensor]:
         for name in restored.files(pair, "parameters"):
             with restored.local(name) as part:
                 pieces |= load_file(part)
-        found |= _untrained(signature, pieces) | _trained(signature, pieces)
-        found |= {alias: found[name] for alias, name in signature.aliases.items() if name in found}
-    return found
+        state_dict |= _untrained(signature, pieces) | _trained(signature, pieces)
+        state_dict |= {alias: state_dict[name] for alias, name in signature.aliases.items() if name in state_dict}
+    return state_dict
 
 
 def _is_real(tensor: torch.Tensor) -> bool:
@@ -79,22 +85,22 @@ def _is_real(tensor: torch.Tensor) -> bool:
 
 
 def _wide(tensor: torch.Tensor) -> torch.Tensor:
-    """Numbers of one byte have no isfinite."""
+    """Convert one-byte dtypes, which do not support `isfinite`, to float32."""
     return tensor.float() if tensor.element_size() == 1 else tensor
 
 
 def _trained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    cut: dict[int, list[tuple[int, torch.Tensor]]] = {}
+    slices_by_index: dict[int, list[tuple[int, torch.Tensor]]] = {}
     for name, piece in pieces.items():
         index, colon, start = name.partition(":")
         if colon and index.isdigit():
-            cut.setdefault(int(index), []).append((int(start), piece))
-    found = {}
+            slices_by_index.setdefault(int(index), []).append((int(start), piece))
+    tensors = {}
     for i, info in enumerate(signature.parameters):
-        slices = [piece for _, piece in sorted(cut.get(i, []), key=lambda item: item[0])]
+        slices = [piece for _, piece in sorted(slices_by_index.get(i, []), key=lambda item: item[0])]
         empty = torch.empty(0, dtype=getattr(torch, info.dtype), device="cpu")
-        found[info.name] = torch.cat(slices or [empty]).view(info.shape)
-    return found
+        tensors[info.name] = torch.cat(slices or [empty]).view(info.shape)
+    return tensors
 
 
 def _untrained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
