@@ -1,1 +1,1 @@
-"""Checkpoints: what a training needs to go on from, whole or not there at all, and never taken unread."""
+"""Checkpoints: the state that a training resumes from, committed atomically and verified before use."""

@@ -1,7 +1,8 @@
-"""A folder of checkpoints: files are written beside their places, made durable, and renamed; the manifest comes last.
+"""Checkpoints in a folder. Each file is written under a temporary name, synced and renamed; the manifest comes last.
 
-A crash at any moment leaves every complete checkpoint as it was, and perhaps a folder without a manifest, which is
-none. Every writer must see the same folder: the manifest is written only when all the files that it names are visible.
+A crash at any point leaves all complete checkpoints intact. It may leave a folder without a manifest, which is not a
+checkpoint. Every writer must see the same folder: the manifest is written only once all files that it lists are
+visible.
 """
 
 import errno
@@ -19,13 +20,13 @@ from paceline.checkpoints import visibility
 from paceline.checkpoints.checkpoint_manifest import Manifest, StoredFile
 from paceline.files import private_writing
 
-FOLDER = "checkpoints"  # in a run folder, where no other is named
+FOLDER = "checkpoints"  # The default location, inside the run folder.
 NAME = re.compile(r"step-(\d{9,})")
 
 
 @dataclass(frozen=True)
 class Folder:
-    """A folder as a place of checkpoints (paceline/checkpoints/checkpoint_place.py). What fails raises OSError."""
+    """A folder that implements `CheckpointPlace`. Failed operations raise OSError."""
 
     path: Path
 
@@ -34,129 +35,130 @@ class Folder:
 
     @property
     def name(self) -> str:
-        """The folder's name."""
+        """Return the folder's name."""
         return self.path.name
 
     @property
     def absolute(self) -> str:
-        """Its path from the root of the file system."""
+        """Return the absolute path."""
         return str(self.path.resolve())
 
     def inside(self, name: str) -> "Folder":
-        """A folder in this one."""
+        """Return the subfolder with this name."""
         return Folder(self.path / name)
 
     def at_once(self) -> "Folder":
-        """The same: a folder is there or not."""
+        """Return this folder unchanged, because folder operations are not retried."""
         return self
 
     def demand_usable(self) -> None:
         """Do nothing: the writers check a folder together, in paceline/checkpoints/folder_probe.py."""
 
     def complete(self) -> Sequence["Folder"]:
-        """The checkpoints in it, the newest first; not verified."""
+        """Return the complete checkpoints, newest first, without verifying them."""
         return [Folder(path) for path in complete(self.path)]
 
     def unfinished(self) -> Sequence["Folder"]:
-        """Those in it without a manifest, which are on their way, or none."""
+        """Return the step folders without a manifest, which are being written or were abandoned."""
         return [Folder(path) for path in _in(self.path) if NAME.fullmatch(path.name) and not _may_be_whole(path)]
 
     def prune(self, keep: int, newest: float = math.inf) -> None:
-        """Remove all but the newest `keep`, and what older attempts left unfinished; later ones than `newest` stay."""
+        """Remove all but the newest `keep` checkpoints, and older unfinished ones. Ignore steps after `newest`."""
         prune(self.path, keep, newest)
 
     def begin(self) -> None:
-        """What was there, of an earlier attempt, is no checkpoint any more."""
+        """Start a save by removing the manifest that an earlier attempt may have left."""
         (self.path / manifest.FILE).unlink(missing_ok=True)
 
     def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
-        """Write one file, which `fill` makes at the path that it is given, and make it durable."""
+        """Write one file durably. `fill` must create the file at the path that it receives."""
         return write(self.path, name, fill)
 
-    def commit(self, made: Manifest) -> None:
-        """Write the manifest, once all the files that it names are visible."""
-        commit(self.path, made)
+    def commit(self, contents: Manifest) -> None:
+        """Write the manifest once all files that it lists are visible."""
+        commit(self.path, contents)
 
     def discard(self) -> None:
-        """Remove what is unfinished, as far as it can be."""
+        """Remove this checkpoint if it is unfinished, ignoring errors."""
         with suppress(OSError):
             if not (self.path / manifest.FILE).exists():
                 shutil.rmtree(self.path, ignore_errors=True)
 
     def manifest(self) -> Manifest | None:
-        """The manifest; None where there is none. Raises CheckpointDamaged for one that was changed."""
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
         return manifest.read(self.path)
 
-    def problems(self, made: Manifest, reads: bool = True) -> list[str]:
-        """What is wrong with the files, or without `reads` with their sizes, each with its name."""
-        return manifest.problems(self.path, made, reads)
+    def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
+        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        return manifest.problems(self.path, contents, reads)
 
     @contextmanager
     def local(self, file: StoredFile) -> Iterator[Path]:
-        """A file to read from."""
+        """Yield the path of a file, for reading."""
         yield self.path / file.name
 
 
 def of_step(root: Path, step: int) -> Path:
-    """Where the checkpoint of a step is, or will be."""
+    """Return the path of a step's checkpoint, which may not exist yet."""
     return root / f"step-{step:09d}"
 
 
 def step_of(name: str) -> int:
-    """After which step the checkpoint of this name was saved."""
+    """Return the step number in a checkpoint's name."""
     return int(name.partition("-")[2])
 
 
 def write(folder: Path, name: str, fill: Callable[[Path], object]) -> StoredFile:
-    """Write one file, which `fill` makes at the path that it is given, and make it durable. Raises OSError."""
+    """Write one file durably. `fill` must create the file at the path that it receives. Raises OSError."""
     folder.mkdir(mode=private_writing.FOLDER, parents=True, exist_ok=True)
-    beside = folder / f".{name}.tmp"
+    temporary = folder / f".{name}.tmp"
     try:
-        fill(beside)
-        private_writing.set_mode(beside)
-        _make_durable(beside)
-        stored = StoredFile(name, beside.stat().st_size, manifest.sha256(beside))
-        os.replace(beside, folder / name)
+        fill(temporary)
+        private_writing.set_mode(temporary)
+        _make_durable(temporary)
+        stored = StoredFile(name, temporary.stat().st_size, manifest.sha256(temporary))
+        os.replace(temporary, folder / name)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     return stored
 
 
-def commit(folder: Path, made: Manifest) -> None:
-    """Write the manifest, once every file that it names is visible here with the right size. Raises OSError."""
-    problems = visibility.wait_until_visible(folder, lambda: manifest.problems(folder, made, reads=False))
+def commit(folder: Path, contents: Manifest) -> None:
+    """Write the manifest once every file that it lists is visible here with the right size. Raises OSError."""
+    problems = visibility.wait_until_visible(folder, lambda: manifest.problems(folder, contents, reads=False))
     if problems:
         others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         raise OSError(f"{problems[0]}{others} after {visibility.TIMEOUT_SECONDS:g} s. {visibility.SHARE_THE_FOLDER}")
-    _make_durable(folder)  # the names of its files
-    write(folder, manifest.FILE, lambda path: path.write_text(made.to_text()))
+    _make_durable(folder)  # Sync the directory entries of the files before the manifest refers to them.
+    write(folder, manifest.FILE, lambda path: path.write_text(contents.to_text()))
     _make_durable(folder)
     _make_durable(folder.parent)
 
 
 def complete(root: Path) -> list[Path]:
-    """The checkpoints in a folder, the newest first; not verified."""
-    found = sorted((p for p in _in(root) if NAME.fullmatch(p.name)), key=lambda path: step_of(path.name), reverse=True)
-    return [path for path in found if _may_be_whole(path)]
+    """Return the complete checkpoints in a folder, newest first, without verifying them."""
+    paths = sorted((p for p in _in(root) if NAME.fullmatch(p.name)), key=lambda path: step_of(path.name), reverse=True)
+    return [path for path in paths if _may_be_whole(path)]
 
 
 def reason(error: Exception) -> str:
-    """Why something could not be written, with the file that it is about."""
+    """Describe a write error, including the file name if it is known."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error) or type(error).__name__
 
 
 def prune(root: Path, keep: int, newest: float = math.inf) -> None:
-    """As of a place. Raises OSError if one stays that was to go."""
-    whole, failure = [path for path in complete(root) if step_of(path.name) <= newest], None
+    """Prune as `CheckpointPlace.prune` describes. Raises OSError if a checkpoint could not be removed."""
+    checkpoints = [path for path in complete(root) if step_of(path.name) <= newest]
+    failure = None
     for path in _in(root):
         if (
             NAME.fullmatch(path.name)
-            and path not in whole[:keep]
-            and whole
-            and step_of(path.name) < step_of(whole[0].name)
+            and path not in checkpoints[:keep]
+            and checkpoints
+            and step_of(path.name) < step_of(checkpoints[0].name)
         ):
             try:
                 _remove(path)
@@ -167,7 +169,7 @@ def prune(root: Path, keep: int, newest: float = math.inf) -> None:
 
 
 def _may_be_whole(path: Path) -> bool:
-    """One whose manifest cannot be looked at is there, and to be named."""
+    """Return True if the manifest exists or is inaccessible, so that unreadable checkpoints get reported."""
     try:
         return (path / manifest.FILE).exists()
     except OSError:
@@ -175,7 +177,7 @@ def _may_be_whole(path: Path) -> bool:
 
 
 def _remove(path: Path) -> None:
-    """The manifest first: what is half removed is not a checkpoint."""
+    """Remove a checkpoint, manifest first, so that a partly removed one never looks complete."""
     (path / manifest.FILE).unlink(missing_ok=True)
     _make_durable(path)
     shutil.rmtree(path)

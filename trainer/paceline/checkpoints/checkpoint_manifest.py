@@ -1,12 +1,12 @@
-"""The manifest of a checkpoint: written last, so that a checkpoint without one is none; it names every other file.
+"""A checkpoint's manifest, which lists all its other files. It is written last and marks the checkpoint as complete.
 
     CHECKPOINTS/step-000000120/
-        checkpoint.json                     the manifest: files with sizes and SHA-256, versions, data, who saved it
-        ps-0.0.parameters.safetensors       shard 0's slices of the first model, `parameter:first element`, and what
-        ps-0.0.optimizer.safetensors        is not trained; the state of its optimizer (paceline/optimizer_state.py)
-        worker-0.state                      a worker's random generators, place in the data and the script's own states
+        checkpoint.json                 the manifest: file sizes and SHA-256, versions, shared values, the training
+        ps-0.0.parameters.safetensors   shard 0's slices of the first model (`parameter:start`), and untrained tensors
+        ps-0.0.optimizer.safetensors    the optimizer state of those slices (paceline/optimizer_state.py)
+        worker-0.state                  a worker's RNG state, data position and registered objects
 
-The manifest holds a checksum of itself, over its one spelling: a byte that is changed anywhere is noticed.
+The manifest includes a checksum of its own canonical serialization, so a change to any byte is detected.
 """
 
 import hashlib
@@ -23,12 +23,12 @@ FILE = "checkpoint.json"
 FORMAT = 1
 CHUNK = 1 << 20
 MOST_BYTES = bounded_reading.MOST_JSON
-MOST_VALUES = 200_000  # in a manifest: some ten for each file
+MOST_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
 
 
 @dataclass(frozen=True)
 class StoredFile:
-    """One file of a checkpoint, as it was written."""
+    """The name, size and checksum of one checkpoint file at the time it was written."""
 
     name: str
     nbytes: int
@@ -37,31 +37,31 @@ class StoredFile:
 
 @dataclass(frozen=True)
 class Manifest:
-    """What a checkpoint holds."""
+    """The metadata and file list of one checkpoint."""
 
-    step: int  # updates made, of all pairs of a model and an optimizer
-    versions: tuple[int, ...]  # of each pair
+    step: int  # Updates so far, summed over all optimizer groups.
+    versions: tuple[int, ...]  # Updates per optimizer group.
     training: str
-    specification: str  # SHA-256 of the specification that the training had
-    saved: float  # when, in Unix time
+    specification: str  # SHA-256 of the training's specification.
+    saved: float  # Unix time
     shards: int
     workers: int
-    store: Mapping[str, str] = field(default_factory=dict)  # what worker 0 said first under each name
+    store: Mapping[str, str] = field(default_factory=dict)  # The first value that worker 0 stored under each key.
     files: tuple[StoredFile, ...] = ()
 
     @property
     def nbytes(self) -> int:
-        """The bytes of all its files."""
+        """Return the total size of the files, in bytes."""
         return sum(file.nbytes for file in self.files)
 
     def to_text(self) -> str:
-        """The one spelling of it, with its own checksum."""
+        """Return the canonical serialization, including its checksum."""
         body = {"format": FORMAT, **asdict(self)}
         return _spelled({**body, "checksum": _checksum(body)})
 
 
 def read(folder: Path) -> Manifest | None:
-    """The manifest in a folder; None where there is none. Raises CheckpointDamaged for one that was changed."""
+    """Read the manifest in a folder, or return None if there is none. Raises CheckpointDamaged if it is corrupt."""
     try:
         data = bounded_reading.whole(folder, FILE, MOST_BYTES)
     except SpecError as error:
@@ -70,19 +70,19 @@ def read(folder: Path) -> Manifest | None:
 
 
 def parsed(data: bytes, where: str) -> Manifest:
-    """The manifest that these bytes say. Raises CheckpointDamaged for what was changed."""
+    """Parse and verify a manifest. Raises CheckpointDamaged if it is corrupt."""
     try:
         value = bounded_reading.json_value(data, MOST_VALUES)
-        found = _from_value(value)
-        if data.decode() != found.to_text():
+        manifest = _from_value(value)
+        if data.decode() != manifest.to_text():
             raise ValueError("it is not as it was written")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise CheckpointDamaged(f"{where}: {error}") from error
-    return found
+    return manifest
 
 
 def sha256(path: Path) -> str:
-    """The SHA-256 of a file. Raises OSError."""
+    """Return the SHA-256 of a file. Raises OSError."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while data := file.read(CHUNK):
@@ -91,15 +91,12 @@ def sha256(path: Path) -> str:
 
 
 def problems(folder: Path, manifest: Manifest, reads: bool = True) -> list[str]:
-    """What is wrong with the files of a checkpoint, each with its name; none when all are as they were written.
-
-    Without `reads` only their sizes are looked at.
-    """
+    """Return a message for each missing or corrupt file of a checkpoint. Without `reads`, check only the sizes."""
     return [problem for file in manifest.files if (problem := _problem(folder / file.name, file, reads)) is not None]
 
 
 def difference(where: str, file: StoredFile, nbytes: int, checksum: Callable[[], str]) -> str | None:
-    """What is wrong with a file of so many bytes; None when it is as it was written."""
+    """Describe how a file's size or checksum differs from its manifest entry, or return None if both match."""
     if nbytes != file.nbytes:
         return f"{where}: has {nbytes} bytes and was written with {file.nbytes}"
     return None if checksum() == file.sha256 else f"{where}: is not as it was written (SHA-256)"

@@ -1,4 +1,4 @@
-"""What a place of checkpoints can do, a folder as well as its like in an object store; nobody else asks which it is."""
+"""The interface of a checkpoint storage location. Callers use it the same way for folders and object stores."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -10,60 +10,57 @@ from paceline.checkpoints.checkpoint_manifest import Manifest, StoredFile
 
 
 class CheckpointPlace(Protocol):
-    """Where one checkpoint is, or all those of a training; as a text what a user writes for it.
+    """The storage location of one checkpoint, or of all checkpoints of a training. `str()` returns its path or URL.
 
-    What cannot be done raises OSError in a folder, and StoreUnreachable or StoreRefused in an object store.
+    Failed operations raise OSError for a folder, and StoreUnreachable or StoreRefused for an object store.
     """
 
     @property
     def name(self) -> str:
-        """The last part of where it is."""
+        """Return the last component of the path or URL."""
 
     @property
     def absolute(self) -> str:
-        """What another process finds it by."""
+        """Return the absolute path or URL, by which another process can find this location."""
 
     def inside(self, name: str) -> "CheckpointPlace":
-        """A place in this one."""
+        """Return the child location with this name."""
 
     def at_once(self) -> "CheckpointPlace":
-        """The same place, for who does not wait for a store that is away."""
+        """Return the same location, set to fail instead of waiting for an unreachable store."""
 
     def demand_usable(self) -> None:
-        """Read and write there, where that is known only by trying."""
+        """Check read and write access, for storage whose permissions can be found only by trying."""
 
     def complete(self) -> Sequence["CheckpointPlace"]:
-        """The checkpoints in it, the newest first; not verified."""
+        """Return the complete checkpoints, newest first, without verifying them."""
 
     def unfinished(self) -> Sequence["CheckpointPlace"]:
-        """Those in it without a manifest, which are on their way, or none."""
+        """Return the step folders without a manifest, which are being written or were abandoned."""
 
     def prune(self, keep: int, newest: float = math.inf) -> None:
-        """Remove all but the newest `keep`, and what older attempts left unfinished.
+        """Remove all but the newest `keep` checkpoints, and unfinished ones older than the newest complete one.
 
-        What is of a step after `newest` stays, and does not count: going on, the training has passed it over.
+        Checkpoints of steps after `newest` are neither removed nor counted: the training skipped them when it resumed.
         """
 
     def begin(self) -> None:
-        """What was there, of an earlier attempt, is no checkpoint any more."""
+        """Start a save by removing the manifest that an earlier attempt may have left."""
 
     def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
-        """Write one file, which `fill` makes at the path that it is given, and make it durable."""
+        """Write one file durably. `fill` must create the file at the path that it receives."""
 
-    def commit(self, made: Manifest) -> None:
-        """Write the manifest, after checking that every file that it names is there with the right size."""
+    def commit(self, contents: Manifest) -> None:
+        """Write the manifest, after checking that every file that it lists exists with the right size."""
 
     def discard(self) -> None:
-        """Remove what is unfinished, as far as it can be."""
+        """Remove this checkpoint if it is unfinished, ignoring errors."""
 
     def manifest(self) -> Manifest | None:
-        """The manifest; None where there is none. Raises CheckpointDamaged for one that was changed."""
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
 
     def problems(self, manifest: Manifest, reads: bool = True) -> list[str]:
-        """What is wrong with the files, each with its name; none when all are as they were written.
-
-        Without `reads` only their sizes are looked at.
-        """
+        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
 
     def local(self, file: StoredFile) -> AbstractContextManager[Path]:
-        """A file to read from. Raises CheckpointDamaged."""
+        """Return a context that provides a local path for reading the file. Raises CheckpointDamaged."""

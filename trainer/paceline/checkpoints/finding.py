@@ -1,4 +1,4 @@
-"""Finds checkpoints: the place that a text or a training names, and the newest one there that is as it was written."""
+"""Resolve a checkpoint storage location, and find the newest intact checkpoint in it."""
 
 import math
 from pathlib import Path
@@ -12,50 +12,51 @@ from paceline_core.launch import Launch
 
 
 def place_of(text: str) -> CheckpointPlace:
-    """The place that a user names: a folder's path, or the URL of one in an object store."""
+    """Return the storage location for a folder path or an object store URL."""
     if not is_in_object_store(text):
         return Folder(Path(text))
-    from paceline.checkpoints.object_folder import ObjectFolder  # only who saves there loads the library
+    # Imported late, so that only object store users load the library.
+    from paceline.checkpoints.object_folder import ObjectFolder
 
     return ObjectFolder(text.rstrip("/"))
 
 
 def root(launch: Launch) -> CheckpointPlace | None:
-    """Where a training keeps its checkpoints; None when it keeps none."""
-    asked = launch.spec.checkpoint
-    if asked is None or (asked.to is None and launch.output is None):
+    """Return the storage location of a training's checkpoints, or None if it saves none."""
+    policy = launch.spec.checkpoint
+    if policy is None or (policy.to is None and launch.output is None):
         return None
-    return place_of(asked.to).inside(launch.training) if asked.to else Folder(Path(str(launch.output), FOLDER))
+    return place_of(policy.to).inside(launch.training) if policy.to else Folder(Path(str(launch.output), FOLDER))
 
 
 def of_step(root: CheckpointPlace, step: int) -> CheckpointPlace:
-    """Where the checkpoint of a step is, or will be."""
+    """Return the location of a step's checkpoint, which may not exist yet."""
     return root.inside(f"step-{step:09d}")
 
 
 def discard_unfinished(root: CheckpointPlace, before: float = math.inf) -> None:
-    """Remove what saves of steps before this one have left that were killed or given up."""
-    for place in root.unfinished():
-        if step_of(place.name) < before:
-            place.discard()
+    """Remove what killed or abandoned saves left behind, for steps earlier than `before`."""
+    for location in root.unfinished():
+        if step_of(location.name) < before:
+            location.discard()
 
 
 def newest(root: CheckpointPlace, reads: bool = True) -> tuple[CheckpointPlace, Manifest, list[str]] | None:
-    """The newest checkpoint whose every file is as it was written, and what is wrong with newer ones.
+    """Return the newest intact checkpoint, its manifest and the problems of newer ones; None without checkpoints.
 
-    Without `reads` one whose files have the right sizes.
+    Without `reads`, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.
     """
-    wrong: list[str] = []
-    for place in root.complete():
+    skipped: list[str] = []
+    for location in root.complete():
         try:
-            found = place.manifest()
-            if found is None:
+            manifest = location.manifest()
+            if manifest is None:
                 continue
-            if not (problems := place.problems(found, reads)):
-                return place, found, wrong
-            wrong += problems
+            if not (problems := location.problems(manifest, reads)):
+                return location, manifest, skipped
+            skipped += problems
         except CheckpointDamaged as error:
-            wrong.append(str(error))
-    if wrong:
-        raise CheckpointDamaged("; ".join(wrong))
+            skipped.append(str(error))
+    if skipped:
+        raise CheckpointDamaged("; ".join(skipped))
     return None

@@ -1,7 +1,7 @@
-"""Writes one process's part of each checkpoint: it was copied between two updates, and a thread writes it meanwhile.
+"""Write one process's part of each checkpoint. It is copied between two updates and written in the background.
 
-A parameter server writes its shard, a worker of an all-reduce its share of what every worker has. Whoever writes the
-manifest is told, also of a part that could not be written.
+A parameter server writes its shard, and an all-reduce worker writes its share of the replicated state. The result,
+success or failure, is reported to the process that writes the manifest.
 """
 
 import logging
@@ -24,40 +24,47 @@ from paceline.tensor_bytes import storable
 from paceline_core import finiteness
 from paceline_core.buckets import Slice
 
-LARGE_BYTES, COPYING = 64 << 20, 4  # of a tensor that several threads copy, and how many
+LARGE_BYTES = 64 << 20  # Tensors of at least this size are copied in parallel.
+COPYING = 4  # Threads per parallel copy.
 log = logging.getLogger("paceline")
 
 
 @dataclass
 class Part:
-    """What one process holds of one pair of a model and an optimizer, as it was after an update."""
+    """A snapshot of one process's share of one optimizer group, taken after an update."""
 
     step: int
     pair: int
-    pairs: int  # how many there are
-    version: int  # updates of this pair
-    tensors: dict[str, torch.Tensor]  # `parameter:start`; with the first process what is not trained, by name
+    pairs: int  # The number of optimizer groups.
+    version: int  # Updates of this optimizer group.
+    # Keyed by `parameter:start`. The first process also has the untrained tensors, keyed by name.
+    tensors: dict[str, torch.Tensor]
     optimizer: Sequence[tuple[Slice, optimizer_state.State]]
-    signature: Mapping[str, Any] | None  # with the first process
+    signature: Mapping[str, Any] | None  # Only the first process has it.
 
 
 class PartWriter:
-    """One process's. `tell` is given, as JSON, what was written of a step when every pair's part is, or why not."""
+    """The background checkpoint writer of one process.
+
+    `tell` receives a JSON report for each step: the files once every optimizer group's part is written, or the error.
+    """
 
     def __init__(self, ordinal: int, root: CheckpointPlace, tell: Callable[[dict[str, Any]], None]) -> None:
-        self._ordinal, self._root, self._tell = ordinal, root, tell
-        self._files: dict[int, list[StoredFile]] = {}  # by step, while pairs are missing
+        self._ordinal = ordinal
+        self._root = root
+        self._tell = tell
+        self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
         self._jobs: queue.SimpleQueue[tuple[int, Part | str] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="checkpoint-part", daemon=True)
         self._thread.start()
 
     def write(self, step: int, part: Part | str) -> None:
-        """Write a part soon, or tell why it could not be copied."""
+        """Queue a part for writing. A string is the reason why the copy failed, and is reported as an error."""
         self._jobs.put((step, part))
 
     def close(self) -> None:
-        """Write what is on its way, and end."""
+        """Finish the queued writes and stop the thread."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -65,17 +72,17 @@ class PartWriter:
         while (job := self._jobs.get()) is not None:
             step, part = job
             try:
-                told = self._failed(step, part) if isinstance(part, str) else self._written(part)
-            except Exception as error:  # safetensors has an exception of its own, also for a full disk
-                told = self._failed(step, reason(error))
-            self._try_to_tell(told)
-            del job, part  # else the copy would be kept until the next one is made
+                report = self._failed(step, part) if isinstance(part, str) else self._written(part)
+            except Exception as error:  # safetensors raises its own exception type, even for a full disk.
+                report = self._failed(step, reason(error))
+            self._try_to_tell(report)
+            del job, part  # Otherwise the copy would stay in memory until the next job arrives.
 
-    def _try_to_tell(self, told: dict[str, Any] | None) -> None:
+    def _try_to_tell(self, report: dict[str, Any] | None) -> None:
         try:
-            if told is not None:
-                self._tell(told)
-        except Exception as error:  # saving is not on the path of training: it goes on, and says so
+            if report is not None:
+                self._tell(report)
+        except Exception as error:  # A failed save must not stop the training.
             log.warning("a part of a checkpoint could not be told, and the training goes on: %s", error)
 
     def _written(self, part: Part) -> dict[str, Any] | None:
@@ -85,42 +92,43 @@ class PartWriter:
         versions[part.pair] = part.version
         if len(versions) < part.pairs:
             return None
-        files, versions = self._files.pop(part.step), self._versions.pop(part.step)
+        files = self._files.pop(part.step)
+        versions = self._versions.pop(part.step)
         in_order = [version for _, version in sorted(versions.items())]
         return {"step": part.step, "versions": in_order, "files": [asdict(file) for file in files]}
 
-    def _failed(self, step: int, why: str) -> dict[str, Any]:
+    def _failed(self, step: int, message: str) -> dict[str, Any]:
         self._files.pop(step, None)
         self._versions.pop(step, None)
-        return {"step": step, "error": why}
+        return {"step": step, "error": message}
 
 
 def attempt(copied: Callable[[], Part]) -> Part | str:
-    """A part, copied now, or why it cannot be: the training goes on without this checkpoint."""
+    """Copy a part now, or return why that failed. The training then continues without this checkpoint."""
     try:
         return copied()
-    except Exception as error:  # no memory, for one
+    except Exception as error:  # For example, out of memory.
         return reason(error)
 
 
 def copy(value: Any) -> Any:
-    """A tensor of its own, contiguous and on the CPU; another value as it is.
+    """Return a contiguous CPU copy of a tensor, or any other value unchanged.
 
-    Most of the time of a large copy is the system's, which hands out its memory: several threads take less of it, and
-    are torch's own unless the script has told it to have one.
+    A large copy spends most of its time in the kernel, allocating pages, which is faster with several threads. torch
+    provides them unless the script has limited it to one thread; in that case a thread pool is used.
     """
     if not isinstance(value, torch.Tensor):
         return value
     if value.device.type != "cpu" or value.nbytes < LARGE_BYTES or torch.get_num_threads() > 1:
         return value.detach().to("cpu", copy=True).contiguous()
-    made = torch.empty(value.shape, dtype=value.dtype, device="cpu")
+    result = torch.empty(value.shape, dtype=value.dtype, device="cpu")
     with ThreadPoolExecutor(COPYING) as threads:
-        list(threads.map(torch.Tensor.copy_, made.tensor_split(COPYING), value.detach().tensor_split(COPYING)))
-    return made
+        list(threads.map(torch.Tensor.copy_, result.tensor_split(COPYING), value.detach().tensor_split(COPYING)))
+    return result
 
 
 def _demand_finite(part: Part) -> None:
-    """Weights that are not finite are not saved: they are nothing to go on from, and would push out what is."""
+    """Raise ValueError for non-finite weights. They are useless for resuming and would displace good checkpoints."""
     for name, tensor in part.tensors.items():
         index, colon, _ = name.partition(":")
         trained = bool(colon) and index.isdigit() and tensor.numel() > 0 and tensor.is_floating_point()
@@ -129,10 +137,11 @@ def _demand_finite(part: Part) -> None:
 
 
 def write_part(part: Part, where: CheckpointPlace, ordinal: int) -> list[StoredFile]:
-    """Write one process's part of one pair. Raises ValueError for weights that are not finite, and as places do."""
+    """Write one process's part of one optimizer group. Raises ValueError for non-finite weights, or a storage error."""
     _demand_finite(part)
     name = f"ps-{ordinal}.{part.pair}"
-    state, tensors = optimizer_state.tensors(part.optimizer), {n: storable(t) for n, t in part.tensors.items()}
+    state = optimizer_state.tensors(part.optimizer)
+    tensors = {n: storable(t) for n, t in part.tensors.items()}
     files = [
         where.write(f"{name}.parameters.safetensors", lambda path: save_file(tensors, path)),
         where.write(f"{name}.optimizer.safetensors", lambda path: save_file(state, path)),

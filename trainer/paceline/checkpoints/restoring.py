@@ -1,7 +1,7 @@
-"""What a training goes on from: a checkpoint whose files are as they were written, and whose model is this one.
+"""The checkpoint that a training resumes from, checked for intact files and a matching model.
 
-Shard 0 or the coordinator reads all of it before anything begins; others look at the sizes, and read what they need.
-Its tensors are read by paceline/checkpoints/saved_tensors.py; this file needs no torch.
+Shard 0 or the coordinator verifies every file before training starts. Other processes check the sizes, and verify only
+the files that they read. This module does not need torch; paceline/checkpoints/saved_tensors.py loads the tensors.
 """
 
 import json
@@ -22,58 +22,67 @@ log = logging.getLogger("paceline")
 
 
 class Restored:
-    """A checkpoint. Raises CheckpointDamaged."""
+    """A checkpoint opened for reading. Opening raises CheckpointDamaged if the manifest is missing or corrupt."""
 
-    def __init__(self, place: CheckpointPlace, found: Manifest | None = None, passed_over: Sequence[str] = ()) -> None:
-        found = found or place.manifest()
-        if found is None:
+    def __init__(
+        self, place: CheckpointPlace, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
+    ) -> None:
+        manifest = manifest or place.manifest()
+        if manifest is None:
             raise CheckpointDamaged(f"{place}: there is no {checkpoint_manifest.FILE} in it")
-        self.place, self.manifest, self.passed_over = place, found, passed_over
-        self._stored = {file.name: file for file in found.files}
-        self._known = set[str]()  # files that are as they were written
-        self._root: CheckpointPlace | None = None  # where there may be others
-        self.warns = True  # one of the processes that go on from it does
-        self.common_state: bytes | None = None  # of all workers, where there were others, at places of their own
+        self.place = place
+        self.manifest = manifest
+        self.passed_over = passed_over
+        self._stored = {file.name: file for file in manifest.files}
+        self._known = set[str]()  # The files whose checksums have been verified.
+        self._root: CheckpointPlace | None = None  # The location of the training's other checkpoints.
+        self.warns = True  # Only one of the resuming processes logs warnings.
+        # The state for all workers if their number has changed and they were at different data positions.
+        self.common_state: bytes | None = None
 
     @classmethod
     def of(cls, launch: Launch) -> "Restored | None":
-        """What the training goes on from, if it does. Raises CheckpointDamaged."""
+        """Return the checkpoint to resume from, or None for a fresh start. Raises CheckpointDamaged."""
         if launch.resume is None:
             return None
         reads = launch.ordinal == 0
         if launch.resume != NEWEST:
-            found = cls(finding.place_of(launch.resume))
-            found.verify(reads)
+            restored = cls(finding.place_of(launch.resume))
+            restored.verify(reads)
         else:
-            place = finding.root(launch)
-            newest = None if place is None else finding.newest(place, reads)
+            root = finding.root(launch)
+            newest = None if root is None else finding.newest(root, reads)
             if newest is None:
                 return None
-            found = cls(*newest)
-            found._root, found._known = place, set(found._stored) if reads else set()
-            for problem in found.passed_over:
+            restored = cls(*newest)
+            restored._root = root
+            restored._known = set(restored._stored) if reads else set()
+            for problem in restored.passed_over:
                 log.warning("a checkpoint is passed over: %s", problem)
-        found.warns = launch.ordinal == 0
-        return found
+        restored.warns = launch.ordinal == 0
+        return restored
 
     def verify(self, reads: bool = True) -> None:
-        """Read every file, or look at their sizes. Raises CheckpointDamaged."""
+        """Verify every file's checksum or, without `reads`, only its size. Raises CheckpointDamaged."""
         if problems := self.place.problems(self.manifest, reads):
             raise CheckpointDamaged("; ".join(problems))
         self._known = set(self._stored) if reads else set()
 
     def follow(self, step: int) -> None:
-        """Shard 0 has passed over what seemed newest here: take the checkpoint of this step, if it is here."""
-        place = None if self._root is None else finding.of_step(self._root, step)
-        found = None if place is None else place.manifest()
-        if place is not None and found is not None:
-            self.place, self.manifest, self._stored = place, found, {file.name: file for file in found.files}
+        """Switch to this step's checkpoint if it exists. Used when shard 0 skipped the one that looked newest here."""
+        location = None if self._root is None else finding.of_step(self._root, step)
+        manifest = None if location is None else location.manifest()
+        if location is not None and manifest is not None:
+            self.place = location
+            self.manifest = manifest
+            self._stored = {file.name: file for file in manifest.files}
             self._known = set()
 
     def worker_state(self, worker: int) -> bytes:
-        """What a worker sent; b"" of one that has not. Raises CheckpointDamaged.
+        """Return a worker's saved state, or b"" if it saved none. Raises CheckpointDamaged.
 
-        Who comes in addition goes on as the last one: worker 0's script may do more, as to look at a batch.
+        An added worker gets the last worker's state, because worker 0's script may do extra work, such as peeking at a
+        batch.
         """
         if self.common_state is not None:
             return self.common_state
@@ -87,10 +96,10 @@ class Restored:
                 raise CheckpointDamaged(f"{self.inside(name)}: cannot be read: {error.strerror}") from error
 
     def check_model(self, pair: int, signature: Signature) -> None:
-        """Raises ModelMismatch when a pair is another model or optimizer than was saved, CheckpointDamaged.
+        """Raise ModelMismatch if the model or optimizer differs from the saved one. Can raise CheckpointDamaged.
 
-        The optimizer's settings may have other values, as a learning rate that follows the number of workers: those of
-        the checkpoint count, as with torch's `load_state_dict`.
+        The optimizer's settings may have different values, such as a learning rate that scales with the number of
+        workers. The checkpoint's values take precedence, as with torch's `load_state_dict`.
         """
         saved = self.signature(pair)
         if difference := saved.difference(signature, ignore_values=True):
@@ -99,26 +108,26 @@ class Restored:
             log.warning("%s: those of the checkpoint count; to change them, set them in the loop", difference)
 
     def lacks(self, pair: int) -> bool:
-        """Whether a pair of a model and an optimizer was not there yet, which is said: it begins as it is."""
+        """Return True, and warn, if the checkpoint lacks this optimizer group. The group then starts fresh."""
         is_new = pair >= len(self.manifest.versions)
         if is_new and self.warns:
             log.warning("the checkpoint %s has no optimizer %d: it begins as the script made it", self.place, pair + 1)
         return is_new
 
     def version(self, pair: int) -> int:
-        """Updates that were made of a pair; 0 of one that there was not."""
+        """Return an optimizer group's update count, or 0 if the checkpoint lacks the group."""
         versions = self.manifest.versions
         return versions[pair] if pair < len(versions) else 0
 
     def files(self, pair: int, kind: str) -> list[str]:
-        """The files of a pair, one of each process that wrote a part; `kind` is `parameters` or `optimizer`."""
+        """Return an optimizer group's file names, one per writing process. `kind` is `parameters` or `optimizer`."""
         return [f"ps-{ordinal}.{pair}.{kind}.safetensors" for ordinal in range(self.manifest.shards)]
 
     @contextmanager
     def local(self, name: str, partly: bool = False) -> Iterator[Path]:
-        """A file to read from. Who reads it `partly` calls `demand_known` if it takes anything.
+        """Yield a local path to a verified file. Raises CheckpointDamaged.
 
-        Raises CheckpointDamaged.
+        With `partly`, verification is skipped, and the caller must call `demand_known` before it uses any data.
         """
         if name not in self._stored:
             raise CheckpointDamaged(f"{self.inside(name)}: the manifest does not name it")
@@ -128,20 +137,21 @@ class Restored:
             yield path
 
     def demand_known(self, name: str, path: Path) -> None:
-        """Read a file, unless that was done before. Raises CheckpointDamaged where it is not as it was written."""
+        """Verify a file's size and checksum unless it is already verified. Raises CheckpointDamaged."""
         if name not in self._known:
-            nbytes, where = path.stat().st_size, self.inside(name)
+            nbytes = path.stat().st_size
+            where = self.inside(name)
             checksum = partial(checkpoint_manifest.sha256, path)
             if problem := checkpoint_manifest.difference(where, self._stored[name], nbytes, checksum):
                 raise CheckpointDamaged(problem)
             self._known.add(name)
 
     def inside(self, name: str) -> str:
-        """Where a file is, in words."""
+        """Return a file's path or URL, for messages."""
         return str(self.place.inside(name))
 
     def signature(self, pair: int) -> Signature:
-        """The model and optimizer of a pair. Raises CheckpointDamaged."""
+        """Return the saved signature of an optimizer group. Raises CheckpointDamaged."""
         name = f"pair-{pair}.json"
         with self.local(name) as path:
             try:

@@ -1,5 +1,7 @@
-"""The tensors of a checkpoint, whole, however many processes wrote parts of them. Every function raises
-CheckpointDamaged for what cannot be read or is not all there."""
+"""Load whole tensors from a checkpoint, regardless of how many processes wrote parts of them.
+
+Every function raises CheckpointDamaged for unreadable or incomplete data.
+"""
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,20 +18,20 @@ from paceline.tensor_bytes import memory
 from paceline_core.errors import CheckpointDamaged
 
 
-def parameters(of: Restored, pair: int, signature: Signature, wanted: Iterable[int]) -> dict[int, torch.Tensor]:
-    """Parameters by their numbers in the signature, each of shape [numel] and on the CPU."""
+def parameters(restored: Restored, pair: int, signature: Signature, wanted: Iterable[int]) -> dict[int, torch.Tensor]:
+    """Load the `wanted` parameters as flat CPU tensors, keyed by their indices in the signature."""
     pieces: dict[int, list[tuple[int, torch.Tensor]]] = {number: [] for number in wanted}
-    for name in of.files(pair, "parameters"):
-        for key, tensor in _taken(of, name, pieces).items():
+    for name in restored.files(pair, "parameters"):
+        for key, tensor in _taken(restored, name, pieces).items():
             index, _, start = key.partition(":")
             pieces[int(index)].append((int(start), tensor))
     return {number: _joined(parts, signature, number) for number, parts in pieces.items()}
 
 
-def untrained(of: Restored, pair: int, signature: Signature) -> dict[int, bytes]:
-    """The bytes of frozen parameters and buffers, by their numbers among `signature.untrained`."""
-    name = of.files(pair, "parameters")[0]
-    with of.local(name) as path, _opened(of, name, path) as file:
+def untrained(restored: Restored, pair: int, signature: Signature) -> dict[int, bytes]:
+    """Load the bytes of frozen parameters and buffers, keyed by their indices in `signature.untrained`."""
+    name = restored.files(pair, "parameters")[0]
+    with restored.local(name) as path, _opened(restored, name, path) as file:
         names = set(file.keys())
         return {
             number: bytes(memory(file.get_tensor(info.name).contiguous()))
@@ -38,61 +40,61 @@ def untrained(of: Restored, pair: int, signature: Signature) -> dict[int, bytes]
         }
 
 
-def optimizer_states(of: Restored, pair: int, like: Mapping[int, torch.Tensor]) -> dict[int, dict[str, Any]]:
-    """The optimizer's state of each of these parameters that has one, with the shapes and on the devices of `like`."""
-    slices = _optimizer_slices(of, pair, like)
+def optimizer_states(restored: Restored, pair: int, like: Mapping[int, torch.Tensor]) -> dict[int, dict[str, Any]]:
+    """Load the optimizer state of each parameter in `like` that has one, with that parameter's shape and device."""
+    slices = _optimizer_slices(restored, pair, like)
     return {number: optimizer_state.joined(like[number], parts) for number, parts in slices.items()}
 
 
 def _optimizer_slices(
-    of: Restored, pair: int, wanted: Container[int]
+    restored: Restored, pair: int, wanted: Container[int]
 ) -> dict[int, list[tuple[int, optimizer_state.State]]]:
-    found: dict[int, list[tuple[int, optimizer_state.State]]] = {}
-    for name in of.files(pair, "optimizer"):
-        tensors = _taken(of, name, wanted, optimizer_state.NUMBERS)
+    slices: dict[int, list[tuple[int, optimizer_state.State]]] = {}
+    for name in restored.files(pair, "optimizer"):
+        tensors = _taken(restored, name, wanted, optimizer_state.NUMBERS)
         try:
             states = optimizer_state.of_slices(tensors)
         except Exception as error:
-            raise CheckpointDamaged(f"{of.inside(name)}: {error}") from error
+            raise CheckpointDamaged(f"{restored.inside(name)}: {error}") from error
         for (parameter, start), state in states.items():
             if parameter in wanted:
-                found.setdefault(parameter, []).append((start, state))
-    return found
+                slices.setdefault(parameter, []).append((start, state))
+    return slices
 
 
 def _joined(parts: list[tuple[int, torch.Tensor]], signature: Signature, number: int) -> torch.Tensor:
     info = signature.parameters[number]
     ordered = [part.reshape(-1) for _, part in sorted(parts, key=lambda part: part[0])]
-    whole = torch.cat(ordered) if ordered else torch.empty(0, dtype=getattr(torch, info.dtype), device="cpu")
-    if whole.numel() != info.numel:
+    flat = torch.cat(ordered) if ordered else torch.empty(0, dtype=getattr(torch, info.dtype), device="cpu")
+    if flat.numel() != info.numel:
         raise CheckpointDamaged(f"parts of {info.name} are missing")
-    return whole
+    return flat
 
 
-def _taken(of: Restored, name: str, wanted: Container[int], beside: str = "") -> dict[str, torch.Tensor]:
-    """The tensors of a file that belong to these parameters, by `parameter:...`, and the one that stands `beside` them.
+def _taken(restored: Restored, name: str, wanted: Container[int], extra: str = "") -> dict[str, torch.Tensor]:
+    """Load a file's tensors that belong to the `wanted` parameters, plus the entry named `extra`.
 
-    The whole file is read only if there are any: each of many servers needs a few of all files.
+    The whole file is read for verification only if it has a wanted tensor: with many servers, each needs few files.
     """
-    with of.local(name, partly=True) as path, _opened(of, name, path) as file:
+    with restored.local(name, partly=True) as path, _opened(restored, name, path) as file:
         names = set(file.keys())
         keys = [key for key in names if _parameter(key) in wanted]
         if keys:
-            of.demand_known(name, path)
-        return {key: file.get_tensor(key) for key in (*keys, *names & {beside})}
+            restored.demand_known(name, path)
+        return {key: file.get_tensor(key) for key in (*keys, *names & {extra})}
 
 
 def _parameter(key: str) -> int:
-    """Whose tensor it is; -1 of one that is not trained."""
+    """Return the parameter index in a tensor's key, or -1 for an untrained tensor."""
     index, colon, _ = key.partition(":")
     return int(index) if colon and index.isdigit() else -1
 
 
 @contextmanager
-def _opened(of: Restored, name: str, path: Path) -> Iterator[Any]:
+def _opened(restored: Restored, name: str, path: Path) -> Iterator[Any]:
     try:
         file = safe_open(path, framework="pt")
-    except Exception as error:  # safetensors has an exception of its own for each kind of damage
-        raise CheckpointDamaged(f"{of.inside(name)}: {error}") from error
+    except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.
+        raise CheckpointDamaged(f"{restored.inside(name)}: {error}") from error
     with file:
         yield file

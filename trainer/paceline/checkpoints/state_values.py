@@ -1,9 +1,10 @@
-"""A state_dict's values as bytes and back: numbers, texts, tensors, arrays, and lists, tuples and dicts of these.
+"""Serialize state dict values: numbers, strings, tensors, NumPy arrays, and lists, tuples and dicts of these.
 
-So are a Counter, an OrderedDict, a deque, and a defaultdict of what Python has; other kinds of dicts become plain ones.
+Counter, OrderedDict, deque, and a defaultdict with a built-in factory keep their types. Other mappings become plain
+dicts.
 
-The bytes are a safetensors file: the tensors, and under one name a JSON text that says where each stands. Nothing is
-ever unpickled.
+The format is a safetensors file with the tensors and one JSON entry that describes the structure. Nothing is ever
+unpickled.
 """
 
 import json
@@ -17,44 +18,46 @@ from safetensors.torch import load, save
 
 from paceline_core.errors import CheckpointDamaged
 
-SHAPE = "value"  # the name of the JSON
+SHAPE = "value"  # The name of the JSON entry.
 PLAIN = (type(None), bool, int, str)
 DEEPEST = 100
 DICTS: Mapping[type, str] = {Counter: "counter", OrderedDict: "ordered"}
-DEFAULTS: Sequence[Callable[[], Any] | None] = (None, int, float, str, bool, list, dict)  # in this order for ever
+# Checkpoints store indices into this sequence, so never reorder it.
+DEFAULTS: Sequence[Callable[[], Any] | None] = (None, int, float, str, bool, list, dict)
 
 
 def encode(value: Any) -> bytes:
-    """The value as bytes. Raises TypeError for one that is none of these, and names where it stands."""
+    """Serialize a value. Raises TypeError, with the path of the item, for an unsupported type."""
     tensors = Tensors()
     text = json.dumps(_written(value, tensors, "", 0), allow_nan=False).encode()
     return save(tensors | {SHAPE: torch.frombuffer(bytearray(text), dtype=torch.uint8)})
 
 
 def decode(data: bytes) -> Any:
-    """The value that `encode` was given; tensors are on the CPU. Raises CheckpointDamaged."""
+    """Deserialize the result of `encode`, with tensors on the CPU. Raises CheckpointDamaged."""
     try:
         tensors = load(data)
         shape = json.loads(bytes(tensors.pop(SHAPE).tolist()))
         return _read(shape, tensors)
-    except Exception as error:  # safetensors has an exception of its own for each kind of damage
+    except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.
         raise CheckpointDamaged(f"not a saved state: {error}") from error
 
 
 class Tensors(dict[str, torch.Tensor]):
-    """Those in a value, by names that they are given."""
+    """The tensors in a value, keyed by generated names."""
 
     def __init__(self) -> None:
         super().__init__()
         self._memory = set[int]()
 
     def keep(self, tensor: torch.Tensor) -> str:
-        """Give its name. It is copied only where it shares its memory: it may be all of a model."""
-        name, whole = str(len(self)), tensor.contiguous()
-        memory = whole.untyped_storage()
-        is_shared = memory.nbytes() != whole.nbytes or memory.data_ptr() in self._memory
+        """Add a tensor and return its name. It may be as large as a model, so clone it only if it shares storage."""
+        name = str(len(self))
+        contiguous = tensor.contiguous()
+        memory = contiguous.untyped_storage()
+        is_shared = memory.nbytes() != contiguous.nbytes or memory.data_ptr() in self._memory
         self._memory.add(memory.data_ptr())
-        self[name] = whole.clone() if is_shared else whole
+        self[name] = contiguous.clone() if is_shared else contiguous
         return name
 
 
@@ -68,8 +71,10 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
     if isinstance(value, torch.Tensor):
         return {"tensor": tensors.keep(value.detach().cpu())}
     if isinstance(value, Mapping):
-        pairs = [[_written(k, tensors, path, depth + 1), _written(v, tensors, f"{path}[{k!r}]", depth + 1)]
-                 for k, v in value.items()]  # fmt: skip
+        pairs = [
+            [_written(k, tensors, path, depth + 1), _written(v, tensors, f"{path}[{k!r}]", depth + 1)]
+            for k, v in value.items()
+        ]
         if isinstance(value, defaultdict) and value.default_factory in DEFAULTS:
             return {"default": [DEFAULTS.index(value.default_factory), pairs]}
         return {DICTS.get(type(value), "dict"): pairs}
@@ -81,8 +86,10 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
     if type(value).__module__ == "numpy":
         array = torch.from_numpy(value.reshape(value.shape or 1))
         return {"array" if value.shape else "number": tensors.keep(array)}
-    raise TypeError(f"{path or 'it'}: a {type(value).__qualname__} cannot be saved: give numbers, texts, tensors, and "
-                    "lists, tuples and dicts of these")  # fmt: skip
+    raise TypeError(
+        f"{path or 'it'}: a {type(value).__qualname__} cannot be saved: give numbers, texts, tensors, and "
+        "lists, tuples and dicts of these"
+    )
 
 
 def _array(tensor: torch.Tensor) -> Any:
@@ -92,22 +99,22 @@ def _array(tensor: torch.Tensor) -> Any:
 def _read(shape: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
     if not isinstance(shape, dict):
         return shape
-    ((kind, held),) = shape.items()
+    ((kind, payload),) = shape.items()
     readers: dict[str, Callable[[], Any]] = {
-        "float": lambda: float(held),
-        "tensor": lambda: tensors[held],
-        "array": lambda: _array(tensors[held]),
-        "number": lambda: _array(tensors[held]).item(),
-        "list": lambda: [_read(v, tensors) for v in held],
-        "tuple": lambda: tuple(_read(v, tensors) for v in held),
-        "dict": lambda: dict(_pairs(held, tensors)),
-        "counter": lambda: Counter(dict(_pairs(held, tensors))),
-        "ordered": lambda: OrderedDict(_pairs(held, tensors)),
-        "default": lambda: defaultdict(DEFAULTS[held[0]], _pairs(held[1], tensors)),
-        "deque": lambda: deque(_read(held[1], tensors), held[0]),
+        "float": lambda: float(payload),
+        "tensor": lambda: tensors[payload],
+        "array": lambda: _array(tensors[payload]),
+        "number": lambda: _array(tensors[payload]).item(),
+        "list": lambda: [_read(v, tensors) for v in payload],
+        "tuple": lambda: tuple(_read(v, tensors) for v in payload),
+        "dict": lambda: dict(_pairs(payload, tensors)),
+        "counter": lambda: Counter(dict(_pairs(payload, tensors))),
+        "ordered": lambda: OrderedDict(_pairs(payload, tensors)),
+        "default": lambda: defaultdict(DEFAULTS[payload[0]], _pairs(payload[1], tensors)),
+        "deque": lambda: deque(_read(payload[1], tensors), payload[0]),
     }
     return readers[kind]()
 
 
-def _pairs(held: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[tuple[Any, Any]]:
-    return ((_read(key, tensors), _read(value, tensors)) for key, value in held)
+def _pairs(payload: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[tuple[Any, Any]]:
+    return ((_read(key, tensors), _read(value, tensors)) for key, value in payload)

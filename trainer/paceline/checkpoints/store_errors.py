@@ -1,15 +1,16 @@
-"""What went wrong in an object store, in words: the library's errors are long, and its kinds do not tell what to do."""
+"""Explain object store errors. The library's messages are long, and its exception types do not suggest a fix."""
 
 import re
 
-# where the library asks for credentials when the environment has none
+# The library requests these metadata paths when the environment has no credentials.
 LOOKED_FOR_CREDENTIALS = ("latest/api/token", "security-credentials", "computeMetadata", "metadata/identity")
 STATUS = re.compile(r"status code: (\d{3})")
 CODE = re.compile(r"<Code>([\w.]{1,100})</Code>")
 SYSTEM = re.compile(r'message: "([^"]{1,200})"')
-NO_OBJECT = (None, "NoSuchKey", "BlobNotFound")  # of a 404 that is about one object
+# The codes of a 404 for a missing object, as opposed to a missing bucket.
+NO_OBJECT = (None, "NoSuchKey", "BlobNotFound")
 EXPIRED = ("ExpiredToken", "ExpiredTokenException", "TokenRefreshRequired")
-RETRIED = (408, 429)  # of the answers that blame the request
+RETRIED = (408, 429)  # The client errors that are worth retrying.
 ENVIRONMENT = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
@@ -18,10 +19,11 @@ ENVIRONMENT = {
 
 
 def refused(error: Exception, scheme: str) -> str | None:
-    """Why the store refuses, and what to do; None when another try may go well."""
+    """Return the cause of a permanent error and its fix, or None if a retry may succeed."""
     text = str(error)
-    status, code = _status(text), _code(text)
-    if any(place in text for place in LOOKED_FOR_CREDENTIALS):
+    status = _status(text)
+    code = _code(text)
+    if any(path in text for path in LOOKED_FOR_CREDENTIALS):
         return f"there are no credentials: set {ENVIRONMENT[scheme]}, or give the pod a service account that has them"
     if code in EXPIRED:
         return (
@@ -46,9 +48,11 @@ def refused(error: Exception, scheme: str) -> str | None:
 
 
 def failed(error: Exception) -> str:
-    """Why there was no answer to go on with."""
+    """Describe a transient error, as a phrase that follows "the store"."""
     text = str(error)
-    status, code, system = _status(text), _code(text), SYSTEM.search(text)
+    status = _status(text)
+    code = _code(text)
+    system = SYSTEM.search(text)
     if status is not None:
         return f"answers {_said(status, code)}"
     if "TimedOut" in text or "kind: Timeout" in text:
@@ -61,10 +65,10 @@ def _said(status: int, code: str | None) -> str:
 
 
 def _status(text: str) -> int | None:
-    found = STATUS.search(text)
-    return int(found[1]) if found else None
+    match = STATUS.search(text)
+    return int(match[1]) if match else None
 
 
 def _code(text: str) -> str | None:
-    found = CODE.search(text)
-    return found[1] if found else None
+    match = CODE.search(text)
+    return match[1] if match else None

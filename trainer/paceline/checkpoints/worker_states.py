@@ -1,88 +1,92 @@
-"""Workers' states as they are saved, and what is made of them where others go on than there were."""
+"""Saved worker states, and their conversion for resuming with a different number of workers."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from paceline.checkpoints import state_values
 
-REACHED, MOST_STEPS = "reached", "most_steps"  # the second: of one optimizer, with one batch
-PLACES = "places"  # of each data set where each worker was, of those that did not wait for each other
-ENDED = "ended"  # where data sets are that are gone, as runs
-LEARNER = "learner"  # how many processes made the same steps
+REACHED = "reached"  # Per optimizer, the step up to which the worker must replay.
+MOST_STEPS = "most_steps"  # The most steps that one optimizer made with one batch.
+PLACES = "places"  # Per dataset, the data position of each worker, if the workers did not wait for each other.
+ENDED = "ended"  # The final positions of discarded datasets, run-length encoded.
+LEARNER = "learner"  # The number of processes per learner, which all make the same steps.
 BEGUN: Mapping[str, Any] = {"epoch": 0, "given": 0}
-# Where data sets are that are gone: most ended alike, so numbers with one place are kept as runs. A script may make one
-# in each of a hundred thousand rounds, as one that learns from what its model has just done.
+# A script that trains on its model's own output may create a dataset in each of 100,000 rounds. Most discarded datasets
+# end at the same position, so the numbers of those that share a position are stored as runs.
 Place = Mapping[str, Any]
-Run = list[Any]  # the first number, the last, how far each is from the one before (0: there is one), and their place
-RECENT = 16  # runs that another data set may belong to
+Run = list[Any]  # [first number, last number, stride (0 for a single dataset), position]
+RECENT = 16  # A dataset can extend only this many of the latest runs.
 
 
 def add_ended(runs: list[Run], number: int, place: Place) -> None:
-    """Another data set, whose number is higher than those before."""
-    for run in reversed(runs[-RECENT:]):  # a script may make several in each round
-        _, last, apart, its = run
-        if last < number == last + (apart or number - last) and its == place:
+    """Add a discarded dataset to the runs. Its number must be higher than all earlier ones."""
+    for run in reversed(runs[-RECENT:]):  # A script may create several datasets per round.
+        _, last, stride, position = run
+        if last < number == last + (stride or number - last) and position == place:
             run[1:3] = number, number - last
             return
     runs.append([number, number, 0, place])
 
 
 def ended_places(runs: list[Run]) -> Iterator[tuple[int, Place]]:
-    """Each number with its place, which many share."""
-    for first, last, apart, place in runs:
-        for number in range(first, last + 1, apart or 1):
-            yield number, place
+    """Yield each dataset's number and position. Datasets in one run share the position object."""
+    for first, last, stride, position in runs:
+        for number in range(first, last + 1, stride or 1):
+            yield number, position
 
 
 def repeats(state: bytes) -> bool:
-    """Whether it is known that steps after this state can be repeated: they were before, or were to be."""
+    """Return True if the steps after this state are known to be replayable, because it was prepared for a replay."""
     return REACHED in state_values.decode(state)
 
 
 def learner(states: Iterable[bytes]) -> int | None:
-    """How many processes made the same steps, as the first of them says that has a state; None where none has."""
-    told = next(filter(None, states), None)
-    return int(state_values.decode(told).get(LEARNER, 1)) if told else None
+    """Return the number of processes per learner from the first non-empty state, or None if all are empty."""
+    state = next(filter(None, states), None)
+    return int(state_values.decode(state).get(LEARNER, 1)) if state else None
 
 
 def common(states: Sequence[bytes]) -> bytes:
-    """What each goes on from of another number of workers than these, which did not wait for each other.
+    """Merge the states of workers that did not wait for each other, to resume with a different number of workers.
 
-    The state of the one that was furthest behind, and where all were in the data. One without a state had nothing left.
+    The result is the state of the worker that was furthest behind, plus every worker's data position. A worker with an
+    empty state had no data left.
     """
-    held = [state_values.decode(state) if state else None for state in states]
-    told = [it for it in held if it is not None]
-    if not told:
+    decoded = [state_values.decode(state) if state else None for state in states]
+    present = [state for state in decoded if state is not None]
+    if not present:
         return b""
-    _tell_ended(told)
-    data = {number: {**place, "looks": {}} for it in told for number, place in it["data"].items()}
+    _tell_ended(present)
+    data = {number: {**position, "looks": {}} for state in present for number, position in state["data"].items()}
 
     def progress(state: Mapping[str, Any]) -> list[tuple[int, int]]:
-        places = [state["data"].get(number, BEGUN) for number in sorted(data)]
-        return [(place["epoch"] + (place["given"] is None), place["given"] or 0) for place in places]
+        positions = [state["data"].get(number, BEGUN) for number in sorted(data)]
+        return [(position["epoch"] + (position["given"] is None), position["given"] or 0) for position in positions]
 
-    behind = min(told, key=lambda it: (progress(it), sum(it["numbers"])))
-    places = {number: _places(held, number) for number in data}
-    return state_values.encode({**behind, "data": data | behind["data"], PLACES: places})
+    behind = min(present, key=lambda state: (progress(state), sum(state["numbers"])))
+    positions = {number: _places(decoded, number) for number in data}
+    return state_values.encode({**behind, "data": data | behind["data"], PLACES: positions})
 
 
-def _tell_ended(held: Sequence[dict[str, Any]]) -> None:
-    """Have each tell of those data sets too that are gone there, and not on all."""
-    ended = [dict(ended_places(it.get(ENDED, []))) for it in held]
+def _tell_ended(states: Sequence[dict[str, Any]]) -> None:
+    """Copy each state's discarded datasets into its `data`, except those that every worker has discarded."""
+    ended = [dict(ended_places(state.get(ENDED, []))) for state in states]
     everywhere = set.intersection(*map(set, ended))
-    for it, places in zip(held, ended, strict=True):
-        it["data"] = {number: place for number, place in places.items() if number not in everywhere} | it["data"]
+    for state, positions in zip(states, ended, strict=True):
+        state["data"] = {
+            number: position for number, position in positions.items() if number not in everywhere
+        } | state["data"]
 
 
-def _places(held: Sequence[Any], number: int) -> list[tuple[int, int | None]]:
-    """Of each worker its epoch of a data set, and how many batches it was given in it (None: all)."""
-    last = max(it["data"][number]["epoch"] for it in held if it is not None and number in it["data"])
-    places: list[Mapping[str, Any]] = [
-        {"epoch": last, "given": None} if it is None else it["data"].get(number, BEGUN) for it in held
+def _places(states: Sequence[Any], number: int) -> list[tuple[int, int | None]]:
+    """Return each worker's epoch in a dataset, and the batches that it received in that epoch (None for all)."""
+    last = max(state["data"][number]["epoch"] for state in states if state is not None and number in state["data"])
+    positions: list[Mapping[str, Any]] = [
+        {"epoch": last, "given": None} if state is None else state["data"].get(number, BEGUN) for state in states
     ]
-    return [(place["epoch"], place["given"]) for place in places]
+    return [(position["epoch"], position["given"]) for position in positions]
 
 
 def with_reached(state: bytes, steps: Sequence[int]) -> bytes:
-    """The place of a lost worker as its state: of each optimizer the last step that counted, up to which it repeats."""
+    """Turn a lost worker's snapshot into a state that replays up to `steps`, each optimizer's last applied step."""
     return state_values.encode({**state_values.decode(state), REACHED: list(steps)})
