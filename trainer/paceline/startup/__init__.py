@@ -1,4 +1,4 @@
-"""How a worker's Python finds the sitecustomize.py in this folder, which runs before the script."""
+"""Make a worker's Python load this folder's sitecustomize.py, which runs before the script."""
 
 import os
 from collections.abc import Mapping
@@ -7,9 +7,9 @@ from pathlib import Path
 from paceline_core.launch import PREFIX
 
 
-def environment(given: Mapping[str, str]) -> dict[str, str]:
-    """The environment with this folder on PYTHONPATH, for a worker; of another process, as it is."""
-    if given.get(PREFIX + "ROLE") != "worker":
-        return dict(given)
-    paths = [str(Path(__file__).parent), *filter(None, [given.get("PYTHONPATH")])]
-    return {**given, "PYTHONPATH": os.pathsep.join(paths)}
+def environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment, with this folder prepended to PYTHONPATH if it is a worker's."""
+    if variables.get(PREFIX + "ROLE") != "worker":
+        return dict(variables)
+    paths = [str(Path(__file__).parent), *filter(None, [variables.get("PYTHONPATH")])]
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}

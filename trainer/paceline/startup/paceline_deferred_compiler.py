@@ -1,10 +1,10 @@
-"""Leaves torch's compiler unloaded until a process uses it: 150 MiB, and 1 to 2 s of a core (docs/decisions/0005).
+"""Defer loading torch's compiler until it is used, which saves 150 MiB and 1 to 2 s of CPU (docs/decisions/0005).
 
-torch imports torch._dynamo when the first optimizer is made, and in torch.manual_seed, only to mark functions as not to
-be compiled. Here the module is there without its contents, which the first brings in who asks it for more than such
-marks: torch.compile, DistributedDataParallel, an import of one of its parts.
+torch imports torch._dynamo when the first optimizer is created and in torch.manual_seed, only to mark functions as not
+to be compiled. This module installs an empty placeholder instead. The real contents are loaded on the first use that
+needs more than such marks: torch.compile, DistributedDataParallel, or the import of a submodule.
 
-It stands outside of the package, so that a script that does not use Paceline need not import that.
+It is a top-level module, so that a script that does not use Paceline does not import the package.
 """
 
 import sys
@@ -18,11 +18,11 @@ from types import ModuleType
 from typing import Any
 
 COMPILER = "torch._dynamo"
-MARK = "__dynamo_disable"  # where torch keeps what it was given for a function of its own
+MARK = "__dynamo_disable"  # The attribute in which torch caches the compile-disabled version of its own function.
 
 
 def defer() -> None:
-    """To be called once torch is imported. Nothing happens where its compiler is loaded already."""
+    """Install the placeholder, unless the compiler is already loaded. Call this after torch is imported."""
     torch: Any = sys.modules["torch"]
     spec = None if COMPILER in sys.modules else PathFinder.find_spec(COMPILER, torch.__path__)
     if spec is not None:
@@ -33,36 +33,36 @@ def defer() -> None:
 
 
 class _Loading(ModuleType):
-    """What torch's own functions ask for while nothing is compiled. The module's contents come before it."""
+    """The module while it loads, with stubs for what torch calls in eager mode. Loaded attributes override them."""
 
     def disable(self, function: Any = None, recursive: bool = True, *, wrapping: bool = True, **more: Any) -> Any:
-        """Torch's functions, which it does not have wrapped, are marked once this is loaded."""
+        """Queue torch's own functions (`wrapping=False`) to be marked after loading. Other calls load the compiler."""
         if wrapping or function is None:
             return _load().disable(function, recursive, wrapping=wrapping, **more)
         _to_mark.append((function, recursive))
         return function
 
     def graph_break(self, *_: object, **__: object) -> None:
-        """There is no graph."""
+        """Do nothing, because no graph is being traced."""
 
     def __getattr__(self, name: str) -> Any:
         if _loads_it != [threading.get_ident()]:
-            import_module(COMPILER)  # waits for who does
-        return ModuleType.__getattribute__(self, name)  # its class is another by now
+            import_module(COMPILER)  # This waits for the thread that is loading it.
+        return ModuleType.__getattribute__(self, name)  # The class of `self` may have changed by now.
 
 
 class _TraceRules:
-    """torch.distributed.init_process_group clears their cache."""
+    """A stub of `trace_rules`, whose cache torch.distributed.init_process_group clears."""
 
     def clear_lru_cache(self) -> None:
-        """There is none yet."""
+        """Do nothing, because there is no cache yet."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(_load().trace_rules, name)
 
 
 class _Deferred(_Loading):
-    """The module before it is loaded, which happens in place: whoever holds it has the loaded one then."""
+    """The placeholder module. It is loaded in place, so existing references see the real contents afterwards."""
 
     trace_rules = _TraceRules()
 
@@ -71,7 +71,7 @@ class _Deferred(_Loading):
 
 
 class _ContentsFinder(MetaPathFinder):
-    """Loads the contents into the module that is there, and before the first of its parts."""
+    """A finder that loads the compiler into the placeholder, and does so before any submodule is imported."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
@@ -93,7 +93,7 @@ class _ContentsFinder(MetaPathFinder):
 
 
 class _Loaded(Loader):
-    """Gives a part that came with the whole, as it is."""
+    """A loader that returns, unchanged, a submodule that was already imported along with the compiler."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = sys.modules[spec.name]
@@ -105,12 +105,12 @@ class _Loaded(Loader):
 
 
 _lock = threading.Lock()
-_loads_it: list[int] = []  # the thread
+_loads_it: list[int] = []  # The ID of the loading thread.
 _to_mark: list[tuple[Callable[..., Any], bool]] = []
 
 
 def _load() -> Any:
-    """Import it; who comes meanwhile waits as for any import."""
+    """Import the compiler and apply the queued marks. Other threads wait, as they do for any import."""
     with _lock:
         if isinstance(sys.modules.get(COMPILER), _Deferred):
             sys.modules.pop(COMPILER).__class__ = _Loading

@@ -1,10 +1,10 @@
-"""Runs when Python starts in a worker, before the script. It imports nothing of Paceline before the script uses that.
+"""Hooks that run in a worker's Python before the script. They import Paceline only when the script needs it.
 
-While torch is imported the garbage collector rests, and what came with it is not looked through again, also not when
-Python ends: a process that only imports it lasts 1.2 s instead of 1.8 s (medians of 3, 2 CPUs). Its compiler is loaded
-by a script that uses it.
+The garbage collector is paused while torch is imported, and the imported objects are frozen, so they are never scanned
+again, even at exit. A process that only imports torch takes 1.2 s instead of 1.8 s (medians of 3, 2 CPUs). torch's
+compiler is loaded only if the script uses it.
 
-In a ring it lets a plain DDP script run as it is: torch's env:// rendezvous goes through the coordinator's
+In a ring, the hooks let a plain DDP script run unchanged: torch's env:// rendezvous uses the coordinator's
 authenticated store instead of an open port, and the steps of a DistributedDataParallel are measured.
 """
 
@@ -19,40 +19,41 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-import paceline_deferred_compiler  # type: ignore[import-not-found]  # beside this file
+import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
 
 Run = Callable[[ModuleType], None]
-TORCH, DDP = "torch", "torch.nn.parallel.distributed"  # the second with the first, after the module of rendezvous
+TORCH = "torch"
+DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
 
 
 class _Finder(MetaPathFinder):
-    """Finds modules as the others do, and runs each in a way of its own."""
+    """A finder that locates the given modules normally and wraps the execution of each in its own hook."""
 
     def __init__(self, ways: dict[str, Callable[[Run], Run]]) -> None:
         self._ways = ways
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        way = self._ways.pop(name, None)
-        if way is None:
+        hook = self._ways.pop(name, None)
+        if hook is None:
             return None
         if not self._ways:
             sys.meta_path.remove(self)
         spec = PathFinder.find_spec(name, path, target)
         if spec is not None and spec.loader is not None:
-            spec.loader.exec_module = way(spec.loader.exec_module)  # type: ignore[method-assign,assignment]
+            spec.loader.exec_module = hook(spec.loader.exec_module)  # type: ignore[method-assign,assignment]
         return spec
 
 
 def _without_collecting(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
-        collects = gc.isenabled()
+        was_enabled = gc.isenabled()
         gc.disable()
         try:
             run(module)
             paceline_deferred_compiler.defer()
             gc.freeze()
         finally:
-            if collects:
+            if was_enabled:
                 gc.enable()
 
     return exec_module
@@ -62,7 +63,7 @@ def _with_our_rendezvous(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         run(module)
         _measure(module.DistributedDataParallel)
-        # the package's attribute of this name is a function
+        # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
         sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers["env"] = _rendezvous
 
     return exec_module
@@ -73,24 +74,24 @@ def _rendezvous(url: str, timeout: Any = None, **_: Any) -> Iterator[tuple[Any, 
     from paceline.worker.all_reduce import ddp_script
 
     yield ddp_script.rendezvous()
-    raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # as torch's own
+    raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
 
 
-def _measure(kind: Any) -> None:
-    made = kind.__init__
+def _measure(ddp_class: Any) -> None:
+    original_init = ddp_class.__init__
 
-    @wraps(made)
-    def init(self: Any, *arguments: Any, **named: Any) -> None:
-        made(self, *arguments, **named)
+    @wraps(original_init)
+    def init(self: Any, *arguments: Any, **keywords: Any) -> None:
+        original_init(self, *arguments, **keywords)
         from paceline.worker.all_reduce import ddp_script
 
         ddp_script.measure(self)
 
-    kind.__init__ = init
+    ddp_class.__init__ = init
 
 
 def _run_the_hidden_one() -> None:
-    """The sitecustomize that would have been imported if ours did not stand before it."""
+    """Run the sitecustomize that this one shadows on the path, if there is one."""
     here = os.path.dirname(os.path.abspath(__file__))
     spec = PathFinder.find_spec("sitecustomize", [p for p in sys.path if os.path.abspath(p or os.curdir) != here])
     if spec is not None and spec.loader is not None:
@@ -99,7 +100,7 @@ def _run_the_hidden_one() -> None:
 
 if os.environ.get("PACELINE_ROLE") == "worker":
     ways: dict[str, Callable[[Run], Run]] = {TORCH: _without_collecting}
-    if "MASTER_ADDR" in os.environ and "TORCHELASTIC_RUN_ID" not in os.environ:  # torchrun has its own
+    if "MASTER_ADDR" in os.environ and "TORCHELASTIC_RUN_ID" not in os.environ:  # torchrun has its own rendezvous.
         ways[DDP] = _with_our_rendezvous
     sys.meta_path.insert(0, _Finder(ways))
 _run_the_hidden_one()
