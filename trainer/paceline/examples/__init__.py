@@ -1,1 +1,1 @@
-"""Examples: ordinary PyTorch scripts on real data that needs no download. Each also runs alone, with `python -m`."""
+"""Ordinary PyTorch scripts that train on real data that needs no download. Each also runs alone with `python -m`."""

@@ -1,4 +1,4 @@
-"""Handwritten digits: a small convolutional network on the 1,797 images that come with scikit-learn."""
+"""Train a small convolutional network on the 1,797 handwritten digits that come with scikit-learn."""
 
 import argparse
 
@@ -14,7 +14,7 @@ TEST_IMAGES = 360
 
 
 def data() -> tuple[TensorDataset, TensorDataset]:
-    """Images [n, 1, 8, 8] from 0 to 1 and their digits [n]: training and test set, always divided alike."""
+    """Return a fixed training and test split of images [n, 1, 8, 8], scaled from 0 to 1, and their labels [n]."""
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     labels = torch.tensor(digits.target)
@@ -24,26 +24,34 @@ def data() -> tuple[TensorDataset, TensorDataset]:
 
 
 def network() -> nn.Module:
-    """Two convolutions with BatchNorm, and a linear layer for the ten digits."""
+    """Build two convolutions with BatchNorm, followed by a classifier for the ten digits."""
     return nn.Sequential(
-        nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU(),
-        nn.Conv2d(16, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Flatten(), nn.Linear(32 * 4 * 4, 64), nn.ReLU(), nn.Linear(64, 10),
-    )  # fmt: skip
+        nn.Conv2d(1, 16, 3, padding=1),
+        nn.BatchNorm2d(16),
+        nn.ReLU(),
+        nn.Conv2d(16, 32, 3, padding=1),
+        nn.BatchNorm2d(32),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Flatten(),
+        nn.Linear(32 * 4 * 4, 64),
+        nn.ReLU(),
+        nn.Linear(64, 10),
+    )
 
 
 def accuracy(model: nn.Module, test: TensorDataset) -> float:
-    """The share of test images that the model reads correctly."""
+    """Return the fraction of test images that the model classifies correctly."""
     images, labels = test.tensors
     model.eval()
     with torch.no_grad():
-        right: float = (model(images).argmax(1) == labels).float().mean().item()
+        fraction: float = (model(images).argmax(1) == labels).float().mean().item()
     model.train()
-    return right
+    return fraction
 
 
 def main() -> None:
-    """Train, and test at the end."""
+    """Train the model, then evaluate it on worker 0."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--epochs", type=int, default=15)
     parser.add_argument("--batch-size", type=int, default=16, help="images in each worker's step")
@@ -62,7 +70,7 @@ def main() -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(0.05, 1 - step / steps))
     paceline.state(schedule=schedule)
 
-    loss = torch.tensor(torch.nan)  # of a training that goes on from a checkpoint: the epochs before pass at once
+    loss = torch.tensor(torch.nan)  # After a resume, completed epochs yield no batches but still print the loss.
     for epoch in range(options.epochs):
         for images, labels in batches:
             optimizer.zero_grad()
@@ -75,9 +83,9 @@ def main() -> None:
             print(f"epoch {epoch + 1}: loss {loss.item():.4f}")
 
     if paceline.rank() == 0:
-        right = accuracy(model, test)
-        paceline.report(accuracy=right)
-        print(f"test accuracy {right:.1%}")
+        test_accuracy = accuracy(model, test)
+        paceline.report(accuracy=test_accuracy)
+        print(f"test accuracy {test_accuracy:.1%}")
         if options.save:
             save(model, options.save)
 

@@ -1,4 +1,4 @@
-"""A pretrained language model goes on learning, from text files: the modules of Python's standard library, or yours."""
+"""Fine-tune a pretrained language model on text files: the modules of Python's standard library, or your own."""
 
 import argparse
 import os
@@ -10,12 +10,12 @@ from torch.utils.data import DataLoader
 
 import paceline
 
-TEST_WINDOWS = 32  # at the end of the text
-FIRST_WORDS = "def main("  # of what the model writes at the end
+TEST_WINDOWS = 32  # Held out from the end of the text.
+FIRST_WORDS = "def main("  # The prompt for the sample that is generated after training.
 
 
 def arguments() -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "--model", default="distilbert/distilgpt2", help="a causal model of huggingface.co, or a folder"
@@ -35,17 +35,17 @@ def arguments() -> argparse.Namespace:
 
 
 def pretrained(name: str) -> tuple[Any, Any]:
-    """A model and its tokenizer."""
+    """Load a pretrained model and its tokenizer."""
     try:
         from transformers import AutoModelForCausalLM, AutoTokenizer
     except ImportError:
         raise SystemExit("this example needs the library transformers: pip install transformers") from None
-    # without dtype it would be as its file has it, and AdamW does not train in half precision
+    # Without `dtype`, the model keeps its file's precision, and AdamW does not train well in half precision.
     return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32), AutoTokenizer.from_pretrained(name)
 
 
 def windows(tokenizer: Any, options: argparse.Namespace) -> torch.Tensor:
-    """The text as tokens [n, length]."""
+    """Tokenize the text into windows of shape [n, length]."""
     files = sorted(options.text.glob(options.files))
     text = "\n".join(file.read_text(encoding="utf-8", errors="replace") for file in files)[: options.characters]
     tokens = torch.tensor(tokenizer.encode(text, verbose=False))
@@ -56,7 +56,7 @@ def windows(tokenizer: Any, options: argparse.Namespace) -> torch.Tensor:
 
 
 def mean_loss(model: Any, tokens: torch.Tensor) -> float:
-    """Of each token."""
+    """Return the mean loss per token."""
     model.eval()
     with torch.no_grad():
         loss: float = model(input_ids=tokens, labels=tokens).loss.item()
@@ -65,20 +65,20 @@ def mean_loss(model: Any, tokens: torch.Tensor) -> float:
 
 
 def finish(model: Any, tokenizer: Any, test: torch.Tensor, folder: str | None) -> None:
-    """Test the model, let it write a little, and save it."""
+    """Evaluate the model, generate a short sample, and save the model if `folder` is set."""
     after = mean_loss(model, test)
     paceline.report(test_loss=after)
     print(f"after: loss {after:.3f}")
-    words = tokenizer(FIRST_WORDS, return_tensors="pt")
-    written = model.eval().generate(**words, max_new_tokens=24, pad_token_id=tokenizer.eos_token_id)
-    print(tokenizer.decode(written[0]).strip())
+    prompt = tokenizer(FIRST_WORDS, return_tensors="pt")
+    generated = model.eval().generate(**prompt, max_new_tokens=24, pad_token_id=tokenizer.eos_token_id)
+    print(tokenizer.decode(generated[0]).strip())
     if folder:
         model.save_pretrained(folder)
         tokenizer.save_pretrained(folder)
 
 
 def main() -> None:
-    """Train; worker 0 tests before and after."""
+    """Train the model. Worker 0 evaluates it before and after."""
     options = arguments()
     torch.manual_seed(0)
     model, tokenizer = pretrained(options.model)
@@ -88,7 +88,8 @@ def main() -> None:
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(options.train in name)
 
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]  # what is sent in each step
+    # Only these are sent in each step.
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer: torch.optim.Optimizer = torch.optim.AdamW(trained, lr=options.lr)
     batches = paceline.shard(DataLoader(train, batch_size=options.batch_size, shuffle=True, drop_last=True))
     steps = options.epochs * len(batches)
@@ -99,7 +100,7 @@ def main() -> None:
 
     if paceline.rank() == 0:
         print(f"before: loss {mean_loss(model, test):.3f}")
-    model.train()  # with dropout: from_pretrained() gives it without
+    model.train()  # Enable dropout: from_pretrained() returns the model in eval mode.
     for _ in paceline.epochs(batches, options.epochs):
         for window in batches:
             optimizer.zero_grad()

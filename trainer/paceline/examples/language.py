@@ -1,4 +1,4 @@
-"""A language model, byte by byte, on the text of Python's own standard library."""
+"""Train a byte-level language model on the source of Python's standard library."""
 
 import argparse
 import math
@@ -12,12 +12,15 @@ from torch.utils.data import DataLoader, Dataset
 import paceline
 from paceline.examples.saving import save
 
-CONTEXT = 64  # bytes that the model sees
-WIDTH, HEADS, LAYERS = 512, 8, 4  # about 12.7 million parameters, 51 MB
+CONTEXT = 64  # Context length, in bytes.
+# The model has about 12.7 million parameters (51 MB).
+WIDTH = 512
+HEADS = 8
+LAYERS = 4
 
 
 class Text(Dataset[torch.Tensor]):
-    """Windows of CONTEXT + 1 bytes from the standard library's modules, in the order of their names."""
+    """A dataset of windows of CONTEXT + 1 bytes from the standard library's modules, sorted by name."""
 
     def __init__(self, limit: int) -> None:
         files = sorted(Path(os.__file__).parent.glob("*.py"))
@@ -32,7 +35,7 @@ class Text(Dataset[torch.Tensor]):
 
 
 class Transformer(nn.Module):
-    """A small decoder-only transformer; the embedding is also the output layer."""
+    """A small decoder-only transformer with tied embedding and output weights."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +50,7 @@ class Transformer(nn.Module):
         self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(CONTEXT), persistent=False)
 
     def forward(self, text: torch.Tensor) -> torch.Tensor:
-        """Bytes [batch, time] to logits [batch, time, 256]."""
+        """Map bytes [batch, time] to logits [batch, time, 256]."""
         hidden = self.embedding(text) + self.positions[: text.shape[1]]
         hidden = self.layers(hidden, mask=self.mask[: text.shape[1], : text.shape[1]], is_causal=True)
         logits: torch.Tensor = self.output(hidden)
@@ -55,7 +58,7 @@ class Transformer(nn.Module):
 
 
 def groups(model: nn.Module) -> list[dict[str, object]]:
-    """Weight decay for matrices, none for biases and norms."""
+    """Return parameter groups that apply weight decay to matrices, but not to biases and norms."""
     parameters = list(model.parameters())
     return [
         {"params": [p for p in parameters if p.dim() > 1], "weight_decay": 0.1},
@@ -64,7 +67,7 @@ def groups(model: nn.Module) -> list[dict[str, object]]:
 
 
 def arguments() -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--batch-size", type=int, default=4, help="windows in each worker's step")
@@ -75,7 +78,7 @@ def arguments() -> argparse.Namespace:
 
 
 def main() -> None:
-    """Train, printing the loss in bits for each byte."""
+    """Train the model and print the loss in bits per byte."""
     options = arguments()
     torch.manual_seed(0)
     model: nn.Module = Transformer()
@@ -91,7 +94,8 @@ def main() -> None:
         return factor
 
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
-    paceline.state(schedule=schedule)  # it counts the steps: a counter of our own would begin anew with the script
+    # The scheduler also serves as the step counter, because a plain variable would restart at 0 after a resume.
+    paceline.state(schedule=schedule)
     while schedule.last_epoch < options.steps:
         for window in batches:
             optimizer.zero_grad()

@@ -1,4 +1,4 @@
-"""What the examples do with their weights at the end."""
+"""Save the final weights of the examples."""
 
 import hashlib
 from pathlib import Path
@@ -8,6 +8,7 @@ from torch import nn
 
 
 def save(model: nn.Module, file: str) -> None:
-    """Write the weights as safetensors, and print the digest by which two runs can be compared."""
-    save_file({name: tensor.clone() for name, tensor in model.state_dict().items()}, file)  # tied ones are copied
+    """Write the weights as safetensors, and print their SHA-256 so that two runs can be compared."""
+    # Clone the tensors, because safetensors rejects tied weights that share memory.
+    save_file({name: tensor.clone() for name, tensor in model.state_dict().items()}, file)
     print(f"weights {file} (SHA-256 {hashlib.sha256(Path(file).read_bytes()).hexdigest()})")
