@@ -56,7 +56,7 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
         model: The model to train.
         optimizer: An optimizer of the model's parameters.
         total_steps: The number of optimizer steps that this worker will make. It is used to estimate the remaining
-            time, and LocalSteps ends a round at the last of them.
+            time. With local steps, a round ends at the last of them.
 
     Returns:
         The same model and optimizer, holding worker 0's parameters and buffers. With parameter servers, training also
