@@ -1,1 +1,1 @@
-"""A gradient's way through a server: connections, the common order, the update, the reply."""
+"""A gradient's path through a parameter server: connections, sequencing, the update and the reply."""

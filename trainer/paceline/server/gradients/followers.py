@@ -1,8 +1,9 @@
-"""How the other shards follow shard 0: each tells it of complete pushes, and carries out the orders that it gives.
+"""Shard 0's connections to the other shards (followers), which report complete pushes and execute its orders.
 
-When the training is over is for shard 0 alone to say: a follower cannot tell a worker that left from one that was lost.
-Each follower opens two connections, one for each direction: `arrivals` to shard 0 and `orders` back. One that breaks is
-opened anew, and what it did not carry is sent again (paceline/wire/resumable_stream.py).
+Only shard 0 decides when the training is over, because a follower cannot tell a worker that left from a lost one.
+
+Each follower opens one connection per direction: `arrivals` to shard 0 and `orders` back. A broken connection is
+reopened, and undelivered frames are resent (paceline/wire/resumable_stream.py).
 """
 
 import threading
@@ -22,25 +23,25 @@ from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.events import Action, Event, Joined, Pushed
 from paceline_core.timeouts import Timeouts
 
-BEGINS_AT = "begins_at"  # in READY: every shard must go on from the checkpoint of the same step
-Arrived = Callable[[int, int, Joined | Pushed], None]  # of a pair, on a shard
+BEGINS_AT = "begins_at"  # Key in READY. Every shard must resume from the checkpoint of the same step.
+Arrived = Callable[[int, int, Joined | Pushed], None]  # Takes the optimizer group, the shard and the event.
 
 
 class Follower:
-    """What shard 0 knows of one other shard, whichever connections carry it."""
+    """Shard 0's state for one follower. It survives reconnects."""
 
     def __init__(self) -> None:
         self.arrivals = ResumableReceiver()
         self.orders = ResumableSender(0, lambda: self.arrivals.received)
-        self.ended = False  # it has heard that the training is over
-        self.told_to_end = False  # by SIGTERM, and waits for a checkpoint
+        self.ended = False  # The follower has acknowledged the end of the training.
+        self.told_to_end = False  # The follower got SIGTERM and is waiting for a checkpoint.
         self._open: Counter[str] = Counter()
-        self._broken: dict[str, float] = {}  # since when a connection is missing
+        self._broken: dict[str, float] = {}  # When each missing connection broke.
         self._lock = threading.Lock()
 
     @contextmanager
     def connected(self, name: str) -> Iterator[None]:
-        """While one of its connections is open."""
+        """Count the named connection as open for the duration of the context."""
         with self._lock:
             self._open[name] += 1
             self._broken.pop(name, None)
@@ -53,13 +54,13 @@ class Follower:
                     self._broken[name] = time.monotonic()
 
     def away_seconds(self) -> float:
-        """For how long it has been without one of its connections."""
+        """Return how long the follower has been missing one of its connections."""
         with self._lock:
             return time.monotonic() - min(self._broken.values(), default=time.monotonic())
 
 
 class FollowerConnections:
-    """Shard 0's side."""
+    """Shard 0's side of the connections to all followers."""
 
     def __init__(
         self,
@@ -74,24 +75,27 @@ class FollowerConnections:
     ) -> None:
         self._retry_seconds = retry_seconds
         self._probe = probe  # What followers must see in the checkpoint folder.
-        self._begins_at = begins_at  # the step of the checkpoint that the training goes on from
-        self._arrived, self._fail, self._norms, self._saved = arrived, fail, norms, saved
+        self._begins_at = begins_at  # The step of the checkpoint that the training resumes from.
+        self._arrived = arrived
+        self._fail = fail
+        self._norms = norms
+        self._saved = saved
         self._followers = {ordinal: Follower() for ordinal in range(1, shards)}
         self._over_since: float | None = None
-        self._let_end = False  # those that were told to
-        self._news = threading.Condition()  # of followers that have heard of the end
+        self._let_end = False  # Terminating followers have been allowed to exit.
+        self._news = threading.Condition()  # Notified when a follower acknowledges the end.
 
     def give(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
-        """Send an order to every follower; called in the order of decisions."""
+        """Send an order to every follower. Must be called in decision order."""
         if self._followers:
             self._tell(FrameKind.ORDER, to_wire(pair, event, actions))
 
     def give_norm(self, key: Key, squares: float) -> None:
-        """Tell every follower the squared norm of a whole gradient."""
+        """Send the squared norm of a whole gradient to every follower."""
         self._tell(FrameKind.NORM, norm_to_wire(key, squares))
 
     def end(self, seconds: float) -> bool:
-        """Tell every follower that the training is over; True once all have heard it, or cannot any more."""
+        """Announce the end of the training. Returns True once all followers acknowledge it, or retries time out."""
         with self._news:
             if self._over_since is None:
                 self._over_since = time.monotonic()
@@ -100,17 +104,17 @@ class FollowerConnections:
             return all_ended or time.monotonic() > self._over_since + self._retry_seconds
 
     def told_to_end(self) -> bool:
-        """Whether a follower waits to end until a checkpoint is saved."""
+        """Return True if a terminating follower is waiting for a checkpoint."""
         return not self._let_end and any(f.told_to_end for f in self._followers.values())
 
     def let_end(self) -> None:
-        """Tell every follower that it need not wait, if it is told to end."""
+        """Tell every follower that it may exit on SIGTERM without waiting."""
         if not self._let_end:
             self._let_end = True
             self._tell(FrameKind.ENDING, {})
 
     def away(self, seconds: float) -> int | None:
-        """A server that has been without a connection for longer than so many seconds, before the training is over."""
+        """Return a follower that has been disconnected for more than `seconds`, unless the training is over."""
         over = self._over_since is not None
         gone = (
             o
@@ -120,11 +124,11 @@ class FollowerConnections:
         return None if over else next(gone, None)
 
     def tell_lost(self, ordinal: int) -> None:
-        """Tell every follower that this server is lost, so that they save what it held."""
+        """Tell every follower that a server is lost, so that they save its shard."""
         self._tell(FrameKind.RESCUE, {"lost": ordinal})
 
     def lost(self) -> PeerLost | None:
-        """The error of a follower whose connection broke and did not come back, if there is one."""
+        """Return the error for a follower that disconnected and did not reconnect, if there is one."""
         for ordinal, follower in self._followers.items():
             ends = follower.told_to_end and self._let_end
             if ends and follower.away_seconds() > 0:
@@ -134,17 +138,17 @@ class FollowerConnections:
                 return PeerLost(f"ps-{ordinal} was lost: its connection broke and it did not come back in {limit:g} s")
         return None
 
-    def serve_orders(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
-        """Keep the connection on which the follower hears; it sends nothing."""
+    def serve_orders(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve a follower's `orders` connection, on which it only receives."""
         follower = self._followers[hello.worker]
         ready = {BEGINS_AT: self._begins_at, folder_probe.KEY: self._probe}
         channel.send_json(Header(FrameKind.READY, channel.training), ready)
         with follower.connected("orders"):
-            follower.orders.resume(channel, asked.get(RECEIVED))
+            follower.orders.resume(channel, request.get(RECEIVED))
             wait_for_bytes(channel)
 
     def serve_arrivals(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
-        """Hear what has arrived on a follower."""
+        """Serve a follower's `arrivals` connection."""
         follower = self._followers[hello.worker]
         with follower.connected("arrivals"):
             with follower.arrivals.lock:
@@ -158,7 +162,7 @@ class FollowerConnections:
                     follower.arrivals.take(header, lambda h=header, v=value: self._hear(hello.worker, h.kind, v))  # type: ignore[misc]
             except (PeerLost, EOFError, ProtocolError):
                 raise
-            except Exception as error:  # nobody else hears of this shard's arrivals
+            except Exception as error:  # No other thread handles this shard's arrivals.
                 error.add_note(f"what arrived on ps-{hello.worker} could not be ordered")
                 self._fail(error)
                 raise

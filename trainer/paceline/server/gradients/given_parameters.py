@@ -1,6 +1,7 @@
-"""What the lowest worker was given of the parameters that its script changes between steps, as it clips them.
+"""Remember the values sent to the lowest worker for parameters that its script changes, for example by clipping.
 
-Where others update meanwhile, only the elements that differ from that are changes: all others stay as they are now.
+If other workers update in the meantime, only the elements that differ from those values count as changes. All other
+elements keep their current values.
 """
 
 from collections.abc import Collection, Mapping
@@ -12,24 +13,28 @@ from paceline.tensor_bytes import Bytes
 
 
 class GivenParameters:
-    """Of one shard and one worker, the last that was given any."""
+    """The watched parameter values that one shard last sent to the lowest worker."""
 
     def __init__(self, shard: Shard) -> None:
-        self._shard, self._worker = shard, -1
-        self._held = dict[tuple[int, int], torch.Tensor]()  # by bucket and slice
+        self._shard = shard
+        self._worker = -1
+        self._held = dict[tuple[int, int], torch.Tensor]()  # By bucket and slice.
 
     def remember(self, worker: int, index: int, watched: Collection[int]) -> None:
-        """This worker is given one bucket as it is now; remember these parameters of it."""
+        """Record the `watched` parameters of a bucket that is being sent to `worker`."""
         if worker != self._worker:
-            self._worker, self._held = worker, {}
+            self._worker = worker
+            self._held = {}
         pairs = zip(self._shard.buckets[index].slices, self._shard.parameters[index].slices, strict=True)
         self._held |= {(index, n): piece.clone() for n, (cut, piece) in enumerate(pairs) if cut.parameter in watched}
 
     def keep_others(self, worker: int, values: Mapping[int, Bytes]) -> None:
-        """Put into these values, by bucket, what others have made of the elements that the worker has left alone."""
+        """Overwrite the elements of `values` (by bucket) that the worker did not change with their current values."""
         if worker != self._worker:
             return
         for index, bucket in values.items():
-            for place, (now, new) in enumerate(zip(self._shard.parameters[index].slices, bucket.slices, strict=True)):
-                if (given := self._held.get((index, place))) is not None:
-                    new.copy_(torch.where(new == given, now, new))
+            for position, (now, new) in enumerate(
+                zip(self._shard.parameters[index].slices, bucket.slices, strict=True)
+            ):
+                if (sent := self._held.get((index, position))) is not None:
+                    new.copy_(torch.where(new == sent, now, new))

@@ -1,7 +1,7 @@
-"""The norm of a gradient that lies on several shards: each tells its part to shard 0, which tells all the whole.
+"""Compute the norm of a sharded gradient: each shard sends its part to shard 0, which broadcasts the sum.
 
-In the same way shards wait for each other before an update that each has given to the next (REPLICATED): a sum of
-nothing, that is known once all have told.
+The same mechanism is the barrier before a replicated update (REPLICATED): a sum of zeros, which is known once every
+shard has sent the update to the next one.
 """
 
 import threading
@@ -12,23 +12,26 @@ from paceline.wire.frames import UNREADABLE
 from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError
 
-NORM, REPLICATED = "norm", "replicated"  # what is told
-Key = tuple[int, int, str]  # pair, version that the update makes, and what is told of it
+# The kinds of sum.
+NORM = "norm"
+REPLICATED = "replicated"
+Key = tuple[int, int, str]  # Optimizer group, resulting version and kind of sum.
 
 
 class Norms:
-    """Parts of squared norms on their way together, and the sums on their way back."""
+    """The partial squared norms that are being collected, and the finished sums."""
 
     def __init__(self, shards: int, timeout: float) -> None:
-        self._shards, self._timeout = shards, timeout
+        self._shards = shards
+        self._timeout = timeout
         self._parts: dict[Key, dict[int, float]] = {}
         self._sums: dict[Key, float] = {}
         self._end: Exception | None = None
         self._news = threading.Condition()
-        self.give: Callable[[Key, float], None] = lambda *_: None  # shard 0: to the followers
+        self.give: Callable[[Key, float], None] = lambda *_: None  # On shard 0: sends a sum to the followers.
 
     def add(self, shard: int, key: Key, squares: float) -> None:
-        """Shard 0: one shard's part; the sum, in the order of shards, goes to all once every part is here."""
+        """Add one shard's part, on shard 0. Once all are in, sum them in shard order and broadcast the result."""
         with self._news:
             parts = self._parts.setdefault(key, {})
             parts[shard] = squares
@@ -40,19 +43,19 @@ class Norms:
         self.known(key, total)
 
     def known(self, key: Key, squares: float) -> None:
-        """The sum is here."""
+        """Store a finished sum and wake its waiter."""
         with self._news:
             self._sums[key] = squares
             self._news.notify_all()
 
     def end(self, error: Exception) -> None:
-        """End every wait for a sum that is not known yet with `error`."""
+        """Raise `error` in every wait for a sum that is not known yet."""
         with self._news:
             self._end = error
             self._news.notify_all()
 
     def total(self, key: Key) -> float:
-        """Wait for the sum. Raises PeerLost, and what `end` was given."""
+        """Wait for the sum and return it. Raises PeerLost, or the error passed to `end`."""
         with self._news:
             if not self._news.wait_for(lambda: key in self._sums or self._end is not None, self._timeout):
                 raise PeerLost(f"waited {limits.words(self._timeout)} for another shard's part of the gradient's norm")
@@ -62,12 +65,13 @@ class Norms:
 
 
 def norm_to_wire(key: Key, squares: float) -> dict[str, Any]:
-    """A norm, as JSON."""
-    return {"pair": key[0], "version": key[1], "of": key[2], "squares": squares.hex()}  # may be infinite, or no number
+    """Encode a squared norm as JSON."""
+    # Hexadecimal text, because the value may be infinite or NaN.
+    return {"pair": key[0], "version": key[1], "of": key[2], "squares": squares.hex()}
 
 
 def norm_from_wire(value: dict[str, Any]) -> tuple[Key, float]:
-    """Read a norm. Raises ProtocolError."""
+    """Decode a squared norm. Raises ProtocolError."""
     try:
         return (int(value["pair"]), int(value["version"]), str(value["of"])), float.fromhex(value["squares"])
     except UNREADABLE as error:

@@ -1,4 +1,4 @@
-"""A worker's push (or join) on its way in, over one or more connections."""
+"""Track a worker's push or join while it arrives over one or more connections."""
 
 import threading
 
@@ -6,55 +6,60 @@ from paceline.server.gradients.shard import Shard
 from paceline.tensor_bytes import Bytes
 from paceline_core.errors import ProtocolError
 
-Key = tuple[int, int]  # incarnation, step
+Key = tuple[int, int]  # Incarnation and step.
 
 
 class IncomingPush:
-    """Which buckets and commits have come of one worker's current push.
+    """The buckets and commits received so far for one worker's current push.
 
-    A push that is complete is never written again, however often it is sent: from then on its buffer belongs to the
-    executor, which first sums it and then keeps the reply in it.
+    A complete push is never written again, however often it is resent. From then on its buffer belongs to the executor,
+    which first sums it and then stores the reply in it.
     """
 
     def __init__(self, buckets: int, connections: int) -> None:
-        self._buckets, self._connections = buckets, connections
+        self._buckets = buckets
+        self._connections = connections
         self._lock = threading.Lock()
-        # each is held while bytes of its connection are being received
+        # Each lock is held while its connection receives data.
         self.connection_locks = [threading.Lock() for _ in range(connections)]
         self._key: Key = (-1, -1)
         self._received: set[int] = set()
         self._committed: set[int] = set()
         self._complete = False
-        self.values: dict[int, Bytes] = {}  # of parameters that the script has changed, by bucket
-        self.state = b""  # of the optimizer, that the script has loaded
+        self.values: dict[int, Bytes] = {}  # Parameters that the script has changed, by bucket.
+        self.state = b""  # The optimizer state that the script has loaded.
 
     def wants(self, key: Key) -> bool:
-        """Whether bytes of this push are to be kept. Raises ProtocolError for a push that is over."""
+        """Return True if data for this push should be stored. Raises ProtocolError for an outdated push."""
         with self._lock:
             if key < self._key:
                 raise ProtocolError("outdated", f"step {key[1]} of incarnation {key[0]} was over before")
             if key > self._key:
-                self._key, self._received, self._committed, self._complete = key, set(), set(), False
-                self.values, self.state = {}, b""
+                self._key = key
+                self._received = set()
+                self._committed = set()
+                self._complete = False
+                self.values = {}
+                self.state = b""
             return not self._complete
 
     def changed_values(self, bucket: int, shard: Shard) -> Bytes:
-        """Memory for a bucket of parameters that the script has changed."""
+        """Return the memory for a bucket of parameters that the script has changed."""
         with self._lock:
             return self.values.setdefault(bucket, shard.memory(bucket))
 
     def received(self, bucket: int) -> None:
-        """A bucket is here whole."""
+        """Mark a bucket as completely received."""
         with self._lock:
             self._received.add(bucket)
 
     def begins_anew(self, connection: int) -> None:
-        """Another connection has taken this one's place, and sends all of the push again."""
+        """Forget a connection's commit, because its replacement resends the whole push."""
         with self._lock:
             self._committed.discard(connection)
 
     def commit(self, key: Key, connection: int, needs_buckets: bool = True) -> bool:
-        """A connection has sent everything; True for the one call that completes the push. Raises ProtocolError."""
+        """Record a connection's commit. Returns True for the one call that completes the push. Raises ProtocolError."""
         if not self.wants(key):
             return False
         with self._lock:

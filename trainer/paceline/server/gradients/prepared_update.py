@@ -1,4 +1,4 @@
-"""All that makes an update of one shard, before any of it is carried out: what a copy of the shard needs as well."""
+"""Describe one shard's update completely before it is applied, so that the shard's replica can apply it too."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,21 +10,21 @@ from paceline.tensor_bytes import Bytes
 
 
 class Interrupted(Exception):
-    """A server was lost: what was about to be done is not done, and perhaps later (`Executor.settle`)."""
+    """A server was lost, so the pending update was not applied. `Executor.settle` may apply it later."""
 
 
 @dataclass(frozen=True)
 class Changes:
-    """What the lowest worker's script changed between two steps, as far as it is carried out on this shard."""
+    """The changes that the lowest worker's script made between two steps, as applied to one shard."""
 
     worker: int
-    changed: frozenset[int] = frozenset()  # parameters
-    values: Mapping[int, Bytes] = field(default_factory=dict)  # by bucket: what it made of them
-    state: bytes | None = None  # of the optimizer, that it has loaded
+    changed: frozenset[int] = frozenset()  # Parameter indices.
+    values: Mapping[int, Bytes] = field(default_factory=dict)  # The new values, by bucket.
+    state: bytes | None = None  # The optimizer state that the script has loaded.
     untrained: Mapping[int, bytes] = field(default_factory=dict)
 
     def carry_out(self, shard: Shard, untrained: UntrainedTensors) -> None:
-        """Change a shard, or a copy of it. Raises ProtocolError for a state that cannot be read."""
+        """Apply the changes to a shard or its replica. Raises ProtocolError for an unreadable optimizer state."""
         untrained.take(self.worker, self.untrained)
         shard.install(self.changed, self.values)
         if self.state is not None:
@@ -33,20 +33,20 @@ class Changes:
 
 @dataclass(frozen=True)
 class PreparedUpdate:
-    """One update; the mean gradients lie in the shard's leaves."""
+    """One pending update. Its mean gradients are in the `.grad` of the shard's leaves."""
 
-    version: int  # that it makes
-    settings: Sequence[Mapping[str, Any]]  # of each parameter group
-    factor: float  # of the learning rate
-    scale: float  # of the gradient
-    skipped: bool  # only the changes are carried out
+    version: int  # The version that it produces.
+    settings: Sequence[Mapping[str, Any]]  # For each parameter group.
+    factor: float  # Multiplies the learning rate.
+    scale: float  # Multiplies the gradient.
+    skipped: bool  # If True, only `changes` is applied.
     changes: Changes
-    first: int = 0  # worker, the lowest that pushed: the mean may lie in its buffer
+    first: int = 0  # The lowest worker that pushed. Its buffer may hold the mean.
 
     def carry_out(
         self, shard: Shard, untrained: UntrainedTensors, updated: Callable[[int], None] = lambda _: None
     ) -> None:
-        """Update a shard, or a copy of it, bucket by bucket."""
+        """Apply the update to a shard or its replica, bucket by bucket."""
         self.changes.carry_out(shard, untrained)
         for index in range(len(shard.buckets)):
             if not self.skipped:

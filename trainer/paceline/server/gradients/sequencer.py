@@ -1,7 +1,7 @@
-"""Shard 0's part: it decides once for all shards, in one order, and the other shards follow that order.
+"""Sequence events on shard 0, which decides for all shards so that they act in the same order.
 
-A push counts as arrived when every shard holds it whole; only then the state machine hears of it. So a push is applied
-on all shards or on none, its delay is the same everywhere, and a worker that dies while sending leaves no trace.
+A push reaches the state machine only after every shard has received it completely. It is therefore applied on all
+shards or on none, its staleness is the same everywhere, and a worker that dies while sending leaves no trace.
 """
 
 import csv
@@ -42,44 +42,58 @@ from paceline_core.launch import Launch
 from paceline_core.replay import Entry, entries, follow
 from paceline_core.state_machine import start
 
-Key = tuple[str, int, int, int]  # kind, worker, incarnation, step
+Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
 COLUMNS = list(Entry._fields)
 MESSAGES: Mapping[str, Any] = {
     m.__name__: m
     for m in (
-        Joined, Left, Gathers, Gathered, Pushed, Wanted, Elapsed,
-        Admit, Refresh, Apply, Reply, Reject, Postpone, RequestChanges, Repeat, Save,
+        Joined,
+        Left,
+        Gathers,
+        Gathered,
+        Pushed,
+        Wanted,
+        Elapsed,
+        Admit,
+        Refresh,
+        Apply,
+        Reply,
+        Reject,
+        Postpone,
+        RequestChanges,
+        Repeat,
+        Save,
     )
-}  # fmt: skip
-# all others are whole numbers
+}
+# All message fields that are not listed here are integers.
 FLAGS = ("asks", "last", "partial", "late", "saves")
 FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}
-MOST_DIGITS = 19  # of a number: 64 bits
+MOST_DIGITS = 19  # Enough for a 64-bit number.
 
 
 class Machine(Protocol):
-    """The state machine, live or replayed."""
+    """A live or replaying state machine."""
 
     def advance(self, event: Event) -> "tuple[Machine, tuple[Action, ...]]":
-        """The state after the event, and what is to be done."""
+        """Return the state after the event, and the actions to execute."""
 
     def waiting_for(self) -> tuple[int, ...]:
-        """The workers that the others wait for."""
+        """Return the workers that the others are waiting for."""
 
     def last_step(self, worker: int) -> int:
-        """The last step that was decided of a worker."""
+        """Return a worker's last decided step."""
 
     def local_steps(self, worker: int, step: int) -> int:
-        """How many steps of its own a worker is to bring with this push; 0: as many as its settings say."""
+        """Return the number of local steps for a worker's push, or 0 to use its configured number."""
 
 
 def arrivals_file(ordinal: int, pair: int = 0) -> str:
-    """Name of the log of one shard; a script's second pair of a model and an optimizer has number 1."""
+    """Return the file name of a shard's arrival log. Optimizer groups are numbered from 0."""
     return f"arrivals-ps-{ordinal}{f'.{pair}' if pair else ''}.csv"
 
 
 class ArrivalLog:
-    """The order in which pushes were handled, one CSV row each: enough to replay the run.
+    """A CSV log with one row per push in the order of handling, which is enough to replay the run.
 
     The replay of a `legacy` run writes the legacy columns, so that it can be replayed in turn.
     """
@@ -96,13 +110,13 @@ class ArrivalLog:
             self._file.write_rows([entry[: len(self._columns)] for entry in entries(actions, event)])
 
     def close(self) -> None:
-        """Write what waits, and close."""
+        """Flush and close the log."""
         if self._file:
             self._file.close()
 
 
 def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
-    """Read an arrival log, or its first `most` entries. Raises ReplayError when it is not one."""
+    """Read an arrival log, or its first `most` entries. Raises ReplayError if it is missing or malformed."""
     try:
         file = bounded_reading.opened(path.parent, path.name)
     except SpecError as error:
@@ -137,16 +151,18 @@ def _entry(row: Sequence[str]) -> Entry:
 
 
 class Sequencer:
-    """Collects arrivals from all shards, asks the machine, and gives the orders."""
+    """The sequencer of one optimizer group: it collects arrivals, runs the state machine and issues orders."""
 
     def __init__(self, machine: Machine, shards: int, give: Callable[[Event, Sequence[Action]], None]) -> None:
-        self._machine, self._shards, self._give = machine, shards, give
+        self._machine = machine
+        self._shards = shards
+        self._give = give
         self._seen: dict[Key, set[int]] = {}
         self._lock = threading.Lock()
-        self.arrivals: dict[int, float] = {}  # when each worker's last push was complete, on this clock
+        self.arrivals: dict[int, float] = {}  # When each worker's last push was complete (time.monotonic).
 
     def arrived(self, shard: int, event: Joined | Pushed) -> None:
-        """One shard holds this push (or join) whole."""
+        """Record that one shard has completely received a push or join, and decide once all have."""
         key = (type(event).__name__, event.worker, event.incarnation, event.step)
         with self._lock:
             shards = self._seen.setdefault(key, set())
@@ -157,32 +173,32 @@ class Sequencer:
                 self._decide(event)
 
     def left(self, worker: int, incarnation: int) -> None:
-        """A worker has left, in order or not."""
+        """Report that a worker has left or was lost."""
         with self._lock:
             self._decide(Left(worker, incarnation))
 
     def tell(self, event: Gathers | Gathered | Wanted | Elapsed) -> None:
-        """Tell the machine what no shard has to hold before."""
+        """Pass the state machine an event that need not arrive on any shard first."""
         with self._lock:
             self._decide(event)
 
     def order(self, event: Event, actions: Sequence[Action]) -> None:
-        """Give an order that is not the machine's, in its place among the others."""
+        """Issue actions that do not come from the state machine, in sequence with those that do."""
         with self._lock:
             self._give(event, actions)
 
     def waiting_for(self) -> tuple[int, ...]:
-        """The workers that the others wait for now."""
+        """Return the workers that the others are waiting for."""
         with self._lock:
             return self._machine.waiting_for()
 
     def local_steps(self, worker: int, step: int) -> int:
-        """How many steps of its own a worker is to bring with this push, in a run that follows another; else 0."""
+        """Return the number of local steps for a worker's push in a replay, or 0 in a live run."""
         with self._lock:
             return self._machine.local_steps(worker, step)
 
     def last_step(self, worker: int) -> int:
-        """The last step that was decided of a worker, in this attempt."""
+        """Return a worker's last decided step in this attempt."""
         with self._lock:
             return self._machine.last_step(worker)
 
@@ -192,7 +208,7 @@ class Sequencer:
 
 
 def machine(launch: Launch, pair: int, version: int) -> Machine:
-    """The state machine of a pair that begins at this version, or one that follows another run. Raises ReplayError."""
+    """Return an optimizer group's state machine, starting at `version` or replaying a run. Raises ReplayError."""
     knobs = launch.spec.knobs
     if launch.replay:
         recorded = Path(launch.replay).with_name(arrivals_file(0, pair))
@@ -201,12 +217,12 @@ def machine(launch: Launch, pair: int, version: int) -> Machine:
 
 
 def to_wire(pair: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
-    """An order, as JSON."""
+    """Encode an order as JSON."""
     return {"pair": pair, "event": _pack(event), "actions": [_pack(a) for a in actions]}
 
 
 def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
-    """Read an order. Raises ProtocolError."""
+    """Decode an order. Raises ProtocolError."""
     try:
         return int(order["pair"]), _unpack(order["event"]), [_unpack(a) for a in order["actions"]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -214,14 +230,15 @@ def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
 
 
 def event_to_wire(pair: int, event: Event) -> dict[str, Any]:
-    """An event, as JSON."""
+    """Encode an event as JSON."""
     return {"pair": pair, "event": _pack(event)}
 
 
 def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
-    """Read an event. Raises ProtocolError."""
+    """Decode a push or join event. Raises ProtocolError."""
     try:
-        pair, event = int(value["pair"]), _unpack(value["event"])
+        pair = int(value["pair"])
+        event = _unpack(value["event"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise ProtocolError("bad_payload", f"not an event: {error}") from error
     if not isinstance(event, Joined | Pushed):
@@ -230,19 +247,19 @@ def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
 
 
 def _pack(item: Event | Action) -> dict[str, Any]:
-    told = {"type": type(item).__name__, **vars(item)}
+    packed = {"type": type(item).__name__, **vars(item)}
     if isinstance(item, Apply):
-        told["pushes"] = [vars(push) for push in item.pushes]
-    return told
+        packed["pushes"] = [vars(push) for push in item.pushes]
+    return packed
 
 
 def _unpack(value: dict[str, Any]) -> Any:
     kind = MESSAGES[value.pop("type")]
     if kind is Apply:
         value["pushes"] = tuple(_unpack({"type": Pushed.__name__, **p}) for p in value["pushes"])
-    found = kind(**value)
+    message = kind(**value)
     for field in fields(kind):
-        held = getattr(found, field.name)
-        if type(held) is not FIELDS.get(field.name, int):
-            raise ValueError(f"{field.name} of {kind.__name__} is {held!r}")
-    return found
+        field_value = getattr(message, field.name)
+        if type(field_value) is not FIELDS.get(field.name, int):
+            raise ValueError(f"{field.name} of {kind.__name__} is {field_value!r}")
+    return message

@@ -1,8 +1,8 @@
-"""One shard's tensors: its slices of the parameters, their optimizer, and a gradient buffer for each worker.
+"""One shard's tensors: its parameter slices, their optimizer and a gradient buffer for each worker.
 
-The unit is the bucket: gradients are summed in worker order, divided by their number, and stepped with the user's own
-optimizer class, bucket by bucket, so that a bucket is still in the processor's cache when the next pass reads it.
-Each slice of a parameter is a tensor of its own, so every kernel sees what it would see in one process.
+Gradients are summed in worker order, divided by their count and applied with the user's optimizer class. This is done
+bucket by bucket, so that a bucket is still in the CPU cache for the next pass. Each parameter slice is a separate
+tensor, so every kernel sees what it would see in a single process.
 """
 
 import threading
@@ -22,65 +22,67 @@ from paceline_core.buckets import Bucket, Slice
 
 @dataclass
 class Push:
-    """What came with a worker's COMMIT, next to the gradients in its buffer."""
+    """The metadata of one push, from the worker's COMMIT. The gradients are in the worker's buffer."""
 
-    absent: frozenset[int] = frozenset()  # parameters that received no gradient
-    settings: Sequence[Mapping[str, Any]] = ()  # of each parameter group, the learning rate among them
+    absent: frozenset[int] = frozenset()  # Parameters that received no gradient.
+    settings: Sequence[Mapping[str, Any]] = ()  # For each parameter group, including the learning rate.
     step: int = 0
-    incarnation: int = 0  # of its worker
-    unscale: float = 1.0  # by which the gradients are to be multiplied: 1 / scale of a GradScaler
-    found_inf: bool = False  # a GradScaler found an infinite gradient: no update
-    not_finite: int | None = None  # the first parameter whose gradient is not finite: no update
-    changed: frozenset[int] = frozenset()  # parameters that the script has, or may have, changed since the last reply
-    certain: frozenset[int] = frozenset()  # those of them that it has changed for certain
-    values: dict[int, Bytes] = field(default_factory=dict)  # by bucket: the changed parameters
-    loaded: bool = False  # whether the script has loaded a state of the optimizer
-    state: bytes = b""  # that state
-    touched: frozenset[int] = frozenset()  # untrained tensors that changed on a worker whose own do not count
-    version: int = 0  # of the parameters that the worker had
-    weight: float = 1.0  # what its gradient counts in the mean, against the others'
-    local: int = 0  # steps of the worker's own that it brings
-    partial: bool = False  # fewer than it was to: the worker was called
-    last: bool = False  # the worker's script makes no more
-    late: bool = False  # its gradient was not sent: it can only be rejected
+    incarnation: int = 0  # The worker's incarnation.
+    unscale: float = 1.0  # Multiplies the gradients: 1 / the GradScaler's scale.
+    found_inf: bool = False  # A GradScaler found an infinite gradient, so the update is skipped.
+    not_finite: int | None = None  # The first parameter with a non-finite gradient. The update is skipped.
+    changed: frozenset[int] = frozenset()  # Parameters that the script may have changed since the last reply.
+    certain: frozenset[int] = frozenset()  # The subset of `changed` that it has certainly changed.
+    values: dict[int, Bytes] = field(default_factory=dict)  # The values of the changed parameters, by bucket.
+    loaded: bool = False  # The script has loaded an optimizer state.
+    state: bytes = b""  # The loaded optimizer state.
+    touched: frozenset[int] = frozenset()  # Untrained tensors that changed on a non-authoritative worker.
+    version: int = 0  # The parameter version that the worker had.
+    weight: float = 1.0  # The gradient's relative weight in the mean.
+    local: int = 0  # The number of local steps in this push.
+    partial: bool = False  # The push was requested before the worker had made all its local steps.
+    last: bool = False  # The script makes no more steps.
+    late: bool = False  # The gradient was not sent, because it could only be rejected.
     arrived: float = field(default_factory=time.monotonic)
 
     @property
     def applicable(self) -> bool:
-        """Whether an update can be made with it."""
+        """Return True if the push can be used in an update."""
         return not self.found_inf and self.not_finite is None
 
 
 class Shard:
-    """The tensors of one parameter server, for one pair of a model and an optimizer."""
+    """One parameter server's tensors for one optimizer group."""
 
     def __init__(
         self, signature: Signature, ordinal: int, shards: int, bucket_bytes: int, allowed: Sequence[str] = ()
     ) -> None:
-        self.signature, self.ordinal, self._allowed = signature, ordinal, allowed
+        self.signature = signature
+        self.ordinal = ordinal
+        self._allowed = allowed
         self.buckets = signature.plan(shards, bucket_bytes)[ordinal].buckets
         self.parameters = [Bytes(b, signature.parameters) for b in self.buckets]
         self.leaves = [[torch.nn.Parameter(s) for s in b.slices] for b in self.parameters]
         self._make_optimizers()
-        self.without_norm = frozenset[int]()  # parameters that gradients.maxNorm neither counts nor scales
+        self.without_norm = frozenset[int]()  # Parameters that gradients.maxNorm neither counts nor scales.
         self._gradients: dict[int, list[Bytes]] = {}
         self._lock = threading.Lock()
 
     def gradients(self, worker: int) -> list[Bytes]:
-        """The worker's buffer: its gradients on the way in, and its copy of the parameters on the way out."""
-        with self._lock:  # a worker's connections may come for it at the same time
+        """Return the worker's buffer, which holds first its incoming gradients and then its copy of the parameters."""
+        with self._lock:  # A worker's connections may call this concurrently.
             if worker not in self._gradients:
                 self._gradients[worker] = [self.memory(b.index) for b in self.buckets]
             return self._gradients[worker]
 
     def memory(self, index: int) -> Bytes:
-        """New memory for one bucket."""
+        """Allocate memory for one bucket."""
         return Bytes(self.buckets[index], self.signature.parameters)
 
     def average(self, index: int, pushes: Mapping[int, Push]) -> None:
-        """Make the mean of the workers' gradients the gradient of one bucket.
+        """Set one bucket's gradient to the mean of the workers' gradients.
 
-        As in one process, a parameter for which nobody has a gradient is left alone, optimizer state included.
+        As in a single process, a parameter without any gradient is left unchanged, and so is its optimizer state.
         """
         workers = sorted(pushes)
         if self._average_whole(index, [pushes[w] for w in workers], [self.gradients(w)[index] for w in workers]):
@@ -93,12 +95,12 @@ class Shard:
             ]
             leaf.grad = mean_of(parts, len(workers)) if parts else None
 
-    def _average_whole(self, index: int, pushes: Sequence[Push], held: Sequence[Bytes]) -> bool:
-        """The mean of all slices of a bucket at once, the zeros between them too, and whether it could be made so.
+    def _average_whole(self, index: int, pushes: Sequence[Push], buffers: Sequence[Bytes]) -> bool:
+        """Average a whole bucket at once, including its zero padding. Returns False if that is not possible.
 
-        It can where every worker has a gradient of each slice, in one dtype that is not summed in a wider one.
+        Every worker must have an unscaled gradient for each slice, in a single dtype that needs no wider sum.
         """
-        values = [bucket.values for bucket in held if bucket.values is not None]
+        values = [bucket.values for bucket in buffers if bucket.values is not None]
         if not values:
             return False
         total, *others = values
@@ -107,57 +109,59 @@ class Shard:
         for other in others:
             total.add_(other)
         if others:
-            total.div_(len(held))
-        for leaf, gradient in zip(self.leaves[index], held[0].slices, strict=True):
+            total.div_(len(buffers))
+        for leaf, gradient in zip(self.leaves[index], buffers[0].slices, strict=True):
             leaf.grad = gradient
         return True
 
     def not_finite(self, index: int, pushes: Mapping[int, Push]) -> tuple[int, int] | None:
-        """A worker and a parameter because of which the mean of one bucket, just made, is not finite.
+        """Return the worker and parameter that made a freshly averaged bucket non-finite, or None.
 
-        The mean lies in the first worker's buffer: it is that one's fault if it is nobody else's.
+        The mean has overwritten the first worker's buffer, so that worker is blamed if no other is at fault.
         """
         first = min(pushes)
         whole = self.gradients(first)[index].values
         if whole is not None and whole.dtype not in HALVES and not pushes[first].absent and all_finite([whole]):
-            return None  # one call for all slices
-        place = first_not_finite([leaf.grad for leaf in self.leaves[index]])
-        if place is None:
+            return None  # Fast path: one check covers all slices.
+        position = first_not_finite([leaf.grad for leaf in self.leaves[index]])
+        if position is None:
             return None
-        parameter = self.buckets[index].slices[place].parameter
+        parameter = self.buckets[index].slices[position].parameter
         first, *others = (w for w in sorted(pushes) if parameter not in pushes[w].absent)
-        odd = first_not_finite([self.gradients(w)[index].slices[place] * pushes[w].unscale for w in others])
-        return first if odd is None else others[odd], parameter
+        culprit = first_not_finite([self.gradients(w)[index].slices[position] * pushes[w].unscale for w in others])
+        return first if culprit is None else others[culprit], parameter
 
     def mean(self, index: int, worker: int) -> memoryview:
-        """The mean of one bucket, just made, put into this worker's buffer, whose own gradient is summed already."""
-        held = self.gradients(worker)[index]
-        for leaf, piece in zip(self.leaves[index], held.slices, strict=True):
+        """Copy a freshly averaged bucket into the buffer of `worker`, whose gradient is already summed; return it."""
+        buffer = self.gradients(worker)[index]
+        for leaf, piece in zip(self.leaves[index], buffer.slices, strict=True):
             if leaf.grad is not None and leaf.grad.data_ptr() != piece.data_ptr():
                 piece.copy_(leaf.grad)
-        return held.view
+        return buffer.view
 
     def without_gradient(self, index: int) -> list[int]:
-        """The places in one bucket of slices for which nobody had a gradient."""
-        return [place for place, leaf in enumerate(self.leaves[index]) if leaf.grad is None]
+        """Return the positions of a bucket's slices for which no worker had a gradient."""
+        return [position for position, leaf in enumerate(self.leaves[index]) if leaf.grad is None]
 
     def take_mean(self, index: int, mean: Bytes, without: Collection[int]) -> None:
-        """Make this the gradient of one bucket, but of the slices in these places."""
-        for place, (leaf, piece) in enumerate(zip(self.leaves[index], mean.slices, strict=True)):
-            leaf.grad = None if place in without else piece
+        """Set one bucket's gradient to `mean`, except for the slices at the positions in `without`."""
+        for position, (leaf, piece) in enumerate(zip(self.leaves[index], mean.slices, strict=True)):
+            leaf.grad = None if position in without else piece
 
     def squares(self, index: int) -> float:
-        """The squared norm of one bucket's gradient."""
+        """Return the squared norm of one bucket's gradient."""
         gradients = self._normed(index)
         wide = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
         return sum(float(torch.linalg.vector_norm(g, dtype=wide.get(g.dtype))) ** 2 for g in gradients)
 
     def step(self, index: int, settings: Sequence[Mapping[str, Any]], factor: float, scale: float = 1.0) -> None:
-        """Update one bucket; `factor` multiplies the learning rate, `scale` the gradient."""
-        optimizer, before = self.optimizers[index], self._settings[index]
+        """Update one bucket. `factor` multiplies the learning rate, and `scale` the gradient."""
+        optimizer = self.optimizers[index]
+        before = self._settings[index]
         for group in optimizer.param_groups:
-            now, known = settings[group["index"]], before[group["index"]]
-            group.update({key: it for key, it in now.items() if key not in known or it != known[key]})
+            now = settings[group["index"]]
+            known = before[group["index"]]
+            group.update({key: value for key, value in now.items() if key not in known or value != known[key]})
             group["lr"] = now["lr"] * factor
         self._settings[index] = settings
         if scale != 1.0 and (gradients := self._normed(index)):
@@ -166,51 +170,51 @@ class Shard:
         optimizer.zero_grad(set_to_none=True)
 
     def _normed(self, index: int) -> list[torch.Tensor]:
-        """The gradients of one bucket of which there is a greatest norm."""
+        """Return the gradients of one bucket that are subject to clipping."""
         pairs = zip(self.buckets[index].slices, self.leaves[index], strict=True)
         return [leaf.grad for cut, leaf in pairs if leaf.grad is not None and cut.parameter not in self.without_norm]
 
     def install(self, changed: frozenset[int], values: Mapping[int, Bytes]) -> None:
-        """Set parameters to what a script made of them."""
+        """Overwrite the `changed` parameters with a script's values."""
         for index, bucket in values.items():
-            held = self.parameters[index].slices
-            for cut, target, new in zip(self.buckets[index].slices, held, bucket.slices, strict=True):
+            targets = self.parameters[index].slices
+            for cut, target, new in zip(self.buckets[index].slices, targets, bucket.slices, strict=True):
                 if cut.parameter in changed:
                     target.copy_(new)
 
     def holds(self, changed: frozenset[int]) -> set[int]:
-        """The buckets with slices of these parameters."""
+        """Return the buckets that contain slices of these parameters."""
         return {b.index for b in self.buckets if any(c.parameter in changed for c in b.slices)} if changed else set()
 
     def copy_for(self, worker: int, index: int) -> None:
-        """Keep one bucket of the parameters, as they are now, in the worker's buffer."""
+        """Copy one bucket of the current parameters into the worker's buffer."""
         self.gradients(worker)[index].raw.copy_(self.parameters[index].raw)
 
     def state(self) -> dict[str, torch.Tensor]:
-        """Every slice of the parameters, named `index:start`."""
+        """Return every parameter slice, keyed by `index:start`."""
         return {
             f"{cut.parameter}:{cut.start}": piece
-            for bucket, held in zip(self.buckets, self.parameters, strict=True)
-            for cut, piece in zip(bucket.slices, held.slices, strict=True)
+            for bucket, memory in zip(self.buckets, self.parameters, strict=True)
+            for cut, piece in zip(bucket.slices, memory.slices, strict=True)
         }
 
     def optimizer_state(self) -> bytes:
-        """The optimizer's state of every slice."""
+        """Return the serialized optimizer state of all slices."""
         return optimizer_state.pack(self.optimizer_states())
 
     def optimizer_states(self) -> Iterator[tuple[Slice, Mapping[str, Any]]]:
-        """The optimizer's state of each slice; its tensors are those that the next update changes."""
+        """Yield each slice's optimizer state. The tensors are not copies: the next update changes them."""
         for bucket, leaves in zip(self.buckets, self.leaves, strict=True):
             for cut, leaf in zip(bucket.slices, leaves, strict=True):
                 state = self.optimizers[bucket.index].state.get(leaf, {})
-                yield cut, {**state, **self._counted(bucket, cut)}  # also where it has no state of a parameter
+                yield cut, {**state, **self._counted(bucket, cut)}  # Even if the parameter has no state.
 
     def load_optimizer_state(self, data: bytes) -> None:
-        """Take over a state; what it does not name has none. Raises ProtocolError."""
+        """Load a serialized optimizer state. Slices that it omits get no state. Raises ProtocolError."""
         self.load_optimizer_states(optimizer_state.unpack(data))
 
     def load_optimizer_states(self, states: Mapping[tuple[int, int], dict[str, Any]]) -> None:
-        """Take over the state of each slice, by (parameter, start)."""
+        """Load each slice's optimizer state, keyed by (parameter, start)."""
         self._make_optimizers()
         for bucket, leaves in zip(self.buckets, self.leaves, strict=True):
             for cut, leaf in zip(bucket.slices, leaves, strict=True):
@@ -221,15 +225,18 @@ class Shard:
 
     def _group(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
         number = self.signature.groups[cut.parameter]
-        return next(it for it in self.optimizers[bucket.index].param_groups if it["index"] == number)
+        return next(group for group in self.optimizers[bucket.index].param_groups if group["index"] == number)
 
     def _counted(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
-        """What an optimizer of the user's own has counted in a group, as its steps, which no worker tells."""
+        """Return a custom optimizer's own counters in a parameter group, such as steps. No worker sends them."""
         if self.signature.optimizer in optimizers.OPTIMIZERS:
             return {}
-        group, told = self._group(bucket, cut), self._settings[bucket.index][self.signature.groups[cut.parameter]]
-        numbers = {key: it for key, it in group.items() if isinstance(it, int | float) and key not in ("index", "lr")}
-        return {optimizer_state.OF_GROUP + key: it for key, it in numbers.items() if it != told.get(key)}
+        group = self._group(bucket, cut)
+        settings = self._settings[bucket.index][self.signature.groups[cut.parameter]]
+        numbers = {
+            key: value for key, value in group.items() if isinstance(value, int | float) and key not in ("index", "lr")
+        }
+        return {optimizer_state.OF_GROUP + key: value for key, value in numbers.items() if value != settings.get(key)}
 
     def _make_optimizers(self) -> None:
         self.optimizers = [self._optimizer(b, leaves) for b, leaves in zip(self.buckets, self.leaves, strict=True)]
@@ -248,7 +255,7 @@ class Shard:
 
 
 def mean_of(parts: list[tuple[torch.Tensor, float]], count: int) -> torch.Tensor:
-    """The mean of (gradient, factor), in worker order; of half precision the sum is made in float32, rounded once."""
+    """Return the mean of (gradient, factor) parts in worker order. Half precision sums in float32 and rounds once."""
     first, unscale = parts[0]
     wide = first.dtype.itemsize < 4 and len(parts) > 1
     total = first.float() if wide else first

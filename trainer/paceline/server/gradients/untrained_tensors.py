@@ -1,4 +1,4 @@
-"""What travels whole beside the parameters and only when it changed: frozen parameters, and buffers as BatchNorm's."""
+"""Frozen parameters and buffers (such as BatchNorm's), which are sent unsharded and only when they change."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from paceline.model_signature import TensorInfo
 
 @dataclass(frozen=True)
 class UntrainedTensor:
-    """The bytes of one tensor, the worker that they came from, and when (a count of all that came)."""
+    """One tensor's bytes, the worker that sent them, and the sequence number (`when`) of that delivery."""
 
     data: bytes
     when: int
@@ -16,37 +16,37 @@ class UntrainedTensor:
 
 
 class UntrainedTensors:
-    """The newest of each tensor, by its number in the signature."""
+    """The latest value of each untrained tensor, keyed by its index in the signature."""
 
     def __init__(self, infos: Sequence[TensorInfo]) -> None:
         self._infos = infos
         self._held: dict[int, UntrainedTensor] = {}
         self._came = 0
-        self._told: dict[int, int] = {}  # worker -> up to when it knows them
+        self._told: dict[int, int] = {}  # By worker: the last sequence number that it has seen.
 
     @property
     def have_come(self) -> bool:
-        """Whether a worker has sent any: not before all have joined."""
+        """Return True once a worker's tensors have been stored, which happens only after all have joined."""
         return self._came > 0
 
-    def take(self, worker: int, given: Mapping[int, bytes]) -> None:
-        """Take over what a worker sent."""
+    def take(self, worker: int, tensors: Mapping[int, bytes]) -> None:
+        """Store the tensors that a worker sent."""
         self._came += 1
-        self._held |= {number: UntrainedTensor(data, self._came, worker) for number, data in given.items()}
+        self._held |= {number: UntrainedTensor(data, self._came, worker) for number, data in tensors.items()}
 
     def news(self, worker: int, everything: bool = False, touched: Collection[int] = ()) -> dict[int, bytes]:
-        """What came since this worker's last reply, but for its own, and what it has `touched`: it gets that back."""
+        """Return the tensors that others sent since this worker's last reply, and the `touched` ones to reset."""
         known, self._told[worker] = self._told.get(worker, -1), self._came
         return {
-            number: it.data
-            for number, it in sorted(self._held.items())
-            if everything or number in touched or (it.when > known and it.worker != worker)
+            number: tensor.data
+            for number, tensor in sorted(self._held.items())
+            if everything or number in touched or (tensor.when > known and tensor.worker != worker)
         }
 
     def held(self) -> dict[int, bytes]:
-        """The bytes of each tensor, by its number in the signature."""
-        return {number: it.data for number, it in self._held.items()}
+        """Return each tensor's bytes, keyed by its index in the signature."""
+        return {number: tensor.data for number, tensor in self._held.items()}
 
     def all(self) -> dict[str, bytes]:
-        """The bytes of each tensor, by name."""
-        return {self._infos[number].name: it.data for number, it in self._held.items()}
+        """Return each tensor's bytes, keyed by name."""
+        return {self._infos[number].name: tensor.data for number, tensor in self._held.items()}

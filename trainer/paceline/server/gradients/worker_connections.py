@@ -1,4 +1,4 @@
-"""The connections over which workers send gradients and receive parameters."""
+"""The connections (lanes) over which workers send gradients and receive parameters."""
 
 import math
 import threading
@@ -26,14 +26,14 @@ from paceline_core.events import Joined, Pushed
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
-MOST_WEIGHT = 1e15  # samples behind one change
-Arrived = Callable[[int, Joined | Pushed], None]  # of a pair
+MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
+Arrived = Callable[[int, Joined | Pushed], None]  # Takes the optimizer group and the event.
 
 
 class WorkerConnections:
-    """Serves the connections of all workers to one shard; `arrived` is told of each push that is complete.
+    """All worker connections of one shard. `arrived` is called for each complete push.
 
-    Each pair of a model and an optimizer (one call of paceline.distribute) has connections and an executor of its own.
+    Each optimizer group (one call of paceline.distribute) has its own connections and its own executor.
     """
 
     def __init__(
@@ -48,24 +48,31 @@ class WorkerConnections:
         stepped: Callable[[], float] = lambda: 0.0,
         do_without: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self.stepped = stepped  # when a worker told of a step last (time.monotonic)
-        self.do_without = do_without  # the others, of a pair, are to go on without who has been silent for too long
-        self.local_steps = local_steps  # of a pair, a worker and a step: how many of its own it is to bring then
-        self.launch, self.membership, self.metrics = launch, membership, instruments
-        self.arrived, self.waiting_for, self._new_executor = arrived, waiting_for, new_executor
+        self.stepped = stepped  # Returns when a worker last reported a step (time.monotonic).
+        # Lets an optimizer group continue without workers that have been silent for too long.
+        self.do_without = do_without
+        # Maps an optimizer group, a worker and a step to the number of local steps in that push.
+        self.local_steps = local_steps
+        self.launch = launch
+        self.membership = membership
+        self.metrics = instruments
+        self.arrived = arrived
+        self.waiting_for = waiting_for
+        self._new_executor = new_executor
         self.count = launch.spec.gradients.connections
-        self.initialised: set[int] = set()  # pairs whose first parameters are here
-        self.executors: dict[int, Executor] = {}  # of the pairs that worker 0 has told of
+        self.initialised: set[int] = set()  # Optimizer groups whose initial parameters have arrived.
+        self.executors: dict[int, Executor] = {}  # For each optimizer group that worker 0 has announced.
         self._incoming: dict[tuple[int, int], IncomingPush] = {}
         self._open: dict[tuple[int, int, int], Channel] = {}
         self._lock = threading.Lock()
-        self._refusals: dict[int, tuple[int, PacelineError]] = {}  # by worker: incarnation, what it is told
+        self._refusals: dict[int, tuple[int, PacelineError]] = {}  # By worker: the refused incarnation and its error.
 
-    def serve(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
-        """Serve one connection until its worker is done with it."""
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve one connection until the worker closes it."""
         try:
-            signature, number = Signature.from_json(asked["signature"]), int(asked["lane"])
-            pair = int(asked["pair"])
+            signature = Signature.from_json(request["signature"])
+            number = int(request["lane"])
+            pair = int(request["pair"])
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
         if not 0 <= number < self.count:
@@ -84,11 +91,11 @@ class WorkerConnections:
             self.membership.disconnected(hello.worker)
 
     def refuse(self, worker: int, incarnation: int, error: PacelineError) -> None:
-        """Answer this process with an error, instead of what comes of its pushes, and end its connections."""
+        """Answer this process's pushes with `error` instead of their outcomes, which ends its connections."""
         self._refusals[worker] = incarnation, error
 
     def demand_wanted(self, worker: int, incarnation: int) -> None:
-        """Raise what this process is to be told, if it is refused."""
+        """Raise the stored error if this process has been refused."""
         refused = self._refusals.get(worker)
         if refused is not None and refused[0] == incarnation:
             raise refused[1]
@@ -104,11 +111,11 @@ class WorkerConnections:
         bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
         try:
             return Shard(signature, self.launch.ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
-        except (*UNREADABLE, RuntimeError) as error:  # of the optimizer; a user's own may raise others
+        except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
             raise ProtocolError("bad_payload", f"a signature of which no shard can be made: {error}") from error
 
     def _replace(self, pair: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
-        """Take the place of a connection of this number that broke, which must not write any more."""
+        """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
         with self._lock:
             incoming = self._incoming.setdefault((pair, worker), IncomingPush(buckets, self.count))
             before = self._open.get((pair, worker, number))
@@ -121,7 +128,7 @@ class WorkerConnections:
 
 
 class WorkerConnection:
-    """One worker's connection number `number` to one shard: it carries the buckets whose index fits the number."""
+    """One lane from a worker to a shard. It carries the buckets whose index modulo the lane count is `number`."""
 
     def __init__(
         self,
@@ -133,23 +140,29 @@ class WorkerConnection:
         worker: int,
         number: int,
     ) -> None:
-        self.connections, self.pair, self.executor, self.shard = connections, pair, executor, executor.shard
-        self.channel, self.incoming, self.worker, self.number = channel, incoming, worker, number
+        self.connections = connections
+        self.pair = pair
+        self.executor = executor
+        self.shard = executor.shard
+        self.channel = channel
+        self.incoming = incoming
+        self.worker = worker
+        self.number = number
         self.buckets = range(number, len(self.shard.buckets), connections.count)
         self.carries_state = number == 0
         self.carries_untrained = connections.launch.ordinal == 0 and number == 0
         self._counted = (0, 0)
         local = connections.launch.spec.knobs.local
         self._encoding = None if local is None or local.encoding is Encoding.FLOAT32 else local.encoding
-        self._settings: Sequence[Mapping[str, Any]] | None = None  # the last that were looked at
+        self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
 
     @property
     def initialised(self) -> bool:
-        """Whether the first parameters are here."""
+        """Return True if the initial parameters have arrived."""
         return self.pair in self.connections.initialised
 
     def run(self) -> None:
-        """Take frames until the worker closes the connection."""
+        """Handle frames until the worker closes the connection."""
         while True:
             header = self.channel.header(idle=True)
             match header.kind:
@@ -169,10 +182,12 @@ class WorkerConnection:
     def _receive(self, header: Header) -> None:
         if header.bucket not in self.buckets:
             raise ProtocolError("bad_bucket", f"bucket {header.bucket} is not one of this lane")
-        initial, first = header.kind is FrameKind.INITIAL, header.step == 0
+        initial = header.kind is FrameKind.INITIAL
+        first = header.step == 0
         if first and (not initial or self.worker != 0 or self.initialised):
             raise ProtocolError("unexpected", "first parameters come once, from worker 0")
-        bucket, encoding = self.shard.buckets[header.bucket], None if initial else self._encoding
+        bucket = self.shard.buckets[header.bucket]
+        encoding = None if initial else self._encoding
         if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
             raise ProtocolError("bad_size", f"{header.nbytes} bytes for bucket {header.bucket}")
         with self.incoming.connection_locks[self.number]:
@@ -182,27 +197,28 @@ class WorkerConnection:
             if initial and not first:
                 self.channel.into(header, self.incoming.changed_values(header.bucket, self.shard).view)
                 return
-            held = self.shard.parameters if initial else self.shard.gradients(self.worker)
+            buffers = self.shard.parameters if initial else self.shard.gradients(self.worker)
             if encoding is None:
-                self.channel.into(header, held[header.bucket].view)
+                self.channel.into(header, buffers[header.bucket].view)
             else:
-                self._decode(header, bucket, encoding, held[header.bucket])
+                self._decode(header, bucket, encoding, buffers[header.bucket])
             self.incoming.received(header.bucket)
 
     def _sizes(self, bucket: Bucket, encoding: Encoding) -> list[int]:
-        """Bytes of each slice of a bucket that travels in fewer bits; buffers, the second group, do not."""
-        groups, held = self.shard.signature.groups, self.shard.parameters[bucket.index].slices
+        """Return the wire size of each slice of a compressed bucket. Buffers (the second group) are not compressed."""
+        groups = self.shard.signature.groups
+        pieces = self.shard.parameters[bucket.index].slices
         return [
             piece.nbytes if groups[cut.parameter] else change_codec.nbytes(piece.numel(), encoding)
-            for cut, piece in zip(bucket.slices, held, strict=True)
+            for cut, piece in zip(bucket.slices, pieces, strict=True)
         ]
 
-    def _decode(self, header: Header, bucket: Bucket, encoding: Encoding, held: Bytes) -> None:
-        """Receive a bucket that travels in fewer bits."""
+    def _decode(self, header: Header, bucket: Bucket, encoding: Encoding, target: Bytes) -> None:
+        """Receive a compressed bucket and decode it into `target`."""
         data = torch.empty(header.nbytes, dtype=torch.uint8, device="cpu")
         self.channel.into(header, memory(data))
         parts = data.split(self._sizes(bucket, encoding))
-        for cut, piece, part in zip(bucket.slices, held.slices, parts, strict=True):
+        for cut, piece, part in zip(bucket.slices, target.slices, parts, strict=True):
             if self.shard.signature.groups[cut.parameter]:
                 piece.view(torch.uint8).copy_(part)
             else:
@@ -212,10 +228,10 @@ class WorkerConnection:
         infos = self.shard.signature.untrained
         if not self.carries_untrained:
             raise ProtocolError("unexpected", "buffers come on the first lane of shard 0")
-        given = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
+        tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
-                self.executor.sent_untrained[self.worker] = header.incarnation, given
+                self.executor.sent_untrained[self.worker] = header.incarnation, tensors
 
     def _receive_state(self, header: Header) -> None:
         if not self.carries_state:
@@ -242,7 +258,8 @@ class WorkerConnection:
 
     def _join(self, header: Header) -> None:
         self.channel.json(header)
-        key, first = (header.incarnation, header.step), self.worker == 0 and not self.initialised
+        key = (header.incarnation, header.step)
+        first = self.worker == 0 and not self.initialised
         if self.incoming.commit(key, self.number, needs_buckets=first):
             if self.worker == 0:
                 self.connections.initialised.add(self.pair)
@@ -255,23 +272,24 @@ class WorkerConnection:
         if header.step == 0:
             raise ProtocolError("bad_step", "steps are counted from 1")
         if self.incoming.commit(key, self.number, needs_buckets=not (final or push.late)):
-            push.values, push.state = self.incoming.values, self.incoming.state
+            push.values = self.incoming.values
+            push.state = self.incoming.state
             if not self.shard.holds(push.changed) <= push.values.keys():
                 raise ProtocolError("incomplete", "changed parameters without their values")
             if final:
                 self.executor.final[self.worker] = push
             else:
                 self.executor.pushes[self.worker] = push
-                it = header.incarnation, header.step, header.version
+                position = header.incarnation, header.step, header.version
                 flags = push.partial, push.last, push.late
-                self.connections.arrived(self.pair, Pushed(self.worker, *it, push.local, *flags))
+                self.connections.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
         if final:
             self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
             return
         self._reply(self._outcome(key, self.connections.launch.step_limit))
 
     def _read(self, header: Header) -> tuple[Push, bool]:
-        """The push that a COMMIT ends, and whether it is only what the script changed after its last step."""
+        """Parse a COMMIT. Returns the push, and whether it holds only changes made after the script's last step."""
         try:
             value = self.channel.json(header)
             push = Push(
@@ -312,19 +330,21 @@ class WorkerConnection:
         return push, bool(value.get("final", False))
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
-        """Wait for what comes of a push. While another is on its way in a lost worker's place, no time counts.
+        """Wait for the outcome of a push or join.
 
-        Nor where others make many steps of their own first, as long as they do. Where not all wait for all, who has
-        been silent for so long is done without; who joins waits for all to come.
+        The timeout is suspended while a lost worker's replacement is starting, and while other workers keep making
+        local steps. If updates do not need all workers, the first timeout drops the silent ones instead of failing. A
+        join always waits for all workers.
 
-        How long that may take is for shard 0 to say (Membership.not_replaced), and so where all wait for all, because
-        it alone knows each loss.
+        Shard 0 limits the wait for a replacement (Membership.not_replaced). If updates need all workers, followers
+        leave the timeout to shard 0 too, because only it knows of every loss.
         """
         knobs = self.connections.launch.spec.knobs
         waits = knobs.replaced_where_it_was or knobs.local is not None
         follows = self.connections.launch.ordinal > 0
         timeout_here = timeout + (5 if follows else 0)
-        limit, patient = time.monotonic() + timeout_here, knobs.waits_for_all or not key[1]
+        limit = time.monotonic() + timeout_here
+        patient = knobs.waits_for_all or not key[1]
         while True:
             if outcome := self.executor.outcome(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
                 return outcome
@@ -337,7 +357,8 @@ class WorkerConnection:
                 continue
             if patient:
                 raise waited_for(self.connections.waiting_for(self.pair), timeout)
-            patient, limit = True, time.monotonic() + timeout_here
+            patient = True
+            limit = time.monotonic() + timeout_here
             self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
             self.connections.do_without(self.pair)
 
@@ -350,8 +371,12 @@ class WorkerConnection:
         self.connections.demand_wanted(self.worker, outcome.incarnation)
         start = Header(
             FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
-            self.channel.training, self.worker, outcome.incarnation, outcome.step, outcome.version,
-        )  # fmt: skip
+            self.channel.training,
+            self.worker,
+            outcome.incarnation,
+            outcome.step,
+            outcome.version,
+        )
         answer = {"delay": outcome.delay, "reason": outcome.reason, "lowest": outcome.lowest}
         more: dict[str, Any] = ({"ignored": True} if outcome.ignored else {}) | (
             {"save": outcome.save} if outcome.save else {}
