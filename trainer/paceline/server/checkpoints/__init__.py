@@ -1,1 +1,1 @@
-"""A server's part in checkpoints: saving what it holds, and going on from one."""
+"""The server side of checkpoints: saving a server's state and resuming from it."""

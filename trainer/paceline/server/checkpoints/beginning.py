@@ -1,4 +1,4 @@
-"""What shard 0 and its followers, or a coordinator, begin with: a checkpoint, or nothing."""
+"""Find the checkpoint, if any, that a shard or coordinator resumes from."""
 
 import time
 from contextlib import suppress
@@ -16,27 +16,28 @@ from paceline_core.launch import NEWEST, Launch
 
 @dataclass(frozen=True)
 class Beginning:
-    """What a shard begins with: a checkpoint, which was read in so many seconds, or nothing."""
+    """A server's starting state: the restored checkpoint, if any, and the seconds it took to read."""
 
     restored: Restored | None
     seconds: float
-    newest: Manifest | None = None  # of a coordinator in a lost one's place, what is saved since
+    newest: Manifest | None = None  # For a replacement coordinator: the newest checkpoint saved so far.
     probe: str | None = None  # What the other writers must see in the checkpoint folder.
 
     @classmethod
     def of(cls, launch: Launch) -> "Beginning":
-        """Look before anything else is begun.
+        """Find and verify the checkpoint to resume from. Call this before starting anything else.
 
-        Raises CheckpointDamaged, StoreUnreachable, and UsageError for what does not fit or an unusable folder.
+        Raises CheckpointDamaged, StoreUnreachable, or UsageError for an incompatible checkpoint or an unusable folder.
         """
         if launch.in_place:
             return _in_place(launch)
-        place, began = finding.root(launch), time.monotonic()
+        place = finding.root(launch)
+        began = time.monotonic()
         if place is not None and launch.ordinal == 0:
             if launch.resume is None:
                 _demand_own(place)
             place.demand_usable()
-            with suppress(OSError):  # saving says it
+            with suppress(OSError):  # Saving will report the error.
                 finding.discard_unfinished(place)
         restored = Restored.of(launch)
         if restored is not None and launch.ordinal == 0 and _are_others(restored, launch):
@@ -46,15 +47,20 @@ class Beginning:
         return cls(restored, seconds, probe=probe)
 
     def tell(self, record: CheckpointRecord, store: KeyValueStore) -> None:
-        """Tell of the checkpoint, and what worker 0 had said first in the run that saved it."""
+        """Record the restored checkpoint, and restore worker 0's first values from it to the store."""
         if self.restored is not None:
             record.resumed(self.restored.manifest, self.seconds, len(self.restored.passed_over))
             store.set_firsts(self.restored.manifest.store)
 
 
 def _in_place(launch: Launch) -> Beginning:
-    """Workers go on, and need no checkpoint: what cannot be read now is not known, and what they write stays."""
-    place, newest, restored = finding.root(launch), None, None
+    """Return a replacement coordinator's starting state.
+
+    Workers keep running and need no checkpoint, so read errors are ignored and unfinished checkpoints are kept.
+    """
+    place = finding.root(launch)
+    newest = None
+    restored = None
     with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
         newest = None if place is None else finding.newest(place.at_once(), reads=False)
     with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
@@ -66,23 +72,26 @@ def _in_place(launch: Launch) -> Beginning:
 
 
 def _are_others(restored: Restored, launch: Launch) -> bool:
-    """Whether another number of workers goes on, or as many of which others make the same steps."""
-    workers, learner = restored.manifest.workers, launch.spec.knobs.learner
+    """Return True if the world size or the number of processes per learner differs from the checkpoint's."""
+    workers = restored.manifest.workers
+    learner = launch.spec.knobs.learner
     if workers != launch.world_size or learner == 1:
         return workers != launch.world_size
-    from paceline.checkpoints import worker_states  # late: it needs torch, and a coordinator does not
+    from paceline.checkpoints import worker_states  # Imported late: it needs torch, and a coordinator does not.
 
     return worker_states.learner(map(restored.worker_state, range(workers))) not in (learner, None)
 
 
 def _give_to_others(restored: Restored, launch: Launch) -> None:
-    """Another number of workers goes on, where all were together, or each was at a place of its own.
+    """Prepare a checkpoint for a different number of workers, merging their states if they were not in lockstep.
 
-    Raises UsageError where one was behind the others.
+    Raises UsageError if a worker has steps to replay.
     """
-    from paceline.checkpoints import state_values, worker_states  # late: they need torch, and a coordinator does not
+    # Imported late: they need torch, and a coordinator does not.
+    from paceline.checkpoints import state_values, worker_states
 
-    states, together = list[bytes](), launch.spec.knobs.waits_for_all
+    states = list[bytes]()
+    together = launch.spec.knobs.waits_for_all
     for worker in range(restored.manifest.workers):
         states.append(restored.worker_state(worker))
         state = state_values.decode(states[-1]) if states[-1] else {"numbers": restored.manifest.versions}
@@ -98,12 +107,12 @@ def _give_to_others(restored: Restored, launch: Launch) -> None:
 
 
 def _demand_own(place: CheckpointPlace) -> None:
-    """A training that begins at its beginning neither mixes its checkpoints with those of another, nor removes them."""
+    """Raise UsageError if a fresh training would mix its checkpoints with another run's, or remove them."""
     try:
-        found = place.complete()
+        existing = place.complete()
     except OSError:
-        return  # nor can it be written to, and saving says why
-    if found:
+        return  # It cannot be written either, and saving will report why.
+    if existing:
         raise UsageError(
             f"spec.checkpoint: {place} has checkpoints of another run: set spec.checkpoint.resume to Auto to go on "
             "from them, or choose another folder or another name for the training"

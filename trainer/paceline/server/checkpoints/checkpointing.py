@@ -1,4 +1,4 @@
-"""What a parameter server does about checkpoints: going on from one at the start, and saving others on the way."""
+"""Checkpointing on a parameter server: resume at startup, and save during the training."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -22,13 +22,14 @@ from paceline.server.observability.checkpoint_record import CheckpointRecord
 from paceline_core.events import Action, Apply, Event, Save
 from paceline_core.launch import Launch
 
-OrderOf = Callable[[int], Callable[[Event, Sequence[Action]], None]]  # how to give one, by the pair
+# Returns the function that issues an order for the given optimizer group.
+OrderOf = Callable[[int], Callable[[Event, Sequence[Action]], None]]
 
 
 class Checkpointing(Completing):
-    """One shard's part; shard 0 completes checkpoints. `executors` are those of its pairs, `tell` tells shard 0.
+    """The checkpointing of one shard. Shard 0 also completes each checkpoint.
 
-    On shard 0 itself `tell` is None.
+    `executors` is keyed by optimizer group. `tell` reports a written part to shard 0, and is None on shard 0 itself.
     """
 
     def __init__(
@@ -42,8 +43,11 @@ class Checkpointing(Completing):
         record: CheckpointRecord,
         lacks_server: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._executors, place, spec = executors, finding.root(launch), launch.spec
-        self._membership, self._waits = membership, spec.replaces_alone and spec.knobs.waits_for_all
+        self._executors = executors
+        place = finding.root(launch)
+        spec = launch.spec
+        self._membership = membership
+        self._waits = spec.replaces_alone and spec.knobs.waits_for_all
         self._step_ends = StepEnds(mixed=not spec.knobs.waits_for_all)
         self._restored = restored = beginning.restored
         self._versions = dict(enumerate(restored.manifest.versions)) if restored else {}
@@ -51,20 +55,24 @@ class Checkpointing(Completing):
         if spec.checkpoint is not None and place is not None:
             if tell is None:
                 self._completion = completion = Completion(
-                    launch, place, spec.checkpoint.keep, spec.server.replicas,
+                    launch,
+                    place,
+                    spec.checkpoint.keep,
+                    spec.server.replicas,
                     membership.not_waited_for if self._waits else membership.absent,
-                    store.firsts, record,
-                )  # fmt: skip
-                self._last_save = it = LastSave(
+                    store.firsts,
+                    record,
+                )
+                self._last_save = last_save = LastSave(
                     completion,
                     membership,
                     spec.knobs,
                     record,
-                    # workers with steps of their own may have made some since the last update
+                    # With local steps, workers may have made progress since the last update.
                     lambda: spec.knobs.local is not None or sum(self._versions.values()) > record.step,
                     lacks_server,
                 )
-                store.offer({"ending": it.answer})
+                store.offer({"ending": last_save.answer})
                 self._schedule = SaveSchedule(spec.checkpoint, restored.manifest.step if restored else 0, _now())
                 tell = lambda value: completion.hear_part(0, value)  # noqa: E731 - it is used once
             self._writer = PartWriter(launch.ordinal, place, tell)
@@ -72,35 +80,38 @@ class Checkpointing(Completing):
 
     @property
     def begins_at(self) -> int:
-        """The step of the checkpoint that the training goes on from; 0 where it begins at its beginning."""
+        """Return the step of the checkpoint that the training resumes from, or 0 on a fresh run."""
         return self._restored.manifest.step if self._restored else 0
 
     def begins_with(self, step: int) -> int:
-        """Shard 0 goes on from the checkpoint of this step: gives the step of that from which this shard does now."""
+        """Try to switch to shard 0's checkpoint of `step`, and return the step that this shard resumes from."""
         if self._restored is not None and self.begins_at != step:
             self._restored.follow(step)
         return self.begins_at
 
     def version(self, pair: int) -> int:
-        """The version at which a pair begins."""
+        """Return an optimizer group's starting version."""
         return self._restored.version(pair) if self._restored else 0
 
     def prepare(self, executor: Executor, pair: int) -> bool:
-        """Fill a pair's shard, if there is something to go on from. Raises ModelMismatch, CheckpointDamaged."""
+        """Restore an optimizer group's shard. Returns False if there is nothing to restore.
+
+        Raises ModelMismatch, CheckpointDamaged.
+        """
         if self._restored is None or self._restored.lacks(pair):
             return False
         fill(executor, self._restored, pair)
         return True
 
     def after(self, pair: int, event: Event, actions: Sequence[Action], order_of: OrderOf) -> Sequence[Action]:
-        """Shard 0: the actions, and saving if it is due: after the update that completes a step.
+        """Return the actions, plus a Save if a checkpoint is due and this update completes a step. Shard 0 only.
 
-        The other pairs' shards are saved at the same moment, in the order of each.
+        The other optimizer groups get their Save at the same moment, each through its own sequencer.
         """
-        made = [a.version for a in actions if isinstance(a, Apply)]
-        if self._completion is None or self._last_save is None or not made:
+        versions = [a.version for a in actions if isinstance(a, Apply)]
+        if self._completion is None or self._last_save is None or not versions:
             return actions
-        self._versions[pair] = max(made)
+        self._versions[pair] = max(versions)
         pairs = list(self._executors)
         if not self._step_ends.with_update(pair, pairs) or not self._has_all(actions):
             return actions
@@ -113,30 +124,30 @@ class Checkpointing(Completing):
         return (*actions, Save(step, len(pairs), asks=True, last=last))
 
     def _has_all(self, actions: Sequence[Action]) -> bool:
-        """Where all wait for all, a worker that catches up in a lost one's place may make updates alone.
+        """Return False for an update that a replacement makes alone while it catches up with waiting workers.
 
-        The others are then asked for their states in a step after that, which a checkpoint of now would not have.
+        The others would send their states for a later step, which a checkpoint taken now would not contain.
         """
         pushed = {push.worker for a in actions if isinstance(a, Apply) for push in a.pushes}
         here = set(range(self._membership.world_size)) - self._membership.not_waited_for()
         return not self._waits or here <= pushed
 
     def waits_for_update(self) -> bool:
-        """Whether a checkpoint is to be made after the next update, however long that may take."""
+        """Return True if a checkpoint is wanted after the next update, however long that takes."""
         return self._last_save is not None and self._last_save.due()
 
     def copy(self, pair: int, executor: Executor, save: Save) -> None:
-        """Copy a pair's part of a checkpoint; called by the thread that owns its tensors, which goes on at once."""
+        """Copy an optimizer group's part and queue it for writing. Runs on the executor thread, which does not wait."""
         if self._writer is not None:
             self._writer.write(save.step, part_writer.attempt(lambda: _copied(executor, pair, save)))
 
     def hear_shard(self, ordinal: int, value: Mapping[str, Any]) -> None:
-        """Shard 0: another shard has written its part. Raises ProtocolError."""
+        """Handle another shard's report about its part. Shard 0 only. Raises ProtocolError."""
         if self._completion is not None:
             self._completion.hear_part(ordinal, value)
 
     def close(self) -> None:
-        """Write what is on its way."""
+        """Finish the writes in progress."""
         if self._writer is not None:
             self._writer.close()
         super().close()
@@ -151,9 +162,9 @@ def _copied(executor: Executor, pair: int, save: Save) -> Part:
 
 
 def copied(shard: Shard, untrained: UntrainedTensors, version: int, pair: int, save: Save) -> Part:
-    """A pair's part of a checkpoint, of a shard as it is now."""
+    """Return a copy of a shard's current state as one optimizer group's part of a checkpoint."""
     tensors = {name: part_writer.copy(tensor) for name, tensor in shard.state().items()}
-    state = [(cut, {k: part_writer.copy(v) for k, v in held.items()}) for cut, held in shard.optimizer_states()]
+    state = [(cut, {k: part_writer.copy(v) for k, v in values.items()}) for cut, values in shard.optimizer_states()]
     signature = None
     if shard.ordinal == 0:
         tensors |= weights.untrained_tensors(shard.signature, untrained.all())

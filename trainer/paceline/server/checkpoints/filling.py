@@ -1,4 +1,4 @@
-"""Fills a shard from a checkpoint: it takes its slices of what all processes wrote, however many they were."""
+"""Restore a shard from a checkpoint, taking its slices from the parts of any number of writers."""
 
 from typing import Any
 
@@ -10,11 +10,11 @@ from paceline.checkpoints.restoring import Restored
 from paceline.server.gradients.executor import Executor
 from paceline.server.gradients.shard import Shard
 
-FROM_CHECKPOINT = -1  # whose the tensors are that are not trained: no worker's, so that every worker is told
+FROM_CHECKPOINT = -1  # The sender of restored untrained tensors. It is no worker's rank, so all workers get them.
 
 
 def fill(executor: Executor, restored: Restored, pair: int) -> None:
-    """Fill a shard. Raises ModelMismatch for another model, CheckpointDamaged for missing parts."""
+    """Restore a shard. Raises ModelMismatch for a different model, and CheckpointDamaged for missing parts."""
     shard = executor.shard
     restored.check_model(pair, shard.signature)
     _fill_parameters(shard, restored, pair)
@@ -30,13 +30,13 @@ def _held(shard: Shard) -> set[int]:
 
 def _fill_parameters(shard: Shard, restored: Restored, pair: int) -> None:
     whole = saved_tensors.parameters(restored, pair, shard.signature, _held(shard))
-    for bucket, held in zip(shard.buckets, shard.parameters, strict=True):
-        for cut, target in zip(bucket.slices, held.slices, strict=True):
+    for bucket, memory in zip(shard.buckets, shard.parameters, strict=True):
+        for cut, target in zip(bucket.slices, memory.slices, strict=True):
             target.copy_(whole[cut.parameter][cut.start : cut.stop])
 
 
 def _optimizer_states(shard: Shard, restored: Restored, pair: int) -> dict[tuple[int, int], dict[str, Any]]:
-    """The optimizer's state of each slice that this shard holds."""
+    """Return the optimizer state of each slice that this shard holds."""
     flat = {
         number: torch.empty(shard.signature.parameters[number].numel, dtype=torch.uint8, device="cpu")
         for number in _held(shard)
@@ -51,5 +51,5 @@ def _optimizer_states(shard: Shard, restored: Restored, pair: int) -> dict[tuple
 
 
 def _copied(state: dict[str, Any]) -> dict[str, Any]:
-    """Each slice has a step count of its own."""
+    """Clone the state's tensors, because each slice needs its own step count."""
     return {key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in state.items()}

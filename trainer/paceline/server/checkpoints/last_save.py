@@ -1,6 +1,6 @@
-"""The checkpoint that is made before processes end that were told to, by SIGTERM: asked for, and waited for.
+"""Request and wait for the checkpoint that is saved before processes exit on SIGTERM.
 
-Shard 0 or the coordinator has one, for itself, for its followers and for the workers.
+Shard 0 or the coordinator manages it for itself, its followers and the workers.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,14 +12,15 @@ from paceline.server.membership.membership import Membership
 from paceline.server.observability.checkpoint_record import CheckpointRecord
 from paceline_core.knobs import Knobs
 
-ABSENT_SECONDS = 1.0  # without a connection, for a worker of which no further step is waited for
+ABSENT_SECONDS = 1.0  # After this long without a connection, no further step is expected from a worker.
 
 
 class LastSave:
-    """Safe to call from any thread: what one thread does not see of another it is told again, 10 times a second.
+    """The state of the checkpoint on termination.
 
-    `unsaved` says whether updates were made that the newest checkpoint does not have, `lacks_server` whether a server
-    is gone, without which no update is made.
+    Safe to call from any thread: callers poll 10 times a second, so a change that one call misses is seen by the next.
+    `unsaved` returns True if there are updates since the newest checkpoint. `lacks_server` returns True if a server is
+    gone, which prevents any further update.
     """
 
     def __init__(
@@ -32,25 +33,28 @@ class LastSave:
         lacks_server: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lacks_server = lacks_server
-        self._completion, self._membership, self._knobs = completion, membership, knobs
-        self._record, self._unsaved = record, unsaved
+        self._completion = completion
+        self._membership = membership
+        self._knobs = knobs
+        self._record = record
+        self._unsaved = unsaved
         self._wanted = self._ends_all = False
-        self._ended = dict[int, int]()  # workers that were told to, and need not wait: their incarnations
-        self._told = dict[int, int]()  # all that were told to
-        self._step = 0  # of the checkpoint after which nobody goes on
+        self._ended = dict[int, int]()  # Terminating workers that may exit, with their incarnations.
+        self._told = dict[int, int]()  # All terminating workers, with their incarnations.
+        self._step = 0  # The step of the final checkpoint, after which all workers stop.
 
     def due(self) -> bool:
-        """Whether to save after the next update, though none is due."""
+        """Return True if the next update should be saved regardless of the schedule."""
         return (self._wanted or self._completion.is_owed) and not self._completion.busy
 
     def begun(self, step: int) -> bool:
-        """A checkpoint is being made; gives whether it is the last, after which workers make no further step."""
+        """Note that a checkpoint has started. Returns True if it is the final one, after which workers stop."""
         last = self._ends_all
         self._wanted, self._step = False, step if last else self._step
         return last
 
     def may_end(self) -> bool:
-        """Whether a server need not wait any more before it ends, with which the others end too."""
+        """Return True if a terminating server can exit, which also ends the others. Otherwise request a checkpoint."""
         if self._step:
             return not self._completion.busy or self._lacks_for_ever()
         if self._is_useless():
@@ -59,43 +63,46 @@ class LastSave:
         return False
 
     def told(self) -> set[int]:
-        """The workers that were told to end, and are still here."""
+        """Return the terminating workers that are still connected."""
         here, absent = self._membership.presence(0.0)
         return self.ever_told() & (here - absent)
 
     def ever_told(self) -> set[int]:
-        """The same, with those that have ended since, and in whose place nobody is yet."""
-        return {w for w, its in self._told.copy().items() if self._membership.is_newest(w, its)}
+        """Return the terminating workers, including those that have exited and are not replaced yet."""
+        return {w for w, incarnation in self._told.copy().items() if self._membership.is_newest(w, incarnation)}
 
     def answer(self, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any]:
-        """A worker asks whether the checkpoint of `step` is over, for which it has sent its state.
+        """Tell a worker whether the checkpoint of `step`, for which it has sent its state, is over.
 
-        One that is told to end and has sent none, with step 0, wants one: `over` when none is to be waited for.
+        A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
+        is none to wait for.
         """
-        step, over = int(ask["step"]), False
+        step = int(ask["step"])
+        over = False
         if ask["ends"]:
             self._told[asker.worker] = asker.incarnation
         if step:
             over = not self._completion.makes(step)
         elif ask["ends"]:
             over = self._is_useless()
-            if not over and not self._completion.busy:  # else this worker will be asked for its state, or asks again
+            # If one is in progress, this worker is either asked for its state or asks again.
+            if not over and not self._completion.busy:
                 self._wanted, self._ends_all = True, self._ends_all or not self._knobs.replaces_alone
         if over and ask["ends"]:
             self._ended[asker.worker] = asker.incarnation
         return {"over": over, "saved": self._record.step}
 
     def _lacks_for_ever(self) -> bool:
-        """Whether the checkpoint on its way waits for a worker that is gone, without which no update is made."""
+        """Return True if the pending checkpoint needs a worker that is gone, and cannot be saved without it."""
         _, absent = self._membership.presence(ABSENT_SECONDS)
         return not self._knobs.saves_without and self._completion.waits_for(absent)
 
     def _is_useless(self) -> bool:
-        """Whether there is nothing to save, or who would make the next update is gone."""
+        """Return True if there is nothing to save, or if a process that the next update needs is gone."""
         if self._completion.busy:
             return self._lacks_for_ever()
         here, absent = self._membership.presence(ABSENT_SECONDS)
-        # processes that their scripts have forked, for data, may hold their connections for some seconds
-        ended = {w for w, its in self._ended.items() if self._membership.is_newest(w, its)}
+        # Forked data loader processes may keep an exited worker's connections open for a few seconds.
+        ended = {w for w, incarnation in self._ended.items() if self._membership.is_newest(w, incarnation)}
         lacks_one = bool(absent | ended) and not self._knobs.saves_without
         return not self._unsaved() or not here - ended or lacks_one or self._lacks_server()

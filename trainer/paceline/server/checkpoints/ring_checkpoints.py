@@ -1,9 +1,9 @@
-"""What the coordinator of an all-reduce does about checkpoints: workers ask it when to save, and it completes them.
+"""Checkpointing on the all-reduce coordinator: it tells workers when to save, and completes the checkpoints.
 
-Who has come to join the ring is let in the same way, after a step that all know.
+Every worker has the same model and could save alone, so they only need to agree on the step. Each answer names the step
+after which to ask next, and all workers get the same answer as the first. No other step waits for the coordinator.
 
-Every worker has the same model, so that each could save alone; what they need is one answer. Each asks after the same
-steps, since the answer names the next one, and all are told what the first was told. No step but these waits for it.
+A worker that waits to join the ring is admitted in the same way, after a step that all agree on.
 """
 
 import threading
@@ -24,56 +24,68 @@ from paceline_core.launch import Launch
 
 
 class RingCheckpoints(Completing):
-    """The coordinator's part. Raises CheckpointDamaged, UsageError for what the training cannot go on from."""
+    """The coordinator's checkpointing. Raises CheckpointDamaged or UsageError if the training cannot resume."""
 
     def __init__(
-        self, launch: Launch, membership: Membership, store: KeyValueStore, record: CheckpointRecord,
+        self,
+        launch: Launch,
+        membership: Membership,
+        store: KeyValueStore,
+        record: CheckpointRecord,
         another_has_come: Callable[[], bool] = lambda: False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         beginning = Beginning.of(launch)
-        self._restored, self._membership, self._another_has_come = beginning.restored, membership, another_has_come
+        self._restored = beginning.restored
+        self._membership = membership
+        self._another_has_come = another_has_come
         if beginning.probe is not None:
             store.keys.set(folder_probe.KEY, beginning.probe.encode())
         self._lock = threading.Lock()
         step = self._restored.manifest.step if self._restored else 0
         self._begins_at = step
-        self._answered, self._answer = step, _answer(step + 1)
-        asked, root, whole = launch.spec.checkpoint, finding.root(launch), beginning.newest
-        if asked is not None and root is not None:
-            self._schedule = SaveSchedule(asked, whole.step if whole else step, time.monotonic())
+        self._answered = step
+        self._answer = _answer(step + 1)
+        policy = launch.spec.checkpoint
+        root = finding.root(launch)
+        newest = beginning.newest
+        if policy is not None and root is not None:
+            self._schedule = SaveSchedule(policy, newest.step if newest else step, time.monotonic())
             self._completion = Completion(
-                launch, root, asked.keep, launch.world_size, membership.absent, store.firsts, record
+                launch, root, policy.keep, launch.world_size, membership.absent, store.firsts, record
             )
-            self._last_save = it = LastSave(
+            self._last_save = last_save = LastSave(
                 self._completion, membership, launch.spec.knobs, record, lambda: self._answered > self._begins_at
             )
-            store.offer({"ending": it.answer})
+            store.offer({"ending": last_save.answer})
         beginning.tell(record, store)
-        if whole is not None:
-            record.known(whole)
+        if newest is not None:
+            record.known(newest)
         store.offer({"save": self._save, "saved": self._saved, "resume": self._resume})
 
-    def go_on(self, told: Mapping[str, Any]) -> None:
-        """In the place of a lost coordinator: a worker's last question to that, with the answer.
+    def go_on(self, entry: Mapping[str, Any]) -> None:
+        """Restore a worker's last request to the lost coordinator, and the answer that it got.
 
-        Others may still wait for theirs. A checkpoint that was on its way is left out.
+        Other workers may still be waiting for the same answer. A checkpoint that was in progress is skipped.
         """
-        step, answer = int(told["step"]), told["answer"]
-        told_all = _answer(int(answer["ask_after"]), bool(answer["save"]), bool(answer["last"]), bool(answer["meet"]))
+        step = int(entry["step"])
+        answer = entry["answer"]
+        common_answer = _answer(
+            int(answer["ask_after"]), bool(answer["save"]), bool(answer["last"]), bool(answer["meet"])
+        )
         with self._lock:
             if step >= self._answered:
-                self._answered, self._answer = step, told_all
+                self._answered, self._answer = step, common_answer
                 if self._completion is not None:
                     self._schedule.go_on(step, time.monotonic())
 
     def _save(self, _: Asker, ask: dict[str, Any]) -> dict[str, Any]:
-        """Whether to save after a step, or to make another ring, and after which step to ask again."""
+        """Tell a worker whether to save or rebuild the ring after a step, and after which step to ask again."""
         step = int(ask["step"])
         with self._lock:
             if step > self._answered and self._completion is not None and self._last_save is not None:
                 now = time.monotonic()
-                can = not self._membership.without  # each has a part of it
-                due = can and self._schedule.due(step, now, self._last_save.due())
+                can_save = not self._membership.without  # Every worker must write a part.
+                due = can_save and self._schedule.due(step, now, self._last_save.due())
                 saves = due and self._completion.begin(step)
                 last = saves and self._last_save.begun(step)
                 meet = not saves and self._another_has_come()
@@ -84,12 +96,12 @@ class RingCheckpoints(Completing):
             return self._answer
 
     def _saved(self, asker: Asker, ask: dict[str, Any]) -> None:
-        """A worker has written its part, or could not."""
+        """Handle a worker's report that it wrote its part or failed to."""
         if self._completion is not None:
             self._completion.hear_part(asker.worker, ask["part"])
 
     def _resume(self, *_: object) -> str | None:
-        """The checkpoint that the training goes on from."""
+        """Return the location of the checkpoint that the training resumes from, if any."""
         return self._restored.place.absolute if self._restored else None
 
 

@@ -1,74 +1,83 @@
-"""When a checkpoint is due, by updates and by time; pure, the time is an argument."""
+"""Decide when a checkpoint is due, by update count and by time. The code is pure: time is an argument."""
 
 from collections.abc import Collection
 
 from paceline_core.checkpoint_policy import Checkpoint
 
-QUESTIONS = 20  # between two checkpoints that are due by time
-REST_UPDATES = 100  # of other pairs, after which one counts as not trained now
-LONGEST_SECONDS = 1.0  # between two questions: a process that is told to end does not wait longer for a checkpoint
+QUESTIONS = 20  # Worker polls per checkpoint interval, if that is given in seconds.
+REST_UPDATES = 100  # An optimizer group counts as inactive after this many updates of other groups.
+LONGEST_SECONDS = 1.0  # The longest interval between polls, and so a terminating process's wait for a checkpoint.
 
 
 class StepEnds:
-    """Where several pairs of a model and an optimizer are trained: whose update ends a step.
+    """A detector for the update that ends a training step when there are several optimizer groups.
 
-    That is the one before the first pair's turn comes again, of those that have been updated lately: one may be trained
-    later. Where workers do not wait for each other (`mixed`), it is the pair that was distributed last.
+    That is the last update before the first group's turn comes again. Only recently updated groups count, because a
+    group may be trained in a later phase. If workers do not wait for each other (`mixed`), the group that was
+    distributed last ends the step.
     """
 
     def __init__(self, mixed: bool = False) -> None:
-        self._count, self._newest = 0, dict[int, int]()  # updates so far, and each pair's newest among them
-        self._mixed, self._first = mixed, -1
-        self._before, self._last = -1, -1  # the pair before this one, and the one that ended a step
+        self._count = 0  # Updates so far.
+        self._newest = dict[int, int]()  # By optimizer group: the count at its latest update.
+        self._mixed = mixed
+        self._first = -1
+        self._before = -1  # The group that was updated last.
+        self._last = -1  # The group that ends a step.
 
     def with_update(self, pair: int, pairs: Collection[int]) -> bool:
-        """Whether a step has ended with this pair's update."""
+        """Count an update of this optimizer group, and return True if it ends a step."""
         self._count += 1
         self._newest[pair] = self._count
-        now = [it for it in pairs if self._count - self._newest.get(it, 0) < REST_UPDATES]
+        active = [group for group in pairs if self._count - self._newest.get(group, 0) < REST_UPDATES]
         if self._mixed:
-            return pair == max(now)
-        if self._first not in now:
+            return pair == max(active)
+        if self._first not in active:
             self._first = pair
         if pair == self._first != self._before:
             self._last = self._before
         self._before = pair
-        return pair == self._last if self._last in now else self._newest.keys() >= {*now}
+        return pair == self._last if self._last in active else self._newest.keys() >= {*active}
 
 
 class SaveSchedule:
-    """Times are in seconds of one clock; steps count the updates of all pairs of a model and an optimizer."""
+    """A checkpoint schedule. Times are seconds on one clock, and steps count the updates of all optimizer groups."""
 
-    def __init__(self, asked: Checkpoint, step: int, now: float) -> None:
-        self._steps, self._seconds = asked.every_steps, asked.every_seconds
-        self._step, self._time = step, now  # when a checkpoint was due
-        self._question = step, now  # when it was last asked
+    def __init__(self, policy: Checkpoint, step: int, now: float) -> None:
+        self._steps = policy.every_steps
+        self._seconds = policy.every_seconds
+        # When a checkpoint was last due.
+        self._step = step
+        self._time = now
+        self._question = step, now  # The step and time of the last poll.
 
     def due(self, step: int, now: float, asked: bool = False) -> bool:
-        """Whether to save after this step, also because it is asked for; said once."""
+        """Return True, once, if a checkpoint is due after this step or was requested (`asked`)."""
         by_steps = self._steps is not None and step >= self._step + self._steps
         by_time = self._seconds is not None and now >= self._time + self._seconds
         if by_steps or by_time or asked:
-            self._step, self._time = step, now
+            self._step = step
+            self._time = now
         return by_steps or by_time or asked
 
     def go_on(self, step: int, now: float) -> None:
-        """Another was asked last, after this step: how long steps take is measured from now on."""
+        """Take over from a lost coordinator that was last polled after `step`. Step time is measured from now on."""
         self._question = step, now
 
     def next_question(self, step: int, now: float) -> int:
-        """After which step to ask again, where it is asked after a few steps only, as now after `step`.
+        """Return the step after which workers, which poll only occasionally, should poll next.
 
-        That is after some time, if steps last as long as since the question before; the number of steps at most
-        doubles from one question to the next, because the first steps tell little of the later ones.
+        The step is estimated from the step time since the previous poll. The interval in steps at most doubles from one
+        poll to the next, because the first steps say little about later ones.
         """
         before, then = self._question
         self._question = step, now
-        each, left = max(now - then, 1e-9) / max(step - before, 1), LONGEST_SECONDS
-        found = []
+        step_seconds = max(now - then, 1e-9) / max(step - before, 1)
+        left = LONGEST_SECONDS
+        candidates = []
         if self._steps is not None:
-            found.append(self._step + self._steps)
+            candidates.append(self._step + self._steps)
         if self._seconds is not None:
             left = min(self._time + self._seconds - now, self._seconds / QUESTIONS, left)
-        found.append(step + min(int(left / each), 2 * (step - before)))
-        return max(step + 1, min(found))
+        candidates.append(step + min(int(left / step_seconds), 2 * (step - before)))
+        return max(step + 1, min(candidates))

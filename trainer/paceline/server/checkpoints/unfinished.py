@@ -1,4 +1,4 @@
-"""A checkpoint on its way: which step it is of, and what has been written of it."""
+"""Track a checkpoint in progress: its step and the files written so far."""
 
 from dataclasses import dataclass, field
 
@@ -7,19 +7,20 @@ from paceline.checkpoints.checkpoint_manifest import StoredFile
 
 @dataclass
 class Unfinished:
-    """A checkpoint on its way."""
+    """A checkpoint in progress."""
 
     step: int
     began: float
-    versions: tuple[int, ...] | None = None  # of each pair, as all parts tell them
-    parts: dict[int, list[StoredFile]] = field(default_factory=dict)  # files of each process that has written its part
-    workers: dict[int, StoredFile] = field(default_factory=dict)  # each one's state
-    heard: float = 0.0  # when the last of all these came
+    versions: tuple[int, ...] | None = None  # By optimizer group. All parts must agree.
+    # The files of each process that has written its part.
+    parts: dict[int, list[StoredFile]] = field(default_factory=dict)
+    workers: dict[int, StoredFile] = field(default_factory=dict)  # Each worker's state file.
+    heard: float = 0.0  # When the latest part or state arrived.
 
     def takes(self, step: int) -> bool:
-        """Whether something of this step belongs to it.
+        """Return True if a part or state of `step` belongs to this checkpoint.
 
-        A ring saves when the step after which it was asked is complete: the first that comes tells after which.
+        A ring saves only once the step that it polled in is complete, so the first arrival may advance `self.step`.
         """
         if not (self.parts or self.workers):
             self.step = max(self.step, step)
