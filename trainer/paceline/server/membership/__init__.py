@@ -1,1 +1,1 @@
-"""Which workers there are, and what they hold in common: connections, joins, leaves, losses, key-value store."""
+"""Worker membership and shared state: connections, joins, leaves, losses and the key-value store."""

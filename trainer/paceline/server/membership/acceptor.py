@@ -1,4 +1,4 @@
-"""Accepts connections, learns who is there, and gives each its own thread. Strangers are counted."""
+"""Accept connections, identify each peer and serve it in its own thread. Rejected peers are counted."""
 
 import logging
 import select
@@ -23,18 +23,21 @@ from paceline_core.errors import PacelineError, PeerLost, PlaceTaken, ProtocolEr
 from paceline_core.launch import Launch
 
 Handler = Callable[[Channel, Header, dict[str, Any]], None]
-PAUSE_SECONDS = 0.1  # when there are too many connections, before the next is taken
-MOST_STRANGERS, STRANGER_SECONDS = 256, 1.0  # connections without a HELLO; where there are more, the oldest are ended
-FREE_SHORT = 16  # connections for each process of the training that may end soon, before their address has to wait
-LARGE_FRAME_SECONDS = 5.0  # for one large frame, when others wait: there is memory for one at a time
+PAUSE_SECONDS = 0.1  # The pause before the next accept when there are too many connections.
+# Limits for connections that have sent no HELLO yet. If there are too many, the oldest are closed.
+MOST_STRANGERS = 256
+STRANGER_SECONDS = 1.0
+FREE_SHORT = 16  # Short-lived connections allowed per process of the training before an address is throttled.
+# The time allowed for a large frame while others wait. There is memory for only one at a time.
+LARGE_FRAME_SECONDS = 5.0
 log = logging.getLogger("paceline")
 
 
 class Acceptor:
-    """Listens; `handlers` maps the kinds of connections (paceline/wire/connections.py) to who serves each.
+    """A server's listener. `handlers` maps each kind of connection (paceline/wire/connections.py) to its handler.
 
-    A handler returns when its peer is done. Nothing that a peer sends can do more than end its own connection.
-    `is_newest(worker, incarnation)` tells whether no other process has taken a worker's place.
+    A handler returns when its peer is done. Whatever a peer sends can at worst end its own connection.
+    `is_newest(worker, incarnation)` returns True unless that process has been replaced.
     """
 
     def __init__(
@@ -44,17 +47,21 @@ class Acceptor:
         instruments: Instruments,
         is_newest: Callable[[int, int], bool] = lambda *_: True,
     ) -> None:
-        self._name, self._handlers, self._metrics, self._is_newest = launch.name, handlers, instruments, is_newest
+        self._name = launch.name
+        self._handlers = handlers
+        self._metrics = instruments
+        self._is_newest = is_newest
         self._peers = {WORKER: range(launch.world_size), SERVER: range(launch.spec.server.replicas)}
         self._training = bytes.fromhex(launch.training_id)
         self._tls = ServerContext(launch.tls) if launch.tls else None
         self._listener = endpoint.listen(launch.listen)
         self._channels: set[Channel | None] = set()
-        self._open: Counter[tuple[str, int]] = Counter()  # connections by kind and opener, while they are served
+        self._open: Counter[tuple[str, int]] = Counter()  # Connections being served, by kind and peer.
         self._lanes = launch.spec.gradients.connections
         self._strangers = BoundedConnections(MOST_STRANGERS, STRANGER_SECONDS, lambda: self._refused("crowded"))
         peers = sum(map(len, self._peers.values()))
-        self._penalties = SourcePenalties(FREE_SHORT * peers) if self._tls else None  # else a connection costs little
+        # Without TLS, a connection is cheap and needs no throttling.
+        self._penalties = SourcePenalties(FREE_SHORT * peers) if self._tls else None
         self._large = BoundedConnections(1, LARGE_FRAME_SECONDS, lambda: self._refused("slow"))
         self._lock = threading.Lock()
         self._refusal: PacelineError | None = None
@@ -62,25 +69,25 @@ class Acceptor:
 
     @property
     def address(self) -> str:
-        """Where it listens, as `host:port`."""
+        """Return the listening address as `host:port`."""
         return endpoint.address_of(self._listener)
 
     def open(self) -> None:
-        """Start to accept."""
+        """Start accepting connections."""
         threading.Thread(target=self._accept, name="acceptor", daemon=True).start()
 
     def refuse(self, error: PacelineError) -> None:
-        """End every connection, and answer each new one with `error`."""
+        """Close every connection, and answer each new one with `error`."""
         self._refusal = error
         self._close_channels()
 
     def close(self) -> None:
-        """Accept nobody any more and end every connection."""
+        """Stop accepting and close every connection."""
         self._closing.set()
         try:
             self._listener.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # nobody was waiting in accept
+            pass  # No thread was waiting in accept.
         self._listener.close()
         self._strangers.end_all()
         self._close_channels()
@@ -95,22 +102,22 @@ class Acceptor:
                     channel.close()
 
     def _accept(self) -> None:
-        said = ""
+        last_warning = ""
         while True:
             try:
                 self._admit()
-            except Exception as error:  # closed; or no more files or threads, until others go; or whatever else
+            except Exception as error:  # For example, the listener is closed, or files or threads have run out.
                 if self._closing.wait(PAUSE_SECONDS):
                     return
-                if str(error) != said:
-                    said = str(error)
-                    log.warning("connections have to wait: %s", said)
+                if str(error) != last_warning:
+                    last_warning = str(error)
+                    log.warning("connections have to wait: %s", last_warning)
 
     def _admit(self) -> None:
         raw, source = self._listener.accept()
         wait = self._penalties.seconds(source[0]) if self._penalties else 0.0
         if wait is None:
-            raw.close()  # an honest peer tries again
+            raw.close()  # A legitimate peer retries.
             self._refused("penalty")
             return
         try:
@@ -127,7 +134,8 @@ class Acceptor:
             raise
 
     def _serve(self, connection: socket.socket, source: str, wait: float) -> None:
-        channel, known = None, False
+        channel = None
+        known = False
         _rest(connection, wait)
         began = time.monotonic()
         try:
@@ -135,17 +143,18 @@ class Acceptor:
             channel.bound(self._large)
             with self._lock:
                 self._channels.add(channel)
-            kind, hello, asked = self._greet(channel, names)
+            kind, hello, request = self._greet(channel, names)
             known = self._strangers.remove(connection)
             with self._counted(kind, hello.worker):
-                self._hand_over(channel, kind, hello, asked)
+                self._hand_over(channel, kind, hello, request)
         except ProtocolError as error:
             if known or self._strangers.remove(connection):
                 self._refused(error.reason)
-        except (PeerLost, EOFError) as error:  # its owner decides whether it matters that this connection is gone
+        except (PeerLost, EOFError) as error:  # The handler decides whether losing this connection matters.
             if not known and isinstance(error, PeerLost) and self._strangers.remove(connection):
                 self._refused("silent")
-        except Exception as error:  # a mistake of ours: the peer ends with its text, and not with a broken connection
+        except Exception as error:
+            # A bug on this side. Send the message, so that the peer does not fail with just a broken connection.
             log.exception("a connection of %s failed", channel.peer if channel else "a peer")
             if channel:
                 tell(channel, PeerLost(f"{self._name} failed: {type(error).__name__}: {error}"))
@@ -163,8 +172,8 @@ class Acceptor:
         hello = channel.header()
         if hello.kind is not FrameKind.HELLO:
             raise ProtocolError("unexpected", f"{hello.kind.name} where a HELLO was expected")
-        asked = channel.json(hello)
-        kind = opened(asked.get("channel"), asked.get("role"), names, self._peers, hello.worker)
+        request = channel.json(hello)
+        kind = opened(request.get("channel"), request.get("role"), names, self._peers, hello.worker)
         if kind.name not in self._handlers:
             raise ProtocolError("bad_channel", "HELLO for a channel that is not served here")
         channel.peer = f"{kind.role}-{hello.worker}"
@@ -173,11 +182,11 @@ class Acceptor:
             taken = PlaceTaken(f"another process has taken the place of {channel.peer}")
             tell(channel, taken)
             raise ProtocolError("outdated", str(taken))
-        return kind, hello, asked
+        return kind, hello, request
 
     @contextmanager
     def _counted(self, kind: ConnectionKind, opener: int) -> Iterator[None]:
-        """While a connection is served. Raises ProtocolError when its opener has too many."""
+        """Count a connection while it is served. Raises ProtocolError if the peer has too many open."""
         most = kind.most * (self._lanes if kind.name == "lane" else 1)
         with self._lock:
             if self._open[kind.name, opener] >= most:
@@ -189,11 +198,11 @@ class Acceptor:
             with self._lock:
                 self._open[kind.name, opener] -= 1
 
-    def _hand_over(self, channel: Channel, kind: ConnectionKind, hello: Header, asked: dict[str, Any]) -> None:
+    def _hand_over(self, channel: Channel, kind: ConnectionKind, hello: Header, request: dict[str, Any]) -> None:
         try:
             if self._refusal is not None:
                 raise self._refusal
-            self._handlers[kind.name](channel, hello, asked)
+            self._handlers[kind.name](channel, hello, request)
         except ProtocolError:
             raise
         except PacelineError as error:
@@ -202,7 +211,7 @@ class Acceptor:
 
 
 def _rest(connection: socket.socket, seconds: float) -> None:
-    """Wait, unless the connection ends before."""
+    """Wait for `seconds`, or until the connection closes."""
     if seconds > 0:
         end = select.poll()
         end.register(connection, getattr(select, "POLLRDHUP", 0))
@@ -210,8 +219,8 @@ def _rest(connection: socket.socket, seconds: float) -> None:
 
 
 def tell(channel: Channel, error: Exception) -> None:
-    """Send the error to the peer, if it still listens."""
+    """Send the error to the peer if it is still connected."""
     try:
         channel.send_json(Header(FrameKind.ERROR, channel.training), error_to_wire(error))
     except PeerLost:
-        pass  # it is gone, and will learn the reason elsewhere
+        pass  # The peer is gone, and will learn the reason elsewhere.

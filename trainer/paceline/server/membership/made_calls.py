@@ -1,8 +1,8 @@
-"""Calls of all_gather and mean that all workers have made: one in a lost worker's place makes them again.
+"""Cache the results of completed all_gather and mean calls, so that a replacement worker can replay them.
 
-Its script begins at its beginning: what the lost one had called between epochs comes again, and then what it called in
-the steps that are repeated, while the others are further. So each call is told with the place of the script at which it
-is made, and is answered as then.
+A replacement runs its script from the top while the others are further ahead. It repeats the lost worker's calls
+between epochs, and then the calls in the steps that it replays. Each call therefore carries its position in the script,
+and gets the same answer as the first time.
 """
 
 import time
@@ -10,53 +10,55 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-HELD_BYTES = 32 << 20  # of calls in steps, and of the others
-EACH_BYTES = 60  # beside a text itself
-REPEATED_SECONDS = 120.0  # for so long at most a call in a step may be made again
+HELD_BYTES = 32 << 20  # The limit for calls within steps, and separately for all other calls.
+EACH_BYTES = 60  # The overhead per string.
+REPEATED_SECONDS = 120.0  # A call within a step may be replayed for at most this long.
 
 
 class MadeCall(NamedTuple):
-    """One call of all workers."""
+    """One collective call that all workers have completed."""
 
-    values: Sequence[str]  # in rank order
-    incarnations: Mapping[int, int]  # of the processes that made it
+    values: Sequence[str]  # In rank order.
+    incarnations: Mapping[int, int]  # The processes that made the call.
     time: float
 
 
 class MadeCalls:
-    """Not safe for threads. `is_whole`: whether one in a lost worker's place finds all that it needs."""
+    """The cache of completed calls. Not thread-safe. `is_whole` is True while it has all that a replacement needs."""
 
     def __init__(self) -> None:
         self._held = {in_steps: OrderedDict[str, MadeCall]() for in_steps in (False, True)}
         self._nbytes = {False: 0, True: 0}
-        self._incarnations: Mapping[int, int] = {}  # of the newest call: mostly of all
+        self._incarnations: Mapping[int, int] = {}  # Those of the newest call. Most calls share this mapping.
         self.is_whole = True
 
     def keep(
         self, values: Sequence[str], incarnations: Mapping[int, int], places: Mapping[int, str], in_steps: bool
     ) -> None:
-        """All have made a call, each at its place of the script, in the steps of an epoch or between them."""
+        """Cache a completed call under each worker's position in the script, as made within steps or between epochs."""
         if incarnations != self._incarnations:
             self._incarnations = incarnations
-        made, held = MadeCall(values, self._incarnations, time.monotonic()), self._held[in_steps]
+        call = MadeCall(values, self._incarnations, time.monotonic())
+        calls = self._held[in_steps]
         common = {*places.values()}
         for name in common if len(common) == 1 else {_of(worker, place) for worker, place in places.items()}:
-            if (before := held.pop(name, None)) is not None:
+            if (before := calls.pop(name, None)) is not None:
                 self._nbytes[in_steps] -= _nbytes(name, before)
-                self.is_whole = self.is_whole and before.incarnations != incarnations  # else the place is not clear
-            held[name] = made
-            self._nbytes[in_steps] += _nbytes(name, made)
+                # If the same processes call twice at one position, the position is ambiguous.
+                self.is_whole = self.is_whole and before.incarnations != incarnations
+            calls[name] = call
+            self._nbytes[in_steps] += _nbytes(name, call)
         while self._nbytes[in_steps] > HELD_BYTES:
-            name, gone = held.popitem(last=False)
-            self._nbytes[in_steps] -= _nbytes(name, gone)
-            self.is_whole = self.is_whole and in_steps and gone.time < made.time - REPEATED_SECONDS
+            name, evicted = calls.popitem(last=False)
+            self._nbytes[in_steps] -= _nbytes(name, evicted)
+            self.is_whole = self.is_whole and in_steps and evicted.time < call.time - REPEATED_SECONDS
 
     def find(self, worker: int, incarnation: int, place: str) -> Sequence[str] | None:
-        """What was answered there before this process of a worker came; None where no call was made."""
-        for held in self._held.values():
+        """Return the result of the call at `place` from before this incarnation joined, or None if there is none."""
+        for calls in self._held.values():
             for name in (_of(worker, place), place):
-                if name in held and held[name].incarnations.get(worker, -1) < incarnation:
-                    return held[name].values
+                if name in calls and calls[name].incarnations.get(worker, -1) < incarnation:
+                    return calls[name].values
         return None
 
 
@@ -64,5 +66,5 @@ def _of(worker: int, place: str) -> str:
     return f"worker-{worker}/{place}"
 
 
-def _nbytes(name: str, made: MadeCall) -> int:
-    return EACH_BYTES + len(name) + sum(EACH_BYTES + len(value) for value in made.values)
+def _nbytes(name: str, call: MadeCall) -> int:
+    return EACH_BYTES + len(name) + sum(EACH_BYTES + len(value) for value in call.values)

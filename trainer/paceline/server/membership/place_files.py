@@ -1,4 +1,4 @@
-"""Workers' places in files of the run folder, for a coordinator that takes a lost one's place."""
+"""Store workers' snapshots in the run folder, for a replacement coordinator."""
 
 import shutil
 import struct
@@ -11,43 +11,44 @@ from paceline.server.membership.places import KEPT
 from paceline.wire.frames import SUPERSEDES, FrameKind, Header
 
 FOLDER = "places"
-LAYOUT = struct.Struct("!IQIQ")  # incarnation, step, optimizers, bytes of the place that follows
+LAYOUT = struct.Struct("!IQIQ")  # Incarnation, step, optimizer count and the size of the snapshot that follows.
 
 
 class PlaceFiles:
-    """One file for the newest places of each worker.
+    """The snapshot files of a run: one per worker, with its newest snapshots.
 
-    What cannot be written is not kept: then all begin anew where another coordinator would need it.
+    Write errors are ignored. If a replacement coordinator then needs the missing snapshot, the whole training restarts.
     """
 
     def __init__(self, run_folder: str) -> None:
         self._folder = Path(run_folder, FOLDER)
         self._newest: dict[int, list[bytes]] = {}
 
-    def place(self, told: Header, data: bytes) -> None:
-        """A worker tells where it is; without data, that its place is not kept any more."""
-        place = LAYOUT.pack(told.incarnation, told.step, told.bucket, len(data)) + data
-        before = self._newest.get(told.worker, []) if told.flags != SUPERSEDES else []
-        newest = self._newest[told.worker] = [*before, place][-KEPT:] if data else []
+    def place(self, header: Header, data: bytes) -> None:
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
+        record = LAYOUT.pack(header.incarnation, header.step, header.bucket, len(data)) + data
+        before = self._newest.get(header.worker, []) if header.flags != SUPERSEDES else []
+        newest = self._newest[header.worker] = [*before, record][-KEPT:] if data else []
         with suppress(OSError):
             self._folder.mkdir(mode=private_writing.FOLDER, exist_ok=True)
-            private_writing.replace(self._folder / str(told.worker), b"".join(newest))
+            private_writing.replace(self._folder / str(header.worker), b"".join(newest))
 
     def left(self, worker: int, _: bytes) -> None:
-        """A worker has come to its end: nobody goes on in its place."""
+        """Remove the file of a finished worker, which will not be replaced."""
         with suppress(OSError):
             (self._folder / str(worker)).unlink(missing_ok=True)
 
     def read(self) -> Iterator[tuple[Header, bytes]]:
-        """The places, as workers told them."""
+        """Yield the stored snapshots with the headers that the workers sent."""
         for file in sorted(self._folder.glob("[0-9]*")):
-            data, at = file.read_bytes(), 0
-            while at < len(data):
-                incarnation, step, optimizers, nbytes = LAYOUT.unpack_from(data, at)
-                at += LAYOUT.size + nbytes
-                told = Header(FrameKind.KEPT, b"", int(file.name), incarnation, step, bucket=optimizers)
-                yield told, data[at - nbytes : at]
+            data = file.read_bytes()
+            offset = 0
+            while offset < len(data):
+                incarnation, step, optimizers, nbytes = LAYOUT.unpack_from(data, offset)
+                offset += LAYOUT.size + nbytes
+                header = Header(FrameKind.KEPT, b"", int(file.name), incarnation, step, bucket=optimizers)
+                yield header, data[offset - nbytes : offset]
 
     def remove(self) -> None:
-        """The training is over."""
+        """Remove all files at the end of the training."""
         shutil.rmtree(self._folder, ignore_errors=True)

@@ -1,7 +1,7 @@
-"""Where each worker is: what another process needs that goes on in its place, exactly where it was.
+"""Keep each worker's snapshots, from which a replacement resumes exactly where the worker was.
 
-Of each the newest place is kept and the one before: who goes on repeats a step of every optimizer at least, because
-what a script does between a step and the place after it (weights that it clips) is not in what the servers hold.
+The two newest are kept, because a replacement must replay at least one step of every optimizer. What a script does
+between a step and the next snapshot, such as clipping weights, is not in the servers' state.
 """
 
 import threading
@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from paceline.wire.frames import SUPERSEDES, Header
 
-KEPT = 2  # places of one worker
-ANY = 1 << 32  # an incarnation that is greater than every other
+KEPT = 2  # Snapshots per worker.
+ANY = 1 << 32  # Greater than every real incarnation.
 
 
 class KeptPlace(NamedTuple):
-    """One place: after `step` updates, of so many optimizers."""
+    """One snapshot, taken after `step` updates by a script with `optimizers` optimizers."""
 
     incarnation: int
     step: int
@@ -23,62 +23,63 @@ class KeptPlace(NamedTuple):
 
 
 class Places:
-    """The newest places of each worker, as it told them itself.
+    """The newest snapshots that each worker has sent.
 
-    `demanded`: whether a training ends when another cannot go on there, and does not begin its script anew.
+    With `demanded`, the training fails if a replacement cannot resume from one. Otherwise the replacement starts its
+    script from the beginning.
     """
 
     def __init__(self, demanded: bool = True) -> None:
         self.demanded = demanded
         self._lock = threading.Lock()
-        self._newest: dict[int, int] = {}  # the incarnation of each worker that trained last
-        self._held: dict[int, list[KeptPlace]] = {}  # the newest last
+        self._newest: dict[int, int] = {}  # Each worker's latest incarnation that has trained.
+        self._held: dict[int, list[KeptPlace]] = {}  # Oldest first.
 
-    def hear(self, told: Header, data: bytes) -> None:
-        """A worker tells where it is; without data, that its place is not kept any more."""
+    def hear(self, header: Header, data: bytes) -> None:
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
         with self._lock:
-            held = self._held.setdefault(told.worker, [])
-            if held and (told.incarnation, told.step) < held[-1][:2]:
+            snapshots = self._held.setdefault(header.worker, [])
+            if snapshots and (header.incarnation, header.step) < snapshots[-1][:2]:
                 return
             if not data:
-                held.clear()
+                snapshots.clear()
                 return
-            place = KeptPlace(told.incarnation, told.step, told.bucket, data)
-            before = [it for it in held if it.step < told.step and told.flags != SUPERSEDES]
-            held[:] = [*before, place][-KEPT:]
+            snapshot = KeptPlace(header.incarnation, header.step, header.bucket, data)
+            before = [kept for kept in snapshots if kept.step < header.step and header.flags != SUPERSEDES]
+            snapshots[:] = [*before, snapshot][-KEPT:]
 
     def begins(self, worker: int, incarnation: int) -> bool:
-        """A process begins as this worker, or connects anew: whether it takes the place of an earlier one just now."""
+        """Register a process that starts or reconnects. Returns True if it has just replaced an earlier one."""
         with self._lock:
             before = self._newest.get(worker, incarnation)
             self._newest[worker] = max(before, incarnation)
         return before < incarnation
 
-    def of(self, worker: int, incarnation: int, made: int) -> bytes:
-        """What a process of this incarnation goes on from in the place of an earlier one; b"" where there is none.
+    def of(self, worker: int, incarnation: int, updates: int) -> bytes:
+        """Return the snapshot of an earlier incarnation that this one resumes from, or b"" if there is none.
 
-        `made`: the updates that were made meanwhile.
+        `updates` is the number of updates made so far.
         """
         with self._lock:
-            earlier = [place for place in self._held.get(worker, ()) if place.incarnation < incarnation]
-        before = [place for place in earlier if place.step + place.optimizers <= made]
+            earlier = [snapshot for snapshot in self._held.get(worker, ()) if snapshot.incarnation < incarnation]
+        before = [snapshot for snapshot in earlier if snapshot.step + snapshot.optimizers <= updates]
         return (before or earlier)[-1].data if earlier else b""
 
-    def newest(self, worker: int, made: int) -> bytes | None:
-        """What this worker, or one in its place, goes on from after so many updates; b"" where it cannot any more.
+    def newest(self, worker: int, updates: int) -> bytes | None:
+        """Return the snapshot to resume this worker from after `updates` updates.
 
-        None: it has not told any place yet.
+        Returns b"" if its snapshots were discarded, and None if it has not sent any yet.
         """
         with self._lock:
-            told = worker in self._held
-        return self.of(worker, ANY, made) if told else None
+            has_sent = worker in self._held
+        return self.of(worker, ANY, updates) if has_sent else None
 
     def cleared(self) -> bool:
-        """Whether a worker has said that its place is not kept any more."""
+        """Return True if any worker has discarded its snapshots."""
         with self._lock:
-            return any(not held for held in self._held.values())
+            return any(not snapshots for snapshots in self._held.values())
 
     def at(self, worker: int, step: int) -> bytes | None:
-        """The place of a worker after so many updates, if it is kept."""
+        """Return the worker's snapshot after `step` updates, if it is kept."""
         with self._lock:
-            return next((place.data for place in self._held.get(worker, ()) if place.step == step), None)
+            return next((snapshot.data for snapshot in self._held.get(worker, ()) if snapshot.step == step), None)

@@ -1,7 +1,7 @@
-"""Brings the workers of a ring together: before all begin, and again when one was lost and another is in its place.
+"""The ring's rendezvous: once before the training starts, and again when a lost worker is replaced.
 
-Each says how far it is, and is told of all when all are there, but for lost ones without which the others go on.
-Whoever finds the group broken that was made then asks for the next one. No process group is kept here.
+Each worker reports its progress, and gets everyone's once all have arrived, except for lost workers that the others
+continue without. A worker that finds the resulting group broken requests the next one. No process group is kept here.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,53 +15,54 @@ from paceline_core.errors import PeerLost, PlaceTaken
 
 
 class Come(NamedTuple):
-    """A worker that makes the next group."""
+    """A worker that has arrived to form the next group."""
 
     incarnation: int
-    before: int  # the group that it was in; -1 if in none
-    told: Any = None  # how far it is
-    asker: Asker | None = None  # the newest connection over which it has asked
+    before: int  # The generation of its previous group, or -1.
+    told: Any = None  # Its reported progress.
+    asker: Asker | None = None  # Its newest request and connection.
 
     @property
     def is_new(self) -> bool:
-        """Whether it has nothing of its own yet: it was in no group, or in one that broke before it was given that."""
+        """Return True if it has no training state yet: it was in no group, or its group broke before the handover."""
         return self.told is None
 
     @property
     def divides(self) -> bool:
-        """Whether its data can be divided anew."""
+        """Return True if its data can be redistributed."""
         shares = self.told.get("shares") if isinstance(self.told, Mapping) else None
         return isinstance(shares, Mapping) and bool(shares.get("divides"))
 
 
 @dataclass
 class Meeting:
-    """The workers that make one group."""
+    """The rendezvous of the workers that form one group."""
 
     generation: int
     come: dict[int, Come] = field(default_factory=dict)
     whole: bool = False
-    without: dict[int, int] = field(default_factory=dict)  # lost workers, and which process of each is let in again
+    without: dict[int, int] = field(default_factory=dict)  # Lost workers, each with the first incarnation to admit.
 
 
 class FirstMeeting:
-    """All workers wait for each other before any of them begins.
+    """The barrier at which all workers wait before any of them starts.
 
-    Who ends while others are waited for is as one that never came: another comes in its place.
+    A worker that exits while waiting is treated as if it had never arrived, and is replaced.
     """
 
     def __init__(self, membership: Membership, patience: float) -> None:
-        self._membership, self._patience = membership, patience
+        self._membership = membership
+        self._patience = patience
         self._come: dict[int, Asker] = {}
         self._is_over = False
 
     def meet(self, asker: Asker, _: Mapping[str, Any]) -> None:
-        """Wait until every worker is here. Raises PeerLost, naming those that did not come."""
+        """Wait until every worker has arrived. Raises PeerLost, naming those that did not."""
         membership = self._membership
         with membership.changed:
             self._come[asker.worker] = asker
             if len(self._come) == membership.world_size:
-                self._come = {worker: it for worker, it in self._come.items() if not it.channel.is_broken()}
+                self._come = {worker: waiter for worker, waiter in self._come.items() if not waiter.channel.is_broken()}
             if len(self._come) == membership.world_size:
                 self.end()
             try:
@@ -69,7 +70,7 @@ class FirstMeeting:
                     lambda: self._is_over or membership.failure is not None, self._patience, asker.channel
                 )
             except PeerLost:
-                if self._come.get(asker.worker) is asker:  # and does not ask once more over another connection
+                if self._come.get(asker.worker) is asker:  # Unless it has retried over another connection.
                     del self._come[asker.worker]
                 raise
             if membership.failure is not None:
@@ -80,7 +81,7 @@ class FirstMeeting:
                 raise PeerLost(f"{waited} to call paceline.distribute()")
 
     def end(self) -> None:
-        """All are here, or were before another coordinator was lost."""
+        """Open the barrier, because all workers have arrived, here or at a previous coordinator."""
         with self._membership.changed:
             self._is_over = True
             self._membership.begun.update(range(self._membership.world_size))
@@ -88,9 +89,9 @@ class FirstMeeting:
 
 
 class Regrouping:
-    """The newest group's generation, and who has come to it. The group that a training begins with is number 0.
+    """The newest group's generation and the workers that have arrived for it. A training starts with generation 0.
 
-    When another is needed, the one before is `retired`. `joined` is told of each worker that takes a lost one's place.
+    `retire` is called with the old generation when a new one is needed, and `joined` with each replacement worker.
     """
 
     def __init__(
@@ -100,30 +101,33 @@ class Regrouping:
         retire: Callable[[int], None] = lambda _: None,
         joined: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self._membership, self._patience, self._retire, self._joined = membership, patience, retire, joined
+        self._membership = membership
+        self._patience = patience
+        self._retire = retire
+        self._joined = joined
         self._meeting = Meeting(0, whole=True)
-        self._ring = set(range(membership.world_size))  # the members of the newest group that was made
-        self._first: dict[int, int] = {}  # of each worker the first process that came
-        # made when the newest group was made, by which a place is chosen for who joins (Places.of): counted as if the
-        # next were made too where all were between two steps, because then who joins need not repeat any
+        self._ring = set(range(membership.world_size))  # The members of the newest complete group.
+        self._first: dict[int, int] = {}  # The first incarnation of each worker that arrived.
+        # The update count when the newest group formed, which selects a joining worker's snapshot (Places.of). If all
+        # workers were between two steps, it includes the next step, because the joining worker then needs no replay.
         self.updates = 0
 
     def go_on(self, generation: int) -> None:
-        """In the place of a lost coordinator: all workers had met, and this is a group that one of them knows."""
+        """Restore a generation that a worker reports to a replacement coordinator. All workers had already met."""
         self._meeting = Meeting(max(generation, self._meeting.generation), whole=True)
         self._ring = set(range(self._membership.world_size)) - self._membership.without
         self._first = dict.fromkeys(range(self._membership.world_size), 0)
 
     def takes_place(self, asker: Asker, _: Mapping[str, Any]) -> bool:
-        """Whether another process was this worker before. Each asks when it has met the others, or would have."""
+        """Return True if this process is a replacement. Each worker asks this after the first rendezvous."""
         with self._membership.changed:
             return asker.incarnation > self._first.setdefault(asker.worker, asker.incarnation)
 
     def regroup(self, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any] | None:
-        """A worker's group is broken, or it is in none: wait for the others. Raises PeerLost.
+        """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost.
 
-        The answer has the group's generation, what each of its members told, under its number, and without whom it is:
-        the worker, and the incarnation from which a process of it is let in again.
+        The answer holds the generation, each member's progress by rank, and the missing workers, each with the first
+        incarnation to admit.
         """
         before = int(ask["before"])
         with self._membership.changed:
@@ -143,107 +147,110 @@ class Regrouping:
                 self._wait_until_whole(meeting, asker)
             except PeerLost:
                 if not meeting.whole and meeting.come.get(asker.worker, Come(-1, 0)).asker is asker:
-                    del meeting.come[asker.worker]  # it is gone, and has not asked once more over another connection
+                    del meeting.come[asker.worker]  # It is gone and has not retried over another connection.
                 raise
             if not meeting.whole:
-                return None  # the others train, or evaluate, and let it in later: it asks again
+                return None  # The others are training or evaluating, and will admit it later. It asks again.
             self._demand_newest(asker, is_new=ask["told"] is None)
             return {
                 "generation": meeting.generation,
-                "members": {str(worker): it.told for worker, it in meeting.come.items()},
+                "members": {str(worker): member.told for worker, member in meeting.come.items()},
                 "without": {str(worker): incarnation for worker, incarnation in meeting.without.items()},
             }
 
     def waits_for(self) -> set[int]:
-        """Workers that others wait for to make a group, if these can divide the lost ones' data among themselves."""
+        """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
         with self._membership.changed:
-            come = self._meeting.come
-            if self._meeting.whole or not all(it.divides for it in come.values() if not it.is_new):
+            arrived = self._meeting.come
+            if self._meeting.whole or not all(member.divides for member in arrived.values() if not member.is_new):
                 return set()
-            return set(range(self._membership.world_size)) - come.keys() - self._membership.without
+            return set(range(self._membership.world_size)) - arrived.keys() - self._membership.without
 
     def is_needless(self, worker: int) -> bool:
-        """Whether the others can end without this worker, or another in its place: not where it writes the weights."""
+        """Return True if the others can finish without this lost worker, which is not so if it writes the weights."""
         with self._membership.changed:
             return worker in self._membership.without and worker != min(self._ring)
 
     @property
     def generation(self) -> int:
-        """Of the newest group that was made."""
+        """Return the generation of the newest complete group."""
         with self._membership.changed:
             return self._meeting.generation - (not self._meeting.whole)
 
     def is_in_ring(self, worker: int) -> bool:
-        """Whether it is in the newest group that was made, and not away from it."""
+        """Return True if the worker is in the newest complete group and has not been dropped."""
         with self._membership.changed:
             return worker in self._ring and worker not in self._membership.without
 
     def members(self) -> set[int]:
-        """The workers that have met to make the newest group, if all have."""
+        """Return the workers of the newest rendezvous, or an empty set while it is incomplete."""
         with self._membership.changed:
             return {*self._meeting.come} if self._meeting.whole else set()
 
     def lose(self, worker: int) -> None:
-        """This worker was lost: if others still make a group with it, they meet again."""
+        """Retire the newest group's keys if it includes this lost worker, so that workers still forming it regroup."""
         with self._membership.changed:
             if worker in self.members():
                 self._retire(self._meeting.generation)
 
     def lacks_only_lost(self) -> bool:
-        """Whether all that may still come have: only then is it known whether they can divide the lost ones' data."""
+        """Return True if only absent workers are missing. Only then is it known if their data can be redistributed."""
         with self._membership.changed:
             return self.waits_for() <= self._membership.absent()
 
     def come(self) -> set[int]:
-        """The workers that wait for others to make a group."""
+        """Return the workers that are waiting in an incomplete rendezvous."""
         with self._membership.changed:
-            come = {} if self._meeting.whole else self._meeting.come
-            return {w for w, it in come.items() if it.asker is None or not it.asker.channel.is_broken()}
+            arrived = {} if self._meeting.whole else self._meeting.come
+            return {w for w, member in arrived.items() if member.asker is None or not member.asker.channel.is_broken()}
 
     def look(self) -> None:
-        """The others may go on without a lost worker now."""
+        """Complete the rendezvous if possible, for example because a lost worker has been dropped."""
         with self._membership.changed:
             if not self._meeting.whole:
                 self._look_whether_whole(self._meeting)
                 self._membership.changed.notify_all()
 
     def another_has_come(self) -> bool:
-        """Whether others are to end their group, which they made without one in whose place another is now."""
+        """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
         with self._membership.changed:
-            if self._meeting.whole or self._membership.left:  # in the latter case the others are about to end, too
+            if self._meeting.whole or self._membership.left:  # If one has left, the others are about to finish too.
                 return False
-            come = self._meeting.come.values()
-            return bool(come) and all(it.is_new for it in come)
+            arrived = self._meeting.come.values()
+            return bool(arrived) and all(member.is_new for member in arrived)
 
     def takes_from(self, worker: int) -> int:
-        """In whose place a worker goes on: its own, or that of one that makes the same steps as all now.
+        """Return the rank whose snapshot a worker resumes from: its own, or that of a member that is up to date.
 
-        Of worker 0 only where nobody else is there: its script may do more, as to look at a batch.
+        Worker 0 is chosen only if there is no other, because its script may do extra work, such as inspecting a batch.
         """
         with self._membership.changed:
-            come = self._meeting.come
-            others = [other for other, it in sorted(come.items()) if not it.is_new and it.divides]
-            return others[-1] if others and worker in come and come[worker].is_new else worker
+            arrived = self._meeting.come
+            others = [other for other, member in sorted(arrived.items()) if not member.is_new and member.divides]
+            return others[-1] if others and worker in arrived and arrived[worker].is_new else worker
 
     def _demand_newest(self, asker: Asker, is_new: bool) -> None:
-        """Nor is who was in a ring let in when the others have gone on without it: it would be where that was."""
+        """Raise PlaceTaken for a replaced process, or a former member that was dropped and so has outdated state."""
         gone_without = asker.worker in self._membership.without and not is_new
         if gone_without or not self._membership.is_newest(asker.worker, asker.incarnation):
             raise PlaceTaken(f"another process has taken the place of worker-{asker.worker}")
 
     def _look_whether_whole(self, meeting: Meeting) -> None:
-        come, everyone = meeting.come, set(range(self._membership.world_size))
-        if everyone <= come.keys() | self._membership.without:
-            for worker in [w for w, it in come.items() if it.asker is not None and it.asker.channel.is_broken()]:
-                del come[worker]  # it has gone while it waited, and is waited for again
-        here = [w for w, it in come.items() if self._membership.is_newest(w, it.incarnation)]
+        arrived = meeting.come
+        everyone = set(range(self._membership.world_size))
+        if everyone <= arrived.keys() | self._membership.without:
+            for worker in [
+                w for w, member in arrived.items() if member.asker is not None and member.asker.channel.is_broken()
+            ]:
+                del arrived[worker]  # It disconnected while waiting, and must arrive again.
+        here = [w for w, member in arrived.items() if self._membership.is_newest(w, member.incarnation)]
         if here and everyone <= {*here, *self._membership.without}:
-            meeting.whole, self._ring = True, {*come}
-            self._membership.without -= come.keys()
+            meeting.whole, self._ring = True, {*arrived}
+            self._membership.without -= arrived.keys()
             meeting.without = {w: self._membership.incarnations[w] for w in self._membership.without}
-            self.updates = max((_updates(it.told) for it in come.values() if not it.is_new), default=0)
-            for worker, it in come.items():
-                if it.is_new:
+            self.updates = max((_updates(member.told) for member in arrived.values() if not member.is_new), default=0)
+            for worker, member in arrived.items():
+                if member.is_new:
                     self._joined(worker)
 
     def _wait_until_whole(self, meeting: Meeting, asker: Asker) -> None:
@@ -267,9 +274,9 @@ class Regrouping:
         )
 
 
-def _updates(told: Mapping[str, Any]) -> int:
-    made = [int(number) for number in told["updates"]]
-    return sum(made) + (len(made) if told.get("between_steps") else 0)
+def _updates(progress: Mapping[str, Any]) -> int:
+    updates = [int(number) for number in progress["updates"]]
+    return sum(updates) + (len(updates) if progress.get("between_steps") else 0)
 
 
 def _names(workers: set[int]) -> str:

@@ -1,4 +1,4 @@
-"""What workers tell about their steps, and that they are done."""
+"""Receive the workers' step reports, states and leave messages."""
 
 import mmap
 import tempfile
@@ -22,36 +22,36 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import PLACE_LIMIT, REFUSED, UNREADABLE, FrameKind, Header, number
 from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, WeightsDiffer
 
-STATE_BYTES = 64 << 20  # of one worker's state in a checkpoint: what is larger is held in a file, and not in memory
-STATES_AT_ONCE = 4  # in memory while workers are told what they go on from
-NAME_LENGTH = 500  # characters of a tensor's name
+STATE_BYTES = 64 << 20  # A worker's checkpoint state above this size is held in a file instead of in memory.
+STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent to workers.
+NAME_LENGTH = 500  # Maximum characters in a tensor's name.
 
 
 class WorkerStates(Protocol):
-    """Takes workers' states for a checkpoint, and tells those to go on from."""
+    """The receiver of workers' checkpoint states, and the source of the states that they resume from."""
 
     def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
-        """A worker's state for the checkpoint of `step`, or why there is none."""
+        """Accept a worker's state for the checkpoint of `step`. A string is the reason why there is none."""
 
     def worker_state(self, worker: int) -> bytes:
-        """The state to go on from; b"" where there is none."""
+        """Return the state that a worker resumes from, or b"" if there is none."""
 
     def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
-        """Another goes on where a worker was; `place` tells where that was after so many updates."""
+        """Handle a worker's replacement. `place` returns the worker's snapshot after a given number of updates."""
 
 
 class KeptElsewhere(Protocol):
-    """Another server, to which workers' states are told too."""
+    """A second location for workers' states: another server, or files in the run folder."""
 
-    def place(self, told: Header, data: bytes) -> None:
-        """A worker tells where it is; without data, that its place is not kept any more."""
+    def place(self, header: Header, data: bytes) -> None:
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
 
     def left(self, worker: int, data: bytes) -> None:
-        """A worker has come to its end, with this state."""
+        """Handle the final state of a worker that has finished."""
 
 
 class Reports:
-    """Serves the report connection of every worker, on shard 0 or the coordinator."""
+    """The handler for every worker's report connection, on shard 0 or the coordinator."""
 
     def __init__(
         self,
@@ -61,29 +61,32 @@ class Reports:
         fail: Callable[[Exception], None],
         states: WorkerStates | None = None,
         places: Places | None = None,
-        made: Callable[[int], int] = lambda _: 0,
+        decided_steps: Callable[[int], int] = lambda _: 0,
         kept_elsewhere: KeptElsewhere | None = None,
         takes_from: Callable[[int], int] = lambda worker: worker,
     ) -> None:
-        self._takes_from = takes_from  # in whose place a worker goes on
+        self._takes_from = takes_from  # Returns the rank whose snapshot a worker resumes from.
         self._kept_elsewhere = kept_elsewhere
-        self._places = places  # kept, where others wait for one in a lost worker's place
-        self._made = made  # of this worker's steps, those that count; 0 where as many as updates
+        self._places = places  # Set if lost workers are replaced.
+        self._made = decided_steps  # Returns a worker's number of decided steps; 0 means the same as the update count.
         self._states = states
         self._fail = fail
-        self._membership, self._training_status, self._left = membership, training_status, left
+        self._membership = membership
+        self._training_status = training_status
+        self._left = left
         self._checksums = ChecksumComparison(membership.world_size)
-        self._told: dict[int, tuple[int, int]] = {}  # of each worker: incarnation, number of its last report
-        self._chosen: dict[tuple[int, int], bytes] = {}  # for a worker and an incarnation, where it is to go on
-        self._telling = [threading.Lock() for _ in range(membership.world_size)]  # of each worker
+        self._told: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
+        self._chosen: dict[tuple[int, int], bytes] = {}  # The snapshot to resume from, by worker and incarnation.
+        self._telling = [threading.Lock() for _ in range(membership.world_size)]  # One per worker.
         self._states_at_once = threading.Semaphore(STATES_AT_ONCE)
 
-    def serve(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve one worker until it leaves."""
         try:
-            signature, total = Signature.from_json(asked["signature"]), asked.get("total_steps")
+            signature = Signature.from_json(request["signature"])
+            total = request.get("total_steps")
             total_steps = None if total is None else whole(total)
-            port = process_port.checked(asked.get("port", 0))
+            port = process_port.checked(request.get("port", 0))
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"a HELLO without a signature: {error}") from error
         worker = hello.worker
@@ -104,21 +107,22 @@ class Reports:
             self._membership.reports_no_more(worker, hello.incarnation, is_lost)
             self._membership.disconnected(worker)
 
-    def compare_weights(self, worker: int, told: Mapping[str, Any]) -> None:
-        """Compare a worker's checksums with the others'; the training fails where they differ."""
+    def compare_weights(self, worker: int, checksums: Mapping[str, Any]) -> None:
+        """Compare a worker's checksums with the others', and fail the training if they differ."""
         try:
-            self._checksums.hear(worker, [told])
+            self._checksums.hear(worker, [checksums])
         except WeightsDiffer as error:
             self._fail(error)
 
     def _demand_place(self, worker: int, incarnation: int) -> None:
-        """Who takes a lost worker's place needs it; without one all have to begin anew."""
+        """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
         if self._places is None or not self._places.begins(worker, incarnation):
             return
-        if worker not in self._membership.begun:  # nor had the process before
+        if worker not in self._membership.begun:  # The previous process had not started either.
             return
-        made = self._made(worker) or self._training_status.version
-        has_place, status = bool(self._places.of(worker, incarnation, made)), self._training_status
+        updates = self._made(worker) or self._training_status.version
+        has_place = bool(self._places.of(worker, incarnation, updates))
+        status = self._training_status
         if not self._places.demanded and (not status.has_gathered or (status.makes_calls_again and has_place)):
             return
         if not (has_place or status.has_done_nothing(worker)) or not status.replaceable(worker):
@@ -163,7 +167,7 @@ class Reports:
                 self._kept_elsewhere.left(header.worker, state)
 
     def keep_place(self, header: Header, data: bytes) -> None:
-        """A worker tells where it is; without data, that its place is not kept any more."""
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
         if self._places is not None:
             self._chosen.pop((header.worker, header.incarnation), None)
             self._places.hear(header, data)
@@ -172,35 +176,35 @@ class Reports:
             self._training_status.kept(header.worker, header.step if data else None)
 
     def _tell_state(self, channel: Channel, header: Header) -> None:
-        """What a worker goes on from: the place that it takes, or else a checkpoint's."""
-        who = header.worker, header.incarnation
-        if place := self._chosen.get(who) or self._place_for(*who):
-            channel.send(Header(FrameKind.KEPT, channel.training), (memoryview(place),))
+        """Send a worker the state to resume from: a snapshot if there is one, otherwise the checkpoint's."""
+        process = header.worker, header.incarnation
+        if snapshot := self._chosen.get(process) or self._place_for(*process):
+            channel.send(Header(FrameKind.KEPT, channel.training), (memoryview(snapshot),))
             return
         before = self._training_status.workers[header.worker]
         with self._states_at_once:
             try:
                 saved = self._states.worker_state(header.worker) if self._states is not None else b""
-            except CheckpointDamaged:  # it may have been removed since
+            except CheckpointDamaged:  # The checkpoint may have been pruned since.
                 if not (before.applied or before.rejected):
                     raise
                 saved = b""
             channel.send(Header(FrameKind.SNAPSHOT, channel.training), (memoryview(saved),))
 
     def choose_place(self, worker: int, incarnation: int) -> None:
-        """All others are where they say now, and go on before this process asks from where it is to."""
-        self._chosen = {who: place for who, place in self._chosen.items() if who[0] != worker}
+        """Choose a replacement's snapshot now, because the others move on before it requests one."""
+        self._chosen = {process: snapshot for process, snapshot in self._chosen.items() if process[0] != worker}
         self._chosen[worker, incarnation] = self._place_for(worker, incarnation)
 
     def _place_for(self, worker: int, incarnation: int) -> bytes:
         if self._places is None:
             return b""
         other = self._takes_from(worker)
-        made = self._made(worker) or self._training_status.version
-        return self._places.of(other, incarnation if other == worker else ANY, made)
+        updates = self._made(worker) or self._training_status.version
+        return self._places.of(other, incarnation if other == worker else ANY, updates)
 
     def _take_report(self, header: Header, value: dict[str, Any]) -> None:
-        """Count a report once, however often it is sent."""
+        """Count a report once, however often it is resent."""
         if header.step < 1:
             raise ProtocolError("bad_step", "reports are counted from 1")
         with self._telling[header.worker]:
@@ -220,7 +224,7 @@ class Reports:
             self._membership.leave(worker, incarnation)
 
     def _check_finite(self) -> None:
-        """Now that this worker is done nobody waits for what it might tell."""
+        """Check for non-finite values again, since a finished worker's reports are not waited for."""
         try:
             self._training_status.demand_finite()
         except NotFinite as error:
@@ -229,17 +233,17 @@ class Reports:
     def _count(self, worker: int, value: dict[str, Any]) -> None:
         try:
             rows = [checked(row) for row in value["rows"]]
-            reported = {name: number(told) for name, told in value["reported"].items()}
+            reported = {name: number(raw) for name, raw in value["reported"].items()}
             self._training_status.went_on(worker, whole(value.get("went_on", 0)))
             self._training_status.report(worker, rows, reported)
             for pair, step, name in value.get("gradients", ()):
-                odd = reported_rows.pair(pair), whole(step), printable(str(name), NAME_LENGTH)
-                self._training_status.gradient_not_finite(worker, *odd)
+                gradient = reported_rows.pair(pair), whole(step), printable(str(name), NAME_LENGTH)
+                self._training_status.gradient_not_finite(worker, *gradient)
             for name in value.get("not_finite", ()):
                 self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
             self._checksums.hear(worker, value.get("weights", ()), self._membership.without)
             self._training_status.demand_finite()
-        except (OSError, WeightsDiffer, NotFinite) as error:  # an OSError: the log of steps cannot be written
+        except (OSError, WeightsDiffer, NotFinite) as error:  # OSError means that the step log cannot be written.
             self._fail(error)
             return
         except UNREADABLE as error:
@@ -247,7 +251,7 @@ class Reports:
 
 
 def _state(channel: Channel, header: Header) -> bytes | memoryview | str:
-    """A worker's state for a checkpoint, or why it cannot be held. A large one is in a file that has no name."""
+    """Receive a worker's checkpoint state, or return why there is none. A large one is mapped from an unnamed file."""
     if header.nbytes <= STATE_BYTES:
         data = bytes(channel.bytes(header))
         return printable(data.decode(errors="replace"), REASON_LENGTH) if header.flags == REFUSED else data

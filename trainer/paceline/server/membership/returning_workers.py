@@ -1,6 +1,7 @@
-"""A coordinator that takes a lost one's place: workers come back to it, and each tells again what that one knew.
+"""Rebuild a lost coordinator's state on its replacement, from the journals that reconnecting workers replay.
 
-They go on training meanwhile. What they ask waits until all have told, because an answer may need what another knows.
+Workers keep training meanwhile. Their requests wait until all have replayed, because an answer may depend on another
+worker's journal.
 """
 
 import logging
@@ -18,84 +19,89 @@ from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 
 Entry = dict[str, Any]
-Retold = list[tuple[int, Entry]]  # workers, and what they tell of one kind
+Retold = list[tuple[int, Entry]]  # The (worker, journal entry) pairs of one kind.
 log = logging.getLogger("paceline")
 
 
 class ReturningWorkers:
-    """`go_on` has who takes over what is told, by its kind. The first coordinator of a training `waits` for nobody.
+    """The workers that reconnect to a replacement coordinator.
 
-    Who had come to its end before does not come back. That is known of a worker when others had met it and it does not
-    come within some seconds: a lost one would break the ring, and the others would say so.
+    `go_on` maps each kind of journal entry to its handler. `waits` is False for a training's first coordinator.
+
+    A worker that has already finished does not reconnect. It is assumed finished if the others had met it and it stays
+    away for the grace period: a lost worker would break the ring, and the others would report that.
     """
 
     def __init__(self, membership: Membership, waits: bool, go_on: Mapping[str, Callable[[Retold], object]]) -> None:
-        self._membership, self._waits, self._go_on = membership, waits, go_on
+        self._membership = membership
+        self._waits = waits
+        self._go_on = go_on
         self._told: dict[int, list[Entry]] = {}
-        self._ring = 0  # the newest generation that one of them knows
-        self.without: dict[int, int] = {}  # whom it is without, and which process of each is let in again
-        self._met: float | None = None  # when the first came back that had met all others
+        self._ring = 0  # The newest ring generation that any worker knows.
+        self.without: dict[int, int] = {}  # Workers missing from that ring, each with the first incarnation to admit.
+        self._met: float | None = None  # When the first worker that had completed the rendezvous reconnected.
 
     def first(self, handler: Handler, asks: bool = False) -> Handler:
-        """Have a worker tell before `handler` serves it; one that `asks` waits for the others too."""
+        """Wrap `handler` so that a worker first replays its journal and, with `asks`, waits for the others' too."""
 
-        def serve(channel: Channel, hello: Header, asked: Entry) -> None:
+        def serve(channel: Channel, hello: Header, request: Entry) -> None:
             if self._waits:
                 self._membership.connected(hello.worker, hello.incarnation)
                 try:
-                    self._hear(hello, _told(channel), asked)
+                    self._hear(hello, _told(channel), request)
                     if asks:
                         self._wait_for_all(channel)
                 finally:
                     self._membership.disconnected(hello.worker)
-            handler(channel, hello, asked)
+            handler(channel, hello, request)
 
         return serve
 
     def absent(self) -> set[int]:
-        """Workers that do not come back."""
+        """Return the workers that have not reconnected within the grace period."""
         with self._membership.changed:
             if self._met is None or time.monotonic() < self._met + self._membership.grace:
                 return set()
             return set(range(self._membership.world_size)) - self._membership.here
 
     def look(self) -> None:
-        """Now and then: go on when nobody else is to come."""
+        """Apply the journals once no more workers are expected. Must be called regularly."""
         with self._membership.changed:
             known = self._told.keys() | self.absent() | self.without.keys()
             if not self._waits or len(known) < self._membership.world_size:
                 return
             self._waits = False
             for kind, take in self._go_on.items():
-                told = [(w, entry) for w, entries in sorted(self._told.items()) for entry in entries]
+                journal = [(w, entry) for w, entries in sorted(self._told.items()) for entry in entries]
                 try:
-                    take([(worker, entry) for worker, entry in told if entry.get("op") == kind])
+                    take([(worker, entry) for worker, entry in journal if entry.get("op") == kind])
                 except (*UNREADABLE, PacelineError) as error:
                     log.warning("what the coordinator before knew is not all known: %s: %r", kind, error)
             log.info("the workers have come back to this coordinator, and it goes on in the place of a lost one")
             self._membership.changed.notify_all()
 
-    def _hear(self, hello: Header, told: list[Entry], asked: Entry) -> None:
+    def _hear(self, hello: Header, entries: list[Entry], request: Entry) -> None:
         with self._membership.changed:
             if self._membership.is_newest(hello.worker, hello.incarnation):
-                self._told[hello.worker] = told
-                self._know_ring(told)
-                if any(entry.get("op") == "met" for entry in told):
+                self._told[hello.worker] = entries
+                self._know_ring(entries)
+                if any(entry.get("op") == "met" for entry in entries):
                     self._met = self._met or time.monotonic()
-                    self._know_model(asked)
+                    self._know_model(request)
         self.look()
 
-    def _know_ring(self, told: list[Entry]) -> None:
-        with suppress(*UNREADABLE):  # look() says it
-            for entry in told:
+    def _know_ring(self, entries: list[Entry]) -> None:
+        with suppress(*UNREADABLE):  # `look` logs the error.
+            for entry in entries:
                 if entry.get("op") == "regroup" and (generation := int(entry["generation"])) > self._ring:
                     without = {int(worker): int(incarnation) for worker, incarnation in entry["without"].items()}
-                    self._ring, self.without = generation, without
+                    self._ring = generation
+                    self.without = without
 
-    def _know_model(self, asked: Entry) -> None:
-        """Who had met the others trains worker 0's model, and that one may have ended."""
-        with suppress(*UNREADABLE):  # of a store's connection; and of a bad one the handler says it
-            self._membership.signatures.setdefault(0, Signature.from_json(asked["signature"]))
+    def _know_model(self, request: Entry) -> None:
+        """Adopt a returning worker's signature as worker 0's. They matched earlier, and worker 0 may have exited."""
+        with suppress(*UNREADABLE):  # A store connection has no signature, and the handler reports a bad one.
+            self._membership.signatures.setdefault(0, Signature.from_json(request["signature"]))
             self._membership.changed.notify_all()
 
     def _wait_for_all(self, channel: Channel) -> None:
@@ -109,14 +115,15 @@ class ReturningWorkers:
 
 
 def _told(channel: Channel) -> list[Entry]:
-    """Ask a worker for what it knows. Raises ProtocolError, PeerLost."""
+    """Request a worker's journal and return its entries. Raises ProtocolError, PeerLost."""
     channel.send_json(Header(FrameKind.AGAIN, channel.training), {})
-    told, more = list[Entry](), True
+    entries = list[Entry]()
+    more = True
     while more:
         part = channel.control(FrameKind.AGAIN)
         try:
-            told += [dict(entry) for entry in part["told"]]
+            entries += [dict(entry) for entry in part["told"]]
             more = bool(part["more"])
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"an AGAIN that cannot be read: {error}") from error
-    return told
+    return entries

@@ -1,4 +1,4 @@
-"""Who broke a ring? Its workers only know that they waited in vain, so the coordinator asks them all."""
+"""Find the worker that broke a ring. Workers only know that a collective failed, so the coordinator polls them all."""
 
 from collections.abc import Collection
 from typing import Any
@@ -11,27 +11,29 @@ from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.launch import Launch
 
-ANSWER_SECONDS = 5.0  # a worker that is so late with its answer hangs
-LATE_SECONDS = 1.0  # until one that has run out of time says so: others see its connections end before
+ANSWER_SECONDS = 5.0  # A worker that takes longer to answer is considered hung.
+LATE_SECONDS = 1.0  # The wait for a worker to report its timeout. The others see its connections close first.
 
 
 class RingDiagnosis:
-    """Keeps a connection to every worker. When the first says that the ring broke, it asks the others if they wait too.
+    """The coordinator's diagnostic connections to all workers.
 
-    Who does neither is the one that was waited for. `verdict` names it, once that is known.
+    When the first worker reports a broken ring, the others are asked whether they are waiting too. A worker that
+    neither reports nor waits is the culprit. `verdict` names it once it is known.
     """
 
     def __init__(self, launch: Launch, membership: Membership) -> None:
         self.verdict: str | None = None
-        self._membership, self._world_size = membership, launch.world_size
+        self._membership = membership
+        self._world_size = launch.world_size
         self._patience = launch.step_limit
         self._lines = WorkerLines()
-        self._answers: dict[int, int] = {}  # worker -> the step in which it waits for others; 0: it does not
-        self._asked = self._is_late = False  # whether somebody has run out of time
+        self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
+        self._asked = self._is_late = False  # `_is_late` means that a worker has timed out.
         self._news = self._lines.news
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
-        """Keep a worker's connection until it ends, and hear the answer that comes on it."""
+        """Serve a worker's connection until it ends, recording its answers."""
         with self._lines.kept(hello.worker, channel):
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             while True:
@@ -39,12 +41,13 @@ class RingDiagnosis:
                 self._answered(hello.worker, channel.json(header))
 
     def broken(self, worker: int, step: int, too_late: bool) -> None:
-        """A worker says that the ring broke in this step. Raises PeerLost when another is found to have done it."""
+        """Handle a worker's report that the ring broke in `step`. Raises PeerLost if a culprit is found."""
         with self._news:
-            self._answers[worker], self._is_late = step, self._is_late or too_late
+            self._answers[worker] = step
+            self._is_late = self._is_late or too_late
             self._news.notify_all()
-            asked, self._asked = self._asked, True
-        if not asked:
+            already_asked, self._asked = self._asked, True
+        if not already_asked:
             self._lines.tell({})
         with self._news:
             self._news.wait_for(lambda: self._lines.workers <= self._answers.keys(), ANSWER_SECONDS)
@@ -54,7 +57,7 @@ class RingDiagnosis:
             raise PeerLost(self.verdict)
 
     def tell_broken(self, workers: Collection[int], generation: int) -> None:
-        """Tell these that the ring of this generation is broken: a lost worker's connections may end late, or never."""
+        """Tell `workers` that this ring generation is broken. A lost worker's connections may close late or never."""
         self._lines.tell({"broken": generation}, workers)
 
     def _answered(self, worker: int, answer: dict[str, Any]) -> None:
@@ -67,17 +70,17 @@ class RingDiagnosis:
             self._news.notify_all()
 
     def _culprits(self, step: int) -> list[int]:
-        """The workers that were waited for in this step."""
+        """Return the workers that the others were waiting for in this step."""
         here = set(range(self._world_size)) - self._membership.without
         return [w for w in sorted(here) if self._answers.get(w, 0) < step]
 
     def _hangs(self, step: int) -> bool:
-        """Whether all of them are still there."""
+        """Return True if there are culprits and all of them are still connected."""
         culprits = set(self._culprits(step))
         return bool(culprits) and culprits <= self._lines.workers
 
     def _who_broke_it(self, step: int, too_late: bool) -> str | None:
-        """A sentence that names them; None when everybody waits for everybody, so that it was the network."""
+        """Return a message that names the culprits, or None if all were waiting, which points to the network."""
         culprits = self._culprits(step)
         if not culprits:
             return None

@@ -1,4 +1,4 @@
-"""Steps of a ring in which the mean gradient is not finite: all workers tell of their own, and wait for one answer."""
+"""Handle ring steps with a non-finite mean gradient: each worker reports on its own gradient and awaits a decision."""
 
 from collections.abc import Callable, Mapping
 
@@ -14,23 +14,28 @@ Told = Mapping[int, tuple[int, str | None]]
 
 
 class RingGradients:
-    """`decide` is told of a step once all have, and gives who is put in quarantine; it may raise NotFinite.
+    """The workers' reports on a step with a non-finite mean gradient.
 
-    Steps are those of one pair of a model and an optimizer, of which a script may have several.
+    `decide` is called once all have reported. It returns the workers to quarantine, and may raise NotFinite. Steps are
+    counted per optimizer group.
     """
 
     def __init__(
         self, membership: Membership, patience: float, decide: Callable[[int, Told], Mapping[int, WorkerQuarantined]]
     ) -> None:
-        self._membership, self._patience, self._decide = membership, patience, decide
-        self._told: dict[int, tuple[int, int, str | None]] = {}  # by worker: the newest, with its pair
-        self._decided: dict[int, int] = {}  # of each pair the newest step; one that is made again is not counted again
-        self._refusals: dict[tuple[int, int], PacelineError] = {}  # by worker and incarnation
+        self._membership = membership
+        self._patience = patience
+        self._decide = decide
+        # Each worker's latest report: optimizer group, step and parameter name.
+        self._told: dict[int, tuple[int, int, str | None]] = {}
+        # The latest decided step per optimizer group, so that a replayed step is not counted twice.
+        self._decided: dict[int, int] = {}
+        self._refusals: dict[tuple[int, int], PacelineError] = {}  # By worker and incarnation.
 
     def hear(self, asker: Asker, ask: Ask) -> None:
-        """A worker's own gradient in this step: the first parameter of which it is not finite, or None.
+        """Record a worker's first parameter with a non-finite gradient, or None, and wait for the decision.
 
-        Waits for the others, as long as none of them is gone. Raises WorkerQuarantined, NotFinite.
+        The wait ends early if a worker is gone. Raises WorkerQuarantined, NotFinite.
         """
         pair, step = self.tell(asker.worker, ask)
         self._membership.wait_for(lambda: self._is_over(pair, step), self._patience, asker.channel)
@@ -42,8 +47,10 @@ class RingGradients:
             raise refusal
 
     def tell(self, worker: int, ask: Ask) -> tuple[int, int]:
-        """Take what a worker says of its gradient, without waiting; gives the pair and its step."""
-        pair, step, name = reported_rows.pair(ask["pair"]), whole(ask["step"]), ask["name"]
+        """Record a worker's report without waiting, and return its optimizer group and step."""
+        pair = reported_rows.pair(ask["pair"])
+        step = whole(ask["step"])
+        name = ask["name"]
         with self._membership.changed:
             self._told[worker] = pair, step, None if name is None else printable(str(name), NAME_LENGTH)
             for gone in self._membership.without:
@@ -52,18 +59,18 @@ class RingGradients:
             if (
                 all_here
                 and not self._is_decided(pair, step)
-                and {of[:2] for of in self._told.values()} == {(pair, step)}
+                and {report[:2] for report in self._told.values()} == {(pair, step)}
             ):
                 self._settle(pair, step)
             self._membership.changed.notify_all()
         return pair, step
 
     def _settle(self, pair: int, step: int) -> None:
-        """All have told."""
+        """Decide on a step that all workers have reported."""
         self._decided[pair] = step
-        told = {worker: (step, name) for worker, (_, _, name) in self._told.items()}
+        reports = {worker: (step, name) for worker, (_, _, name) in self._told.items()}
         try:
-            for worker, refusal in self._decide(pair, told).items():
+            for worker, refusal in self._decide(pair, reports).items():
                 self._refusals[worker, self._membership.incarnations[worker]] = refusal
         except NotFinite as error:
             self._membership.fail(error)
@@ -72,6 +79,6 @@ class RingGradients:
         return step <= self._decided.get(pair, 0)
 
     def _is_over(self, pair: int, step: int) -> bool:
-        """Whether nobody waits any more: a worker that is gone breaks the ring, which begins this step anew."""
+        """Return True if the wait is over. A missing worker ends it too: the ring breaks and repeats this step."""
         settled = self._is_decided(pair, step) or self._membership.failure is not None
         return settled or bool(self._membership.presence(PRESENCE_SECONDS)[1] - self._membership.without)
