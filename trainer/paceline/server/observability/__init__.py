@@ -1,1 +1,1 @@
-"""What only observes: step statistics, verdicts, comparisons between workers, the log of steps."""
+"""Observation only: step statistics, straggler verdicts, comparisons between workers and the step log."""

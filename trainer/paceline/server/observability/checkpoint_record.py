@@ -1,4 +1,4 @@
-"""What has become of a training's checkpoints: the newest one, those that failed, and what is exported of them."""
+"""Track a training's checkpoints for /status and metrics: the newest one, and failed saves."""
 
 import errno
 import os
@@ -10,13 +10,15 @@ from paceline.checkpoints.checkpoint_manifest import Manifest
 from paceline.metrics import Instruments
 from paceline.terminal import printable
 
-SAVE, RESTORE = "save", "restore"  # the label `op`
+# Values of the `op` label.
+SAVE = "save"
+RESTORE = "restore"
 ERROR_LENGTH = 600  # Characters. The error is part of the termination message, which holds 4096 bytes.
 NO_ROOM = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 
 
 class CheckpointRecord:
-    """Hears of checkpoints, on server 0. Safe to call from any thread."""
+    """The checkpoint history of one training, kept on server 0. Thread-safe."""
 
     def __init__(self, instruments: Instruments) -> None:
         self._metrics = instruments
@@ -28,41 +30,41 @@ class CheckpointRecord:
 
     @property
     def step(self) -> int:
-        """Of the newest checkpoint; 0 when there is none."""
+        """Return the step of the newest checkpoint, or 0 if there is none."""
         newest = self._newest
         return newest.step if newest else 0
 
-    def resumed(self, found: Manifest, seconds: float, passed_over: int) -> None:
-        """The training goes on from this one, which was read in so many seconds; so many newer ones are damaged."""
+    def resumed(self, manifest: Manifest, seconds: float, passed_over: int) -> None:
+        """Record the restored checkpoint, its read time, and the number of newer ones skipped as damaged."""
         with self._lock:
-            self._resumed = found.step
+            self._resumed = manifest.step
             self._metrics.observe(metrics.CHECKPOINT_SECONDS, seconds, RESTORE)
             if passed_over:
                 self._metrics.add(metrics.CHECKPOINT_FAILURES, passed_over, RESTORE, "checksum")
-            self._keep(found)
+            self._keep(manifest)
 
     def known(self, newest: Manifest) -> None:
-        """The newest one that is there, of a coordinator before this one."""
+        """Record the newest checkpoint that a previous coordinator saved."""
         with self._lock:
             self._keep(newest)
 
     def due(self) -> None:
-        """One is to be saved."""
+        """Record that a checkpoint is due."""
         with self._lock:
             self._missed += 1
             self._metrics.set(metrics.CHECKPOINT_MISSED, self._missed)
 
-    def saved(self, made: Manifest, seconds: float) -> None:
-        """One is whole, so many seconds after it was ordered."""
+    def saved(self, manifest: Manifest, seconds: float) -> None:
+        """Record a checkpoint that was completed `seconds` after it started."""
         with self._lock:
             self._missed = 0
             self._error = None
             self._metrics.set(metrics.CHECKPOINT_MISSED, 0)
             self._metrics.observe(metrics.CHECKPOINT_SECONDS, seconds, SAVE)
-            self._keep(made)
+            self._keep(manifest)
 
     def failed(self, why: str) -> None:
-        """One could not be saved."""
+        """Record a failed save."""
         with self._lock:
             self._failed += 1
             self._error = printable(why, ERROR_LENGTH).encode("ascii", "replace").decode()
@@ -70,7 +72,7 @@ class CheckpointRecord:
             self._metrics.add(metrics.CHECKPOINT_FAILURES, 1, SAVE, reason)
 
     def to_json(self, version: int) -> dict[str, Any]:
-        """For /status, when so many updates have been made."""
+        """Return the checkpoint section of /status after `version` updates."""
         with self._lock:
             newest = self._newest
             return {

@@ -1,4 +1,4 @@
-"""Whether all workers of a ring hold the same weights: their checksums of the same step are compared."""
+"""Check that all workers of a ring hold the same weights, by comparing their checksums for the same step."""
 
 import threading
 from collections import Counter
@@ -7,50 +7,48 @@ from typing import Any
 
 from paceline_core.errors import WeightsDiffer
 
-KEPT_STEPS = 16  # for which some worker's checksums have not come yet
-NAMED = 3  # parameters that the error names
+KEPT_STEPS = 16  # The most steps kept while some workers' checksums are missing.
+NAMED = 3  # Parameters that the error message names.
 
 Sums = dict[str, int]
 
 
 class ChecksumComparison:
-    """Collects the workers' checksums. Safe to call from any thread."""
+    """The workers' checksums that await comparison. Thread-safe."""
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
-        self._steps: dict[tuple[int, int], dict[int, Sums]] = {}  # step, pair -> worker -> checksums
+        self._steps: dict[tuple[int, int], dict[int, Sums]] = {}  # (step, optimizer group) -> worker -> checksums.
         self._lock = threading.Lock()
 
-    def hear(self, worker: int, told: Iterable[Mapping[str, Any]], gone: Collection[int] = ()) -> None:
-        """A worker tells its checksums, and those of `gone` tell none.
+    def hear(self, worker: int, reports: Iterable[Mapping[str, Any]], gone: Collection[int] = ()) -> None:
+        """Record a worker's checksums, and compare once all workers except those in `gone` have reported.
 
-        Raises WeightsDiffer; KeyError, TypeError, ValueError for what is none.
+        Raises WeightsDiffer, or for malformed input KeyError, TypeError or ValueError.
         """
-        for each in told:
-            step, sums = (
-                (int(each["step"]), int(each["pair"])),
-                {str(name): int(value) for name, value in dict(each["sums"]).items()},
-            )
+        for report in reports:
+            step = (int(report["step"]), int(report["pair"]))
+            sums = {str(name): int(value) for name, value in dict(report["sums"]).items()}
             with self._lock:
-                heard = self._steps.setdefault(step, {})
-                heard[worker] = sums
-                whole = len(heard.keys() | set(gone)) == self._world_size
-                if whole:
+                by_worker = self._steps.setdefault(step, {})
+                by_worker[worker] = sums
+                is_complete = len(by_worker.keys() | set(gone)) == self._world_size
+                if is_complete:
                     del self._steps[step]
                 while len(self._steps) > KEPT_STEPS:
                     del self._steps[min(self._steps)]
-            if whole:
-                _compare(step[0], heard)
+            if is_complete:
+                _compare(step[0], by_worker)
 
 
-def _compare(step: int, heard: Mapping[int, Sums]) -> None:
-    """Name the workers that differ from most, or from worker 0 when there is no majority."""
-    kinds = Counter(tuple(sorted(heard[worker].items())) for worker in sorted(heard))
+def _compare(step: int, by_worker: Mapping[int, Sums]) -> None:
+    """Raise WeightsDiffer for the workers that differ from the majority, or from worker 0 if there is none."""
+    kinds = Counter(tuple(sorted(by_worker[worker].items())) for worker in sorted(by_worker))
     if len(kinds) == 1:
         return
-    most = dict(kinds.most_common(1)[0][0])  # of equally many the first, which is worker 0's
-    others = [worker for worker in sorted(heard) if heard[worker] != most]
-    names = [n for n in most if any(heard[worker].get(n) != most[n] for worker in others)]
+    majority = dict(kinds.most_common(1)[0][0])  # Ties go to the first, which is worker 0's.
+    others = [worker for worker in sorted(by_worker) if by_worker[worker] != majority]
+    names = [n for n in majority if any(by_worker[worker].get(n) != majority[n] for worker in others)]
     more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
     raise WeightsDiffer(
         f"the weights of {', '.join(f'worker-{worker}' for worker in others)} differ from the others' after step "

@@ -1,4 +1,4 @@
-"""The first loss of each worker, the first weights, and the gradients, that were not finite."""
+"""Track non-finite values: each worker's first such loss, the first such weight tensor, and gradients."""
 
 import logging
 import math
@@ -10,15 +10,15 @@ from paceline.server.observability.odd_gradients import GradientRecord
 from paceline_core import finiteness
 from paceline_core.errors import NotFinite, WorkerQuarantined
 
-MOST_QUARANTINED = 10  # that are told
+MOST_QUARANTINED = 10  # The most quarantine events that /status lists.
 log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
 class OddLoss:
-    """A loss that is not finite: `value` is its text, because JSON has no such numbers.
+    """A non-finite loss. `value` is text, because JSON has no such numbers.
 
-    `version` counts the updates that there were after that step.
+    `version` is the update count after that step.
     """
 
     version: int
@@ -31,28 +31,29 @@ class OddLoss:
 
 
 class FinitenessRecord:
-    """Says each once in the log. With `fails`, `demand` raises NotFinite after that.
+    """The non-finite values of one training, each logged once. With `fails`, `demand` then raises NotFinite.
 
-    The first loss is that of the lowest version, from which the others have theirs, and not the one that is heard of
-    first: what workers report comes some time later.
+    The first loss is the one with the lowest version, which caused the others. It need not be the first to be reported,
+    because reports arrive with a delay.
     """
 
     def __init__(self, fails: bool) -> None:
         self._fails = fails
-        self.losses: dict[int, OddLoss] = {}  # by worker
-        self.weights: str | None = None  # the name of a tensor
+        self.losses: dict[int, OddLoss] = {}  # By worker.
+        self.weights: str | None = None  # The name of the first non-finite tensor.
         self.gradients = GradientRecord(fails)
-        self.quarantined: list[dict[str, Any]] = []  # the newest last
-        self._newest: dict[int, int] = {}  # version of each worker's last step
+        self.quarantined: list[dict[str, Any]] = []  # Oldest first.
+        self._newest: dict[int, int] = {}  # The version of each worker's last step.
 
     @property
     def first(self) -> OddLoss | None:
-        """The first loss."""
-        return min(self.losses.values(), key=lambda odd: odd.version, default=None)
+        """Return the non-finite loss with the lowest version, if any."""
+        return min(self.losses.values(), key=lambda loss: loss.version, default=None)
 
     def hear_loss(self, worker: int, row: Mapping[str, Any]) -> None:
-        """A step of a worker. Raises KeyError, TypeError, ValueError: workers are not trusted."""
-        loss, before = row.get("loss"), self.first
+        """Check the loss of one step. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
+        loss = row.get("loss")
+        before = self.first
         version = self._newest[worker] = int(row["version"])
         if loss is None or math.isfinite(float(loss)) or worker in self.losses:
             return
@@ -61,25 +62,25 @@ class FinitenessRecord:
             log.warning("%s", self.first)
 
     def put_in_quarantine(self, workers: Iterable[int], now: float) -> dict[int, WorkerQuarantined]:
-        """Those of these workers that are to be replaced because they alone are at fault; `now` in Unix time."""
-        found = {w: words for w in workers if (words := self.gradients.alone_at_fault(w))}
-        for worker, words in found.items():
+        """Quarantine those of `workers` that alone are at fault, and return their errors. `now` is Unix time."""
+        at_fault = {w: message for w in workers if (message := self.gradients.alone_at_fault(w))}
+        for worker, message in at_fault.items():
             self.gradients.quarantined(worker)
-            self.quarantined.append({"worker": worker, "message": words, "time": now})
+            self.quarantined.append({"worker": worker, "message": message, "time": now})
             del self.quarantined[:-MOST_QUARANTINED]
-            log.warning("%s", words)
-        return {worker: WorkerQuarantined(words) for worker, words in found.items()}
+            log.warning("%s", message)
+        return {worker: WorkerQuarantined(message) for worker, message in at_fault.items()}
 
     def hear_weights(self, name: str) -> None:
-        """A tensor of the weights at the end is not finite."""
+        """Record that a tensor of the final weights is not finite."""
         if self.weights is None:
             self.weights = name
             log.warning("%s", finiteness.of_weights(name))
 
     def demand(self, training: Iterable[int]) -> None:
-        """Raise NotFinite if the specification asks for that and something was not finite.
+        """Raise NotFinite if a non-finite value must fail the training under the spec.
 
-        Of a loss only when nobody can have an earlier one: all workers that are `training` have told of that version.
+        A loss counts only once no earlier one can arrive: all `training` workers must have reported its version.
         """
         self.gradients.demand()
         first = self.first
@@ -89,14 +90,14 @@ class FinitenessRecord:
             raise NotFinite(finiteness.of_weights(self.weights))
 
     def to_json(self) -> dict[str, Any]:
-        """What /status says of it, as a whole."""
+        """Return the training-wide fields of /status about non-finite values."""
         first = self.first
-        told = {"worker": first.worker, "step": first.step, "value": first.value} if first else None
-        steps: dict[str, int] = {}  # with all optimizers
-        for (worker, _), odd in sorted(self.gradients.odd.items()):
-            steps[f"worker-{worker}"] = steps.get(f"worker-{worker}", 0) + odd.steps
+        first_loss = {"worker": first.worker, "step": first.step, "value": first.value} if first else None
+        steps: dict[str, int] = {}  # Summed over all optimizer groups.
+        for (worker, _), streak in sorted(self.gradients.odd.items()):
+            steps[f"worker-{worker}"] = steps.get(f"worker-{worker}", 0) + streak.steps
         return {
-            "loss_not_finite": told,
+            "loss_not_finite": first_loss,
             "weights_not_finite": self.weights,
             "gradients_not_finite": steps,
             "quarantined": list(self.quarantined),

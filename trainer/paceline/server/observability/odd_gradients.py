@@ -1,4 +1,4 @@
-"""Whose gradients are not finite, for how many steps in a row, and whether that is the fault of one worker alone."""
+"""Track which workers have non-finite gradients, for how many consecutive steps, and whether one alone is at fault."""
 
 import logging
 from collections.abc import Mapping
@@ -8,93 +8,108 @@ from paceline_core import finiteness
 from paceline_core.errors import NotFinite
 from paceline_core.finiteness import MOST_IN_A_ROW, QUARANTINED_IN_A_ROW
 
-NO_STEP = -1  # before every other
+NO_STEP = -1  # Lower than every real step.
 log = logging.getLogger("paceline")
 
 
 @dataclass
 class OddGradients:
-    """A worker's steps with one optimizer in which its gradient was not finite. Moments count what was heard."""
+    """One worker's non-finite steps in one optimizer group. A moment is a count of `GradientRecord.hear` calls."""
 
     steps: int = 0
     in_a_row: int = 0
-    last: int = 0  # step
+    last: int = 0  # The latest non-finite step.
     began: str = ""
-    since: int = 0  # moment at which the row began
-    heard: int = 0  # moment of the last of them
-    of_predecessor: int = 0  # of the row, those of a process that was put in quarantine
-    until: int = 0  # its last step: one in its place may begin anew, and is well once it has come further
+    since: int = 0  # The moment at which the streak began.
+    heard: int = 0  # The moment of the latest non-finite step.
+    of_predecessor: int = 0  # The steps of the streak that a quarantined predecessor made.
+    until: int = 0  # The predecessor's last step. A replacement may start earlier, and is healthy once it passes this.
 
 
 class GradientRecord:
-    """Says each one's first once in the log. With `fails`, one is enough for `demand` to raise NotFinite.
+    """The non-finite gradients of all workers. Each worker's first is logged; with `fails`, it makes `demand` raise.
 
-    Each optimizer of a worker has steps, and a row of those that are odd, of its own: another's that are well end none.
-    Who is put in quarantine has to be followed by a process that comes further before that can be done again: until
-    then the row goes on, and ends the training as any other.
+    Steps and streaks are counted per optimizer group, so finite steps in one group do not end a streak in another.
+
+    A worker can be quarantined again only after its replacement has passed the predecessor's last step. Until then the
+    streak continues, and ends the training like any other.
     """
 
     def __init__(self, fails: bool) -> None:
-        self._fails, self._moment = fails, 0
-        self.odd: dict[tuple[int, int], OddGradients] = {}  # by worker and pair of a model and an optimizer
-        self._finite: dict[tuple[int, int], int] = {}  # moment of the last one
+        self._fails = fails
+        self._moment = 0
+        self.odd: dict[tuple[int, int], OddGradients] = {}  # By worker and optimizer group.
+        self._finite: dict[tuple[int, int], int] = {}  # The moment of the latest finite gradient, with the same keys.
 
-    def hear(self, told: Mapping[int, tuple[int, str | None]], pair: int = 0) -> None:
-        """Gradients that are decided upon together: each worker's step, and the first parameter of which it is not.
+    def hear(self, reports: Mapping[int, tuple[int, str | None]], pair: int = 0) -> None:
+        """Record the gradients of one decision in optimizer group `pair`.
 
-        None where it is finite. Steps are those of this pair.
+        `reports` maps each worker to its step and its first parameter with a non-finite gradient, or None.
         """
         self._moment += 1
-        for worker, (step, name) in told.items():
+        for worker, (step, name) in reports.items():
             if name is not None:
                 self._hear_odd(worker, pair, step, name)
                 continue
             self._finite[worker, pair] = self._moment
-            odd = self.odd.get((worker, pair))
-            if odd is not None and odd.of_predecessor and step > odd.until:  # well: its next row is another
-                odd.of_predecessor, odd.in_a_row, odd.last = 0, 0, NO_STEP
-            elif odd is not None and odd.of_predecessor:
-                odd.in_a_row = odd.of_predecessor  # not further yet, but what was odd of its own is no row any more
+            streak = self.odd.get((worker, pair))
+            # Healthy: any later streak is a new one.
+            if streak is not None and streak.of_predecessor and step > streak.until:
+                streak.of_predecessor = 0
+                streak.in_a_row = 0
+                streak.last = NO_STEP
+            elif streak is not None and streak.of_predecessor:
+                # Not past its predecessor yet, but its own part of the streak ends.
+                streak.in_a_row = streak.of_predecessor
 
     def _hear_odd(self, worker: int, pair: int, step: int, name: str) -> None:
-        odd = self.odd.setdefault((worker, pair), OddGradients())
-        follows = step == odd.last + 1 or (odd.of_predecessor and step <= odd.until + 1)
-        if not odd.steps or not follows:
-            odd.began, odd.in_a_row, odd.of_predecessor = finiteness.of_gradient(worker, step, name), 0, 0
-            odd.since = self._moment
-        if not odd.steps:
-            log.warning("%s", odd.began)
-        odd.steps, odd.in_a_row, odd.last, odd.heard = odd.steps + 1, odd.in_a_row + 1, step, self._moment
+        streak = self.odd.setdefault((worker, pair), OddGradients())
+        follows = step == streak.last + 1 or (streak.of_predecessor and step <= streak.until + 1)
+        if not streak.steps or not follows:
+            streak.began = finiteness.of_gradient(worker, step, name)
+            streak.in_a_row = 0
+            streak.of_predecessor = 0
+            streak.since = self._moment
+        if not streak.steps:
+            log.warning("%s", streak.began)
+        streak.steps = streak.steps + 1
+        streak.in_a_row = streak.in_a_row + 1
+        streak.last = step
+        streak.heard = self._moment
 
     def alone_at_fault(self, worker: int) -> str | None:
-        """The words for its quarantine, where it is time for that."""
-        if self._fails or any(odd.of_predecessor for odd in self._of(worker).values()):
+        """Return the quarantine message if this worker alone has had enough non-finite steps in a row, or None."""
+        if self._fails or any(streak.of_predecessor for streak in self._of(worker).values()):
             return None
-        for pair, odd in self._of(worker).items():
-            if odd.heard != self._moment or odd.in_a_row < QUARANTINED_IN_A_ROW:
+        for pair, streak in self._of(worker).items():
+            if streak.heard != self._moment or streak.in_a_row < QUARANTINED_IN_A_ROW:
                 continue
-            well = (moment for (w, p), moment in self._finite.items() if w != worker and p == pair)
-            as_odd = (it.heard for (w, _), it in self.odd.items() if w != worker)
-            if any(it >= odd.since for it in well) and not any(it >= odd.since for it in as_odd):
-                return finiteness.of_quarantine(worker, odd.in_a_row, odd.began)
+            others_finite = (moment for (w, p), moment in self._finite.items() if w != worker and p == pair)
+            others_non_finite = (other.heard for (w, _), other in self.odd.items() if w != worker)
+            if any(moment >= streak.since for moment in others_finite) and not any(
+                moment >= streak.since for moment in others_non_finite
+            ):
+                return finiteness.of_quarantine(worker, streak.in_a_row, streak.began)
         return None
 
     def quarantined(self, worker: int) -> None:
-        """Another process takes its place, because of what was heard last."""
-        for odd in self._of(worker).values():
-            if odd.heard == self._moment:
-                odd.of_predecessor, odd.until = odd.in_a_row, odd.last
+        """Record that a worker is being replaced because of the latest reports."""
+        for streak in self._of(worker).values():
+            if streak.heard == self._moment:
+                streak.of_predecessor = streak.in_a_row
+                streak.until = streak.last
             else:
-                odd.in_a_row, odd.last = 0, NO_STEP
+                streak.in_a_row = 0
+                streak.last = NO_STEP
 
     def _of(self, worker: int) -> dict[int, OddGradients]:
-        return {pair: odd for (w, pair), odd in self.odd.items() if w == worker}
+        return {pair: streak for (w, pair), streak in self.odd.items() if w == worker}
 
     def demand(self) -> None:
-        """Raise NotFinite where the training is to end because of a gradient."""
-        for (worker, _), odd in self.odd.items():
-            if odd.in_a_row < (1 if self._fails else MOST_IN_A_ROW):
+        """Raise NotFinite if non-finite gradients must end the training."""
+        for (worker, _), streak in self.odd.items():
+            if streak.in_a_row < (1 if self._fails else MOST_IN_A_ROW):
                 continue
-            if odd.of_predecessor:
-                raise NotFinite(finiteness.of_successor(worker, odd.in_a_row, odd.of_predecessor, odd.began))
-            raise NotFinite(odd.began if self._fails else finiteness.of_many(worker, odd.in_a_row, odd.began))
+            if streak.of_predecessor:
+                raise NotFinite(finiteness.of_successor(worker, streak.in_a_row, streak.of_predecessor, streak.began))
+            raise NotFinite(streak.began if self._fails else finiteness.of_many(worker, streak.in_a_row, streak.began))

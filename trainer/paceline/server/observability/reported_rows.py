@@ -1,4 +1,4 @@
-"""Rows of steps as workers report them, checked: they go into a log, a page and sums."""
+"""Validate the step rows that workers report, before they reach the log, the watch page and the totals."""
 
 import math
 from collections.abc import Mapping
@@ -9,14 +9,16 @@ from paceline.wire.connections import MOST_PAIRS
 from paceline.wire.frames import number
 from paceline_core.attribution import PHASES
 
-SECONDS, COUNTS = ("time", "latency", "wall"), ("step", "version", "staleness")
+SECONDS = ("time", "latency", "wall")
+COUNTS = ("step", "version", "staleness")
 COUNT_LIMIT = 1 << 63
-REASON_LENGTH = 100  # characters
+REASON_LENGTH = 100  # Characters.
 
 
 def checked(row: Mapping[str, Any]) -> dict[str, Any]:
-    """The row with its known fields alone. Raises one of frames.UNREADABLE."""
-    loss, phases = row.get("loss"), row["phases"]
+    """Return a validated row with only the known fields. Raises one of frames.UNREADABLE."""
+    loss = row.get("loss")
+    phases = row["phases"]
     return {
         **{name: whole(row[name]) for name in COUNTS},
         **{name: _finite(row[name]) for name in SECONDS},
@@ -28,14 +30,14 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def pair(value: Any) -> int:
-    """Which pair of a model and an optimizer. Raises ValueError."""
+    """Validate and return an optimizer group's index. Raises ValueError."""
     if whole(value) >= MOST_PAIRS:
         raise ValueError(f"{str(value)[:20]} is no pair")
     return whole(value)
 
 
 def whole(value: Any) -> int:
-    """A count. Raises ValueError."""
+    """Validate and return a non-negative 64-bit integer. Raises ValueError."""
     if type(value) is not int or not 0 <= value < COUNT_LIMIT:
         raise ValueError(f"{str(value)[:20]} is no count")
     return value

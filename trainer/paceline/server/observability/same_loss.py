@@ -1,25 +1,25 @@
-"""Whether all workers report the same loss step after step, as they do when they all train on the same batches."""
+"""Detect workers that all report the same loss step after step, which suggests that they read the same batches."""
 
 import math
 from collections.abc import Hashable
 
-STEPS = 20  # in a row
-FEWEST_LOSSES = 10  # different ones among them: a loss that stands still, as at 0, says nothing of the data
-MOST_OPEN = 50_000  # steps that not all workers have reported yet: one report may have thousands
+STEPS = 20  # Consecutive steps with identical losses.
+FEWEST_LOSSES = 10  # Distinct values among those steps. A constant loss, such as 0, says nothing about the data.
+MOST_OPEN = 50_000  # Steps that not all workers have reported yet. One report may hold thousands.
 
 
 class SameLoss:
-    """Watches the losses of `world_size` workers, each by its own step number; says so once."""
+    """A detector that compares the losses of `world_size` workers by step number, and fires at most once."""
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
-        self._open: dict[int, dict[int, float]] = {}  # step -> worker -> loss
+        self._open: dict[int, dict[int, float]] = {}  # Step -> worker -> loss.
         self._run: list[Hashable] = []
         self._steps = self._averages = 0
         self._over = world_size < 2
 
     def add(self, worker: int, step: int, loss: float | None) -> bool:
-        """Count a worker's loss; True when it completes the steps in a row for the first time."""
+        """Record a worker's loss. Returns True the first time that enough consecutive steps are identical."""
         if self._over:
             return False
         losses = self._open.setdefault(step, {})
@@ -30,7 +30,8 @@ class SameLoss:
             return False
         del self._open[step]
         same = len(set(losses.values())) == 1 and math.isfinite(losses[worker])
-        self._run, self._steps = [*self._run, losses[worker]][-STEPS:] if same else [], self._steps + 1
+        self._run = [*self._run, losses[worker]][-STEPS:] if same else []
+        self._steps = self._steps + 1
         in_a_row = len(self._run) == STEPS and len(set(self._run)) >= FEWEST_LOSSES
         self._over = in_a_row and self._averages < self._steps / 2
         if self._over:
@@ -38,5 +39,5 @@ class SameLoss:
         return self._over
 
     def averaged(self) -> None:
-        """The workers have averaged something: if they do so in every step, losses are the same for that reason."""
+        """Count a collective call. If workers average in every step, that explains their identical losses."""
         self._averages += 1

@@ -1,4 +1,4 @@
-"""The log of steps: one CSV row for each step of each worker, in the run folder."""
+"""The step log in the run folder: one CSV row per step and worker."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,14 +9,14 @@ from paceline_core.attribution import PHASES
 
 COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "staleness", "accepted", "reason")
 FILE = "steps.csv"
-LAST_BYTES = 16 << 20  # in which the newest step of each worker is looked for first
+LAST_BYTES = 16 << 20  # The size of the file's tail that is searched first for each worker's latest step.
 
 
 class StepLog:
-    """Writes as reports come; without a folder, nothing. Raises OSError.
+    """A step log that is written as reports arrive. Without a folder, it writes nothing. Raises OSError.
 
-    One that `goes_on` adds to what a lost coordinator wrote of so many workers. `reached` is the newest step of each
-    there: rows that it had written before it could answer come again, and are left out.
+    With `goes_on`, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's latest
+    step in that log. Rows that were written but not acknowledged are sent again, and are skipped.
     """
 
     def __init__(self, folder: str | None, goes_on: bool = False, workers: int = 0) -> None:
@@ -27,7 +27,7 @@ class StepLog:
             self._file.write_rows([[*COLUMNS, *PHASES]])
 
     def write(self, worker: int, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Rows as a worker reports them."""
+        """Append the rows that a worker has reported."""
         if self._file:
             self._file.write_rows(
                 [worker, *(row.get(c, "") for c in COLUMNS[1:]), *(row["phases"].get(p, 0.0) for p in PHASES)]
@@ -36,17 +36,18 @@ class StepLog:
             )
 
     def close(self) -> None:
-        """Write what waits, and close."""
+        """Flush and close the log."""
         if self._file:
             self._file.close()
 
 
 def _keep_whole_rows(path: Path, workers: int) -> dict[int, int]:
-    """Cut off a row that was being written; gives the newest step of each worker.
+    """Truncate a partly written last row, and return each worker's latest step.
 
-    That is at the end of the file, of which no more is read than is needed: in weeks it grows to gigabytes.
+    Only as much of the tail as necessary is read, because the file grows to gigabytes over weeks.
     """
-    window, nbytes = LAST_BYTES, path.stat().st_size
+    window = LAST_BYTES
+    nbytes = path.stat().st_size
     while len(reached := _newest_steps(path, max(0, nbytes - window))) < workers and window < nbytes:
         window *= 8
     return reached
@@ -56,7 +57,7 @@ def _newest_steps(path: Path, begin: int) -> dict[int, int]:
     reached = dict[int, int]()
     with path.open("rb+") as file:
         file.seek(begin)
-        whole = begin + (len(file.readline()) if begin else 0)  # of a row that began before
+        whole = begin + (len(file.readline()) if begin else 0)  # Skip a row that starts before `begin`.
         for line in file:
             if not line.endswith(b"\n"):
                 break

@@ -1,4 +1,4 @@
-"""The page on which people watch a training, and the logs beside it: of shard 0 and of the coordinator."""
+"""The web page for watching a training, and its links to the logs. Served by shard 0 or the coordinator."""
 
 import re
 import time
@@ -15,30 +15,33 @@ from paceline.terminal import printable_lines
 from paceline_core.errors import SpecError
 from paceline_core.launch import Launch, replicas
 
-ENDPOINTS = "endpoints.json"  # in the run folder, which only its owner may read
-OWN_PATH = re.compile(r"/[\w-]{16,}/")  # too long to be guessed
-LOG_LINES, MOST_LOGS = 200, 200
-FRESH_SECONDS = 1.5  # for which a page is given to all who ask for it: making one takes the server from its work
+ENDPOINTS = "endpoints.json"  # In the run folder, which only its owner can read.
+OWN_PATH = re.compile(r"/[\w-]{16,}/")  # Too long to guess.
+LOG_LINES = 200
+MOST_LOGS = 200
+FRESH_SECONDS = 1.5  # How long a page is cached, because rendering takes time from the server's work.
 
 
 class WatchPage:
-    """`pages` by path: one for all, and in a run folder one more, which leads to the logs."""
+    """The watch page of one training: a public version and, with a run folder, a private one that links to the logs."""
 
     def __init__(self, launch: Launch, status: TrainingStatus) -> None:
-        self._spec, self._status = launch.spec, status
+        self._spec = launch.spec
+        self._status = status
         self._folder = Path(launch.output) if launch.output else None
         self._private = _private_path(self._folder)
-        self._made: dict[bool, tuple[float, Html]] = {}  # when a page was made, by whether it has the logs
+        # The render time and the page, keyed by whether it links to the logs.
+        self._made: dict[bool, tuple[float, Html]] = {}
         self._logs = [f"{role}-{ordinal}" for role, ordinal in replicas(launch.spec)][:MOST_LOGS]
 
     @property
     def pages(self) -> Mapping[str, Page]:
-        """For `http_pages.serve`."""
+        """Return the pages by path, for `http_pages.serve`."""
         private: dict[str, Page] = {self._private: partial(self._page, logs=True)} if self._private else {}
         return {"/": partial(self._page, logs=False), **private}
 
     def log(self, path: str) -> bytes | None:
-        """The end of a process's log; None for any other path."""
+        """Return the tail of a process's log, or None if `path` does not name one."""
         name = path.removeprefix(f"{self._private}log/")
         if not self._private or self._folder is None or name == path or name not in self._logs:
             return None
@@ -48,25 +51,25 @@ class WatchPage:
             return str(error).encode()
 
     def _page(self, logs: bool) -> Html:
-        made, page = self._made.get(logs, (0.0, None))
-        if page is None or time.monotonic() - made > FRESH_SECONDS:
+        rendered_at, page = self._made.get(logs, (0.0, None))
+        if page is None or time.monotonic() - rendered_at > FRESH_SECONDS:
             page = self._make(logs)
             self._made[logs] = time.monotonic(), page
         return page
 
     def _make(self, logs: bool) -> Html:
-        from paceline.report import live, rendering  # late: most trainings are never looked at
+        from paceline.report import live, rendering  # Imported late: most trainings are never watched.
 
-        found = status_answer.read(self._status.to_json(), "this training")
+        status = status_answer.read(self._status.to_json(), "this training")
         with self._status.history.drawn() as drawn:
-            return Html(live.page(self._spec, found, drawn, self._logs if logs else ()), rendering.policy())
+            return Html(live.page(self._spec, status, drawn, self._logs if logs else ()), rendering.policy())
 
 
 def _private_path(folder: Path | None) -> str:
-    """As `paceline run` has written it down; empty where it has not."""
+    """Return the private page's path as `paceline run` recorded it, or an empty string."""
     try:
-        found = bounded_reading.json_object(folder, ENDPOINTS) if folder else None
+        endpoints = bounded_reading.json_object(folder, ENDPOINTS) if folder else None
     except SpecError:
         return ""
-    path = urlsplit(str((found or {}).get("watch"))).path
+    path = urlsplit(str((endpoints or {}).get("watch"))).path
     return path if OWN_PATH.fullmatch(path) else ""
