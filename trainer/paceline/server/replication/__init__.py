@@ -1,1 +1,1 @@
-"""A copy of each shard on the next server, and what the servers that are left do when one is lost."""
+"""Replication of each shard to the next server, and the rescue by the surviving servers when one is lost."""

@@ -1,7 +1,7 @@
-"""Up to which version the shards can be brought, once one server is lost: pure.
+"""Find the version that all shards can reach after a server is lost. The code is pure.
 
-No shard carries out an update before every shard has given it to its copy. So where one is at a version, the others and
-the lost one's copy can come there too: each is there, or holds what makes it.
+No shard applies an update before every shard has sent it to its replica. So if one shard is at a version, the others
+and the lost shard's replica can reach it too: each is either there already or holds the update that produces it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,48 +11,48 @@ from paceline_core.errors import PeerLost
 
 
 class Reached(NamedTuple):
-    """How far a shard, or a copy, is, and how far it can be brought."""
+    """The current version of a shard or replica, and the highest version that it can reach."""
 
     version: int
     reachable: int
 
 
-Shards = Mapping[int, Reached]  # of each pair of a model and an optimizer
+Shards = Mapping[int, Reached]  # By optimizer group.
 
 
 def agreed(shards: Sequence[Shards]) -> dict[int, int]:
-    """The newest version of each pair that all can come to. Raises PeerLost where there is none."""
-    if any(one.keys() != shards[0].keys() for one in shards):
+    """Return each optimizer group's newest version that all shards can reach. Raises PeerLost if there is none."""
+    if any(shard.keys() != shards[0].keys() for shard in shards):
         raise PeerLost("the servers that are left hold different models: the training had not begun on all")
-    found = {}
+    versions = {}
     for pair in shards[0]:
-        each = [one[pair] for one in shards]
-        common = min(it.reachable for it in each)
-        if common < max(it.version for it in each):
-            raise PeerLost(f"model {pair + 1} is at different versions: {[tuple(it) for it in each]}")
-        found[pair] = common
-    return found
+        progress = [shard[pair] for shard in shards]
+        common = min(reached.reachable for reached in progress)
+        if common < max(reached.version for reached in progress):
+            raise PeerLost(f"model {pair + 1} is at different versions: {[tuple(reached) for reached in progress]}")
+        versions[pair] = common
+    return versions
 
 
 def newest(shards: Sequence[Shards]) -> int:
-    """The updates of all pairs that any shard can come to."""
-    pairs = {pair for one in shards for pair in one}
-    return sum(max(one[pair].reachable for one in shards if pair in one) for pair in pairs)
+    """Return the highest version that any shard can reach, summed over all optimizer groups."""
+    pairs = {pair for shard in shards for pair in shard}
+    return sum(max(shard[pair].reachable for shard in shards if pair in shard) for pair in pairs)
 
 
 def demand_whole_rounds(versions: Sequence[int], places: Sequence[Sequence[int]]) -> None:
-    """Workers repeat whole rounds of their optimizers, since their places, and not a part of one. Raises PeerLost."""
-    for place in places:
-        rounds = {version - step for version, step in zip(versions, place, strict=True)}
+    """Raise PeerLost unless each worker can replay whole rounds of all its optimizers from its snapshot."""
+    for snapshot_steps in places:
+        rounds = {version - step for version, step in zip(versions, snapshot_steps, strict=True)}
         if len(rounds) > 1 or min(rounds) < 0:
             raise PeerLost("it was lost between two optimizers' updates with the same batch, of which one alone counts")
 
 
 def to_wire(shards: Shards) -> dict[str, list[int]]:
-    """As JSON."""
+    """Encode a shard's versions as JSON."""
     return {str(pair): list(reached) for pair, reached in shards.items()}
 
 
 def from_wire(value: Mapping[str, Sequence[int]]) -> dict[int, Reached]:
-    """Read that. Raises ValueError, TypeError, AttributeError."""
+    """Decode a shard's versions. Raises ValueError, TypeError, AttributeError."""
     return {int(pair): Reached(*map(int, reached)) for pair, reached in value.items()}

@@ -1,9 +1,11 @@
-"""What goes from a server to the one that holds a copy of its shard: a REPLICA frame that says what follows, and that.
+"""The frames that a server sends to the holder of its replica: a REPLICA frame, then the data that it describes.
 
-REPLICA's JSON has a `what`: ALL, the whole shard of a pair of a model and an optimizer; UPDATE, what makes its next
-version; PLACE and LEFT, of shard 0 alone, where a worker is and what it ended with. Each is answered by READY when the
-other server holds it. After REPLICA come, in this order and as far as it says so: INITIAL (parameters, by bucket),
-STATE (of the optimizer), STATICS (what is not trained), PUSH (the mean gradient, by bucket), KEPT or SNAPSHOT.
+The `what` in REPLICA's JSON is ALL (one optimizer group's whole shard), UPDATE (the update to its next version) or,
+from shard 0 only, PLACE (a worker's snapshot) or LEFT (a worker's final state). The holder replies READY once it has
+the data.
+
+The frames that REPLICA announces follow in this order: INITIAL (parameters, by bucket), STATE (the optimizer state),
+STATICS (untrained tensors), PUSH (the mean gradient, by bucket), KEPT or SNAPSHOT.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,17 +20,20 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import FrameKind, Header
 from paceline_core.errors import ProtocolError
 
-ALL, UPDATE, PLACE, LEFT = "all", "update", "place", "left"
+ALL = "all"
+UPDATE = "update"
+PLACE = "place"
+LEFT = "left"
 
 
 def send_all(
     channel: Channel, head: Header, pair: int, shard: Shard, untrained: UntrainedTensors, version: int
 ) -> None:
-    """Send a whole shard, as it is at this version."""
+    """Send a whole shard, which is at `version`."""
     value = {"what": ALL, "pair": pair, "version": version}
     channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
-    for index, held in enumerate(shard.parameters):
-        channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (held.view,))
+    for index, bucket in enumerate(shard.parameters):
+        channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (bucket.view,))
     channel.send(replace(head, kind=FrameKind.STATE), (memoryview(shard.optimizer_state()),))
     channel.send(replace(head, kind=FrameKind.STATICS), untrained_codec.encode(untrained.held()))
 
@@ -36,8 +41,9 @@ def send_all(
 def send_update(
     channel: Channel, head: Header, pair: int, shard: Shard, update: PreparedUpdate, shared: Mapping[str, Any]
 ) -> None:
-    """Send what makes the next version of a shard, and what all workers have in common beside it."""
-    changes, buckets = update.changes, range(0 if update.skipped else len(shard.buckets))
+    """Send the update to a shard's next version, along with the state that all workers share."""
+    changes = update.changes
+    buckets = range(0 if update.skipped else len(shard.buckets))
     value = {
         "what": UPDATE,
         "pair": pair,
@@ -64,7 +70,7 @@ def send_update(
 
 
 def receive_bucket(channel: Channel, kind: FrameKind, index: int, into: memoryview) -> None:
-    """Receive one bucket. Raises ProtocolError for another frame than that."""
+    """Receive one bucket. Raises ProtocolError for any other frame."""
     header = _expect(channel, kind, len(into))
     if header.bucket != index:
         raise ProtocolError("bad_bucket", f"bucket {header.bucket} where {index} was expected")
@@ -72,12 +78,12 @@ def receive_bucket(channel: Channel, kind: FrameKind, index: int, into: memoryvi
 
 
 def receive_state(channel: Channel, shard: Shard) -> bytes:
-    """Receive an optimizer's state. Raises ProtocolError."""
+    """Receive an optimizer state. Raises ProtocolError."""
     return _bytes(channel, FrameKind.STATE, optimizer_state.limit(shard.buckets))
 
 
 def receive_untrained(channel: Channel, shard: Shard) -> dict[int, bytes]:
-    """Receive what is not trained. Raises ProtocolError."""
+    """Receive the untrained tensors. Raises ProtocolError."""
     infos = shard.signature.untrained
     return untrained_codec.decode(_bytes(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
 
@@ -88,11 +94,11 @@ def receive_payload(channel: Channel, kind: FrameKind, most: int) -> bytes:
 
 
 def whole_numbers(values: Any, most: int) -> Sequence[int]:
-    """A list of whole numbers from 0 on and less than this. Raises ValueError."""
-    found = [int(value) for value in values]
-    if any(not 0 <= value < most for value in found):
+    """Return `values` as integers. Raises ValueError unless all are in range(most)."""
+    numbers = [int(value) for value in values]
+    if any(not 0 <= value < most for value in numbers):
         raise ValueError(f"a number that is not less than {most}")
-    return found
+    return numbers
 
 
 def _bytes(channel: Channel, kind: FrameKind, most: int) -> bytes:

@@ -1,7 +1,7 @@
-"""Holds a copy of the shard of the server before this one, and of shard 0 what a checkpoint needs beside tensors.
+"""Hold the replica of the previous server's shard and, for shard 0, the rest of the state that a checkpoint needs.
 
-The copy follows by one update: it is told what makes the next version, and carries that out when it is told of the one
-after, because only then is it sure that every shard has carried it out.
+The replica lags by one update. It applies an update only when the next one arrives, because only then is it certain
+that every shard has applied it.
 """
 
 import threading
@@ -21,74 +21,78 @@ from paceline.wire.channel import Channel
 from paceline.wire.frames import PLACE_LIMIT, UNREADABLE, FrameKind, Header
 from paceline_core.errors import ProtocolError
 
-NewShard = Callable[[int, int], Shard | None]  # of a pair, with the slices of this ordinal; None while none is known
+# Builds the shard for an optimizer group and a server ordinal. Returns None while the group is unknown.
+NewShard = Callable[[int, int], Shard | None]
 
 
 @dataclass
 class Shared:
-    """What shard 0 has told that concerns all workers."""
+    """The state from shard 0 that concerns all workers."""
 
-    firsts: Mapping[str, str]  # what worker 0 said first under each name
-    unrepeatable: bool = True  # whether steps cannot be made again, as where workers gathered values
+    firsts: Mapping[str, str]  # The first value that worker 0 sent under each name.
+    unrepeatable: bool = True  # Steps cannot be replayed, for example because workers made collective calls.
 
 
 @dataclass(frozen=True)
 class Held:
-    """What makes one version."""
+    """A received update that the replica has not applied yet."""
 
     update: PreparedUpdate
-    mean: list[Bytes]  # gradient, by bucket
-    without: list[list[int]]  # by bucket: the places of slices that have none; no bucket of an update that is skipped
+    mean: list[Bytes]  # The mean gradient, by bucket.
+    without: list[list[int]]  # By bucket: the positions of slices without a gradient. Empty for a skipped update.
 
 
 class ShardCopy:
-    """The copy of one pair's shard, at `version`, and what makes the next one."""
+    """The replica of one optimizer group's shard at `version`, with the pending update to the next version."""
 
     def __init__(self, shard: Shard) -> None:
-        self.shard, self.version = shard, 0
+        self.shard = shard
+        self.version = 0
         self.untrained = UntrainedTensors(shard.signature.untrained)
-        self._prepared: list[Held] = []  # the oldest first; two for a moment
-        self._spare: list[list[Bytes]] = []  # memory for gradients
+        self._prepared: list[Held] = []  # Oldest first. Briefly holds two.
+        self._spare: list[list[Bytes]] = []  # Reusable gradient buffers.
 
     @property
     def next_version(self) -> int:
-        """That which is prepared, or else the one that there is."""
+        """Return the version after the pending updates, or the current one if there are none."""
         return self._prepared[-1].update.version if self._prepared else self.version
 
     def memory(self) -> list[Bytes]:
-        """Where to receive a gradient."""
+        """Return buffers to receive a gradient into."""
         return self._spare.pop() if self._spare else [self.shard.memory(b.index) for b in self.shard.buckets]
 
     def spare(self, mean: list[Bytes]) -> None:
-        """This memory is free again."""
+        """Release gradient buffers for reuse."""
         self._spare.append(mean)
 
-    def hold(self, held: Held) -> None:
-        """Hold what makes the next version."""
-        self._prepared.append(held)
+    def hold(self, pending: Held) -> None:
+        """Queue the update to the next version."""
+        self._prepared.append(pending)
 
     def settle(self, version: int) -> None:
-        """Carry out what is held and makes versions up to this one."""
+        """Apply the pending updates up to `version`."""
         while self._prepared and self._prepared[0].update.version <= version:
-            held = self._prepared.pop(0)
-            for index, without in enumerate(held.without):
-                self.shard.take_mean(index, held.mean[index], without)
-            held.update.carry_out(self.shard, self.untrained)
-            self.version = held.update.version
-            self.spare(held.mean)
+            pending = self._prepared.pop(0)
+            for index, without in enumerate(pending.without):
+                self.shard.take_mean(index, pending.mean[index], without)
+            pending.update.carry_out(self.shard, self.untrained)
+            self.version = pending.update.version
+            self.spare(pending.mean)
 
 
 class CopyHolder:
-    """Serves the connections of the server before this one."""
+    """The holder of the previous server's replica. It serves that server's connections."""
 
     def __init__(self, ordinal: int, shards: int, workers: int, new_shard: NewShard) -> None:
-        self._workers = workers  # how many there are
-        self.of = (ordinal - 1) % shards  # whose copy it is
+        self._workers = workers  # The world size.
+        self.of = (ordinal - 1) % shards  # The server whose replica this is.
         self.copies: dict[int, ShardCopy] = {}
-        self.places, self.left, self.shared = Places(), dict[int, bytes](), Shared({})
+        self.places = Places()
+        self.left = dict[int, bytes]()
+        self.shared = Shared({})
         self._new_shard = new_shard
         self._closed = False
-        self.lock = threading.Lock()  # held while a copy changes
+        self.lock = threading.Lock()  # Held while a replica changes.
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Serve one connection until it ends."""
@@ -106,12 +110,12 @@ class CopyHolder:
                 raise ProtocolError("bad_payload", f"a REPLICA that cannot be read: {error}") from error
 
     def close(self) -> None:
-        """Change nothing any more: what is held now is what is saved."""
+        """Refuse further updates, so that the current state is the one that gets saved."""
         with self.lock:
             self._closed = True
 
     def _take(self, channel: Channel, value: dict[str, Any]) -> None:
-        """Receive something, say that it is held, and then do what can be done after that."""
+        """Receive one message and acknowledge it. Work that can wait is done after the acknowledgement."""
         match value["what"]:
             case copy_frames.ALL:
                 self._take_all(channel, int(value["pair"]), int(value["version"]))
@@ -134,8 +138,8 @@ class CopyHolder:
         if shard is None:
             raise ProtocolError("unexpected", f"a shard of model {pair + 1}, of which nothing is known")
         copy = ShardCopy(shard)
-        for index, held in enumerate(shard.parameters):
-            copy_frames.receive_bucket(channel, FrameKind.INITIAL, index, held.view)
+        for index, bucket in enumerate(shard.parameters):
+            copy_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
         shard.load_optimizer_state(copy_frames.receive_state(channel, shard))
         copy.untrained.take(0, copy_frames.receive_untrained(channel, shard))
         copy.version = version
@@ -146,13 +150,14 @@ class CopyHolder:
 
     def _take_update(self, channel: Channel, value: dict[str, Any]) -> None:
         copy = self.copies[int(value["pair"])]
-        version, again = int(value["version"]), int(value["version"]) == copy.next_version
+        version = int(value["version"])
+        again = int(value["version"]) == copy.next_version
         if version != copy.next_version + (0 if again else 1):
             raise ProtocolError("bad_version", f"version {version} after {copy.next_version}")
         mean = copy.memory()
-        held = _received(channel, copy.shard, value, mean)
-        told = value["shared"]["firsts"]
-        firsts = None if told is None else {str(name): str(said) for name, said in told.items()}
+        pending = _received(channel, copy.shard, value, mean)
+        sent_firsts = value["shared"]["firsts"]
+        firsts = None if sent_firsts is None else {str(name): str(text) for name, text in sent_firsts.items()}
         with self.lock:
             self._demand_open()
             kept = self.shared.firsts if firsts is None else firsts
@@ -160,7 +165,7 @@ class CopyHolder:
             if again:
                 copy.spare(mean)
             else:
-                copy.hold(held)
+                copy.hold(pending)
             self._ready(channel)
             copy.settle(version - 1)
 
@@ -173,17 +178,22 @@ class CopyHolder:
         if value["what"] == copy_frames.LEFT:
             self.left[worker] = copy_frames.receive_payload(channel, FrameKind.SNAPSHOT, STATE_BYTES)
         else:
-            told = Header(
-                FrameKind.KEPT, channel.training, worker, int(value["incarnation"]), int(value["step"]),
+            header = Header(
+                FrameKind.KEPT,
+                channel.training,
+                worker,
+                int(value["incarnation"]),
+                int(value["step"]),
                 bucket=int(value["optimizers"]),
-            )  # fmt: skip
-            self.places.hear(told, copy_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
+            )
+            self.places.hear(header, copy_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
         self._ready(channel)
 
 
 def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: list[Bytes]) -> Held:
-    """What makes an update; the gradient is received into `mean`."""
-    signature, skipped = shard.signature, bool(value["skipped"])
+    """Receive an update, reading its gradient into `mean`."""
+    signature = shard.signature
+    skipped = bool(value["skipped"])
     settings = [dict(group) for group in value["settings"]]
     if not optimizers.same_options(settings, signature.settings):
         raise ProtocolError("bad_payload", "an update with other settings than the optimizer has")
@@ -191,8 +201,8 @@ def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: li
     values = {index: shard.memory(index) for index in copy_frames.whole_numbers(value["values"], len(shard.buckets))}
     buckets = shard.buckets if not skipped else ()
     without = [
-        list(copy_frames.whole_numbers(places, len(bucket.slices)))
-        for places, bucket in zip(value["without"], buckets, strict=True)
+        list(copy_frames.whole_numbers(positions, len(bucket.slices)))
+        for positions, bucket in zip(value["without"], buckets, strict=True)
     ]
     for index, into in values.items():
         copy_frames.receive_bucket(channel, FrameKind.INITIAL, index, into.view)
@@ -201,5 +211,6 @@ def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: li
     for bucket in buckets:
         copy_frames.receive_bucket(channel, FrameKind.PUSH, bucket.index, mean[bucket.index].view)
     changes = Changes(int(value["worker"]), changed, values, state, untrained)
-    factor, scale = float(value["factor"]), float(value["scale"])
+    factor = float(value["factor"])
+    scale = float(value["scale"])
     return Held(PreparedUpdate(int(value["version"]), settings, factor, scale, skipped, changes), mean, without)

@@ -1,4 +1,4 @@
-"""Gives each update of this server's shard to the next server, which holds a copy, before it is carried out here."""
+"""Send each update of this server's shard to its replica on the next server, before it is applied here."""
 
 import logging
 import threading
@@ -18,23 +18,24 @@ from paceline_core.launch import Launch
 
 RETRY_SECONDS = 0.1
 log = logging.getLogger("paceline")
-CLOSE_SECONDS = 1.0  # for an exchange to end that is interrupted
+CLOSE_SECONDS = 1.0  # The wait for an interrupted exchange to end.
 Exchange = Callable[[Channel, Header], None]
 
 
 class CopyConnection:
-    """One connection to the next server, made anew when it breaks; `interrupt` ends every wait."""
+    """One connection to the next server, reopened when it breaks. `interrupt` ends every wait."""
 
     def __init__(self, launch: Launch) -> None:
-        self._launch, self._training = launch, bytes.fromhex(launch.training_id)
+        self._launch = launch
+        self._training = bytes.fromhex(launch.training_id)
         self._next = (launch.ordinal + 1) % launch.spec.server.replicas
         self._head = Header(FrameKind.REPLICA, self._training, worker=launch.ordinal)
         self._channel: Channel | None = None
         self._interrupted = threading.Event()
-        self._using = threading.Lock()  # held during an exchange
+        self._using = threading.Lock()  # Held during an exchange.
 
     def exchange(self, send: Exchange) -> int:
-        """Send something and wait until the other server holds it; gives the bytes that were sent.
+        """Call `send`, wait for the acknowledgement, and return the number of bytes sent.
 
         Raises Interrupted, PeerLost, ProtocolError.
         """
@@ -56,7 +57,7 @@ class CopyConnection:
         raise Interrupted
 
     def interrupt(self) -> None:
-        """A server was lost: nothing more is sent."""
+        """Stop sending, because a server was lost."""
         self._interrupted.set()
         channel = self._channel
         if channel is not None:
@@ -80,8 +81,9 @@ class CopyConnection:
         channel = endpoint.connect(
             launch.servers[self._next], self._training, f"ps-{self._next}", launch.tls, 0.0, launch.step_limit
         )
-        channel.introduce(Header(FrameKind.HELLO, self._training, worker=launch.ordinal),
-                          {"role": "server", "channel": "replica"})  # fmt: skip
+        channel.introduce(
+            Header(FrameKind.HELLO, self._training, worker=launch.ordinal), {"role": "server", "channel": "replica"}
+        )
         return channel
 
     def _drop(self) -> None:
@@ -91,9 +93,9 @@ class CopyConnection:
 
 
 class CopySender:
-    """Of every pair of a model and an optimizer. `agree` returns when every server has said the same of an update.
+    """The sender of all optimizer groups' updates. `agree` blocks until every server has replicated an update.
 
-    `shared` gives what the copy is told beside it, and `sent` is told the payload bytes.
+    `shared` returns the worker state to send with each update, and `sent` is called with the payload size in bytes.
     """
 
     def __init__(
@@ -103,14 +105,17 @@ class CopySender:
         shared: Callable[[], Mapping[str, Any]],
         sent: Callable[[int], None],
     ) -> None:
-        self._launch, self._agree, self._shared, self._sent = launch, agree, shared, sent
+        self._launch = launch
+        self._agree = agree
+        self._shared = shared
+        self._sent = sent
         self._connections: dict[int, CopyConnection] = {}
-        self._known_firsts: Mapping[str, str] | None = None  # that the copy knows
+        self._known_firsts: Mapping[str, str] | None = None  # The first values that the replica already has.
         self._interrupted = False
         self._lock = threading.Lock()
 
     def replicate(self, pair: int, executor: Executor, update: PreparedUpdate) -> None:
-        """Return when every shard's part of this update is held twice. Raises Interrupted, PeerLost, ProtocolError."""
+        """Replicate an update, and wait until every shard has done so. Raises Interrupted, PeerLost, ProtocolError."""
         connection = self._of(pair)
         if not executor.is_copied:
             connection.exchange(
@@ -121,7 +126,7 @@ class CopySender:
             executor.is_copied = True
         shared = dict(self._shared())
         if (firsts := shared["firsts"]) == self._known_firsts:
-            shared["firsts"] = None  # as before
+            shared["firsts"] = None  # Unchanged.
         self._sent(
             connection.exchange(
                 lambda channel, head: copy_frames.send_update(channel, head, pair, executor.shard, update, shared)
@@ -131,7 +136,7 @@ class CopySender:
         self._agree((pair, update.version, REPLICATED))
 
     def interrupt(self) -> None:
-        """A server was lost: nothing more is sent, and who waits is told."""
+        """Stop sending because a server was lost, and raise Interrupted in waiting threads."""
         with self._lock:
             self._interrupted = True
             connections = list(self._connections.values())
@@ -148,7 +153,7 @@ class CopySender:
 
 
 class PlaceSender:
-    """Shard 0's: tells the next server, in a thread, where workers are; of each the newest alone."""
+    """Shard 0's background sender of worker snapshots to the next server. Only each worker's newest is sent."""
 
     def __init__(self, launch: Launch) -> None:
         self._connection = CopyConnection(launch)
@@ -157,17 +162,17 @@ class PlaceSender:
         self._ended = False
         threading.Thread(target=self._run, name="places", daemon=True).start()
 
-    def place(self, told: Header, data: bytes) -> None:
-        """A worker tells where it is; without data, that no other can go on there."""
-        value = {"incarnation": told.incarnation, "step": told.step, "optimizers": told.bucket}
-        self._put(copy_frames.PLACE, told.worker, value, data)
+    def place(self, header: Header, data: bytes) -> None:
+        """Queue a worker's snapshot. Empty `data` means that no replacement can resume from its snapshots."""
+        value = {"incarnation": header.incarnation, "step": header.step, "optimizers": header.bucket}
+        self._put(copy_frames.PLACE, header.worker, value, data)
 
     def left(self, worker: int, data: bytes) -> None:
-        """A worker has come to its end, with this state."""
+        """Queue the final state of a worker that has finished."""
         self._put(copy_frames.LEFT, worker, {}, data)
 
     def interrupt(self) -> None:
-        """Send nothing more."""
+        """Stop sending."""
         with self._news:
             self._ended = True
             self._news.notify_all()
@@ -189,7 +194,7 @@ class PlaceSender:
                 kind = FrameKind.KEPT if what == copy_frames.PLACE else FrameKind.SNAPSHOT
                 self._connection.exchange(lambda channel, head, k=kind, v=value, d=data: _send(channel, head, k, v, d))  # type: ignore[misc]
         except (Interrupted, PeerLost, ProtocolError):
-            pass  # the executors' connections tell of a server that is gone
+            pass  # The executors' connections report a lost server.
         except Exception as error:
             log.warning("the next server is not told any more where workers are: %r", error)
 

@@ -1,7 +1,7 @@
-"""Where the servers that are left meet when one is lost: at the lowest of them, which says what all do.
+"""The rendezvous of the surviving servers after one is lost. The lowest survivor leads it.
 
-Each tells how far its shard is, is told up to which versions to bring it, writes its part of a checkpoint, tells the
-files, and hears when the checkpoint is whole.
+Each server reports its shard's versions, receives the versions to advance to, writes its part of a checkpoint, reports
+the files, and is told when the checkpoint is complete.
 """
 
 import threading
@@ -17,24 +17,25 @@ from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 
 Told = Mapping[str, Any]
-TOLD_SECONDS = 2.0  # for others to hear how all ended, before this process ends too
+TOLD_SECONDS = 2.0  # The wait for the others to receive the result before this process exits.
 
 
 class RescueMeeting:
-    """The lowest one's side; `serve` is called in a thread for each other one."""
+    """The leader's side of the rescue rendezvous. `serve` runs in one thread per other survivor."""
 
     def __init__(self, patience: float, to_write: float) -> None:
-        self._patience, self._to_write = patience, to_write
+        self._patience = patience
+        self._to_write = to_write
         self._came: dict[int, Told] = {}
         self._written: dict[int, Told] = {}
-        self._gone = set[int]()  # of those that came: they know how all ended, or were cut off
+        self._gone = set[int]()  # Servers that arrived and then got the result or were disconnected.
         self._orders: Told | None = None
         self._result: Told | None = None
         self._news = threading.Condition()
 
-    def serve(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
-        """Serve one of the others until it knows how all ended."""
-        self._put(self._came, hello.worker, asked)
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve one other survivor until it has the result."""
+        self._put(self._came, hello.worker, request)
         try:
             self._answer(channel, "orders", lambda: self._orders, self._patience)
             channel.patience(self._to_write)
@@ -46,19 +47,19 @@ class RescueMeeting:
                 self._news.notify_all()
 
     def all_came(self, others: set[int]) -> dict[int, Told]:
-        """What each of the others told when it came. Raises PeerLost."""
-        what = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to meet"
-        self._wait(lambda: others <= self._came.keys() or None, what, self._patience)
+        """Wait for the other survivors and return their initial reports. Raises PeerLost."""
+        description = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to meet"
+        self._wait(lambda: others <= self._came.keys() or None, description, self._patience)
         return {ordinal: self._came[ordinal] for ordinal in others}
 
     def order(self, orders: Told) -> None:
-        """Tell the others what to do."""
+        """Send the other survivors their instructions."""
         with self._news:
             self._orders = orders
             self._news.notify_all()
 
     def all_written(self, others: set[int]) -> list[Told]:
-        """What each of the others has written. Raises PeerLost, at once when one of them is gone."""
+        """Wait for the others' lists of written files and return them. Raises PeerLost as soon as one is gone."""
 
         def written() -> bool | None:
             if gone := (others & self._gone) - self._written.keys():
@@ -69,40 +70,42 @@ class RescueMeeting:
         return [self._written[ordinal] for ordinal in sorted(others)]
 
     def end(self, result: Told) -> None:
-        """Tell the others how all ended; returns when they know."""
+        """Publish the result, and wait briefly until the others have it."""
         with self._news:
             self._orders = self._orders or {}
             self._result = result
             self._news.notify_all()
             self._news.wait_for(lambda: self._gone >= self._came.keys(), TOLD_SECONDS)
 
-    def _answer(self, channel: Channel, what: str, found: Callable[[], Told | None], seconds: float) -> None:
-        channel.send_json(Header(FrameKind.READY, channel.training), self._wait(found, what, seconds))
+    def _answer(self, channel: Channel, description: str, get_value: Callable[[], Told | None], seconds: float) -> None:
+        channel.send_json(Header(FrameKind.READY, channel.training), self._wait(get_value, description, seconds))
 
-    def _put(self, where: dict[int, Told], ordinal: int, told: Told) -> None:
+    def _put(self, where: dict[int, Told], ordinal: int, report: Told) -> None:
         with self._news:
-            where[ordinal] = told
+            where[ordinal] = report
             self._news.notify_all()
 
-    def _wait(self, found: Callable[[], Any], what: str, seconds: float) -> Any:
+    def _wait(self, get_value: Callable[[], Any], description: str, seconds: float) -> Any:
         with self._news:
-            if not self._news.wait_for(lambda: found() is not None, seconds):
-                raise PeerLost(f"waited {limits.words(seconds)} for {what}")
-            return found()
+            if not self._news.wait_for(lambda: get_value() is not None, seconds):
+                raise PeerLost(f"waited {limits.words(seconds)} for {description}")
+            return get_value()
 
 
 def attend(
-    launch: Launch, lowest: int, told: Told, write: Callable[[Told], Told], patience: float, to_write: float
+    launch: Launch, lowest: int, report: Told, write: Callable[[Told], Told], patience: float, to_write: float
 ) -> Told:
-    """Meet the others at the lowest server that is left; gives how all ended. Raises PeerLost, ProtocolError."""
-    training, limit = bytes.fromhex(launch.training_id), time.monotonic() + patience
+    """Take part in the rescue that server `lowest` leads, and return its result. Raises PeerLost, ProtocolError."""
+    training = bytes.fromhex(launch.training_id)
+    limit = time.monotonic() + patience
     hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)
     while True:
         left = max(0.0, limit - time.monotonic())
-        address, peer = launch.servers[lowest], f"ps-{lowest}"
+        address = launch.servers[lowest]
+        peer = f"ps-{lowest}"
         channel = endpoint.connect(address, training, peer, launch.tls, left, 2 * patience)
         try:
-            orders = channel.introduce(hello, {"role": "server", "channel": "rescue", **told})
+            orders = channel.introduce(hello, {"role": "server", "channel": "rescue", **report})
             break
         except PeerLost:
             if time.monotonic() > limit:

@@ -1,4 +1,4 @@
-"""One server's part in holding each shard twice, and in saving what a lost server held."""
+"""One server's part in replicating shards, and in saving a lost server's shard."""
 
 import logging
 import time
@@ -29,14 +29,17 @@ from paceline_core.errors import PeerLost
 from paceline_core.events import Save
 from paceline_core.launch import Launch
 
-MEET_SECONDS = 20.0  # for the others to come; to write they may take as long as a step
-NOTHING_LOST = {"step": None, "why": ""}  # the newest checkpoint has all that was made
+MEET_SECONDS = 20.0  # The wait for the other survivors to arrive. Writing may take as long as the step timeout.
+NOTHING_LOST = {"step": None, "why": ""}  # The newest checkpoint already has every update.
 log = logging.getLogger("paceline")
 
 
 class Replication:
-    """`executors` are those of this shard's pairs, `norms` and `agree` where servers wait for each other, `kept` gives
-    what shard 0 knows of the workers, and `sent` is told the bytes of each update that was given to the copy."""
+    """The replication state of one server.
+
+    `executors` is keyed by optimizer group. Servers wait for each other through `norms` and `agree`. `kept` returns
+    shard 0's worker state, and `sent` is called with the size in bytes of each replicated update.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,10 @@ class Replication:
         kept: Callable[[], WorkersKept],
         sent: Callable[[int], None],
     ) -> None:
-        self._launch, self._executors, self._restored, self._norms = launch, executors, restored, norms
+        self._launch = launch
+        self._executors = executors
+        self._restored = restored
+        self._norms = norms
         self._patience = min(MEET_SECONDS, launch.end_limit or MEET_SECONDS)
         self._kept = kept if launch.ordinal == 0 else self._kept_of_copy
         self._holder = CopyHolder(launch.ordinal, launch.spec.server.replicas, launch.world_size, self._new_shard)
@@ -57,11 +63,11 @@ class Replication:
         self._meeting = RescueMeeting(self._patience, launch.step_limit)
 
     def handlers(self) -> dict[str, Handler]:
-        """Who serves the connections of other servers."""
+        """Return the handlers for other servers' connections."""
         return {"replica": self._holder.serve, "rescue": self._meeting.serve}
 
     def replicate(self, pair: int) -> Callable[..., None]:
-        """How an update of this pair's shard is given to its copy."""
+        """Return the function that sends this optimizer group's updates to the replica."""
         return partial(self._sender.replicate, pair)
 
     def close(self) -> None:
@@ -72,14 +78,14 @@ class Replication:
             self.places.interrupt()
 
     def rescue(self, lost: int, checkpointing: Checkpointing) -> int | None:
-        """Save what the lost server held, with the others that are left; gives the step, None where it cannot be."""
+        """Save a checkpoint with the other survivors. Returns its step, or None if none was needed or possible."""
         began = time.monotonic()
         try:
             self._stop()
             lowest = min({*range(self._launch.spec.server.replicas)} - {lost})
             leads = self._launch.ordinal == lowest
             step = self._lead(lost, checkpointing) if leads else self._follow(lost, lowest, checkpointing)
-        except Exception as error:  # all go on from the newest checkpoint, as without copies
+        except Exception as error:  # The training resumes from the newest checkpoint, as without replication.
             why = str(error) or type(error).__name__
             self._meeting.end({"step": None, "why": why})
             log.warning("what ps-%d held is lost, and the updates since the newest checkpoint: %s", lost, why)
@@ -95,19 +101,22 @@ class Replication:
         self._holder.close()
 
     def _lead(self, lost: int, checkpointing: Checkpointing) -> int | None:
-        launch, root, began = self._launch, self._root(), time.monotonic()
+        launch = self._launch
+        root = self._root()
+        began = time.monotonic()
         others = {*range(launch.spec.server.replicas)} - {lost, launch.ordinal}
-        came = self._meeting.all_came(others)
-        if any(told["lost"] != lost for told in came.values()):
+        arrived = self._meeting.all_came(others)
+        if any(report["lost"] != lost for report in arrived.values()):
             raise PeerLost("more than one server was lost")
-        shards = [*self._reached(lost), *(shard for told in came.values() for shard in _told_shards(told))]
-        checkpointing.close()  # what is on its way may be of the same step
+        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in _told_shards(report))]
+        checkpointing.close()  # A checkpoint in progress may be for the same step.
         if newest(shards) <= (self._restored.manifest.step if self._restored else 0):
             self._meeting.end(NOTHING_LOST)
             return None
         versions = agreed(shards)
         in_order = [versions[pair] for pair in sorted(versions)]
-        step, kept = sum(in_order), self._kept()
+        step = sum(in_order)
+        kept = self._kept()
         if _is_whole(root, step):
             self._meeting.end(NOTHING_LOST)
             return None
@@ -115,15 +124,15 @@ class Replication:
         finding.of_step(root, step).begin()
         self._meeting.order({"versions": in_order})
         files = self._write(lost, in_order)
-        for told in self._meeting.all_written(others):
-            files += _told_files(told)
-        made = emergency_checkpoint.commit(launch, root, in_order, kept, workers, files)
-        checkpointing.saved(made, time.monotonic() - began)
+        for report in self._meeting.all_written(others):
+            files += _told_files(report)
+        manifest = emergency_checkpoint.commit(launch, root, in_order, kept, workers, files)
+        checkpointing.saved(manifest, time.monotonic() - began)
         self._meeting.end({"step": step})
         return step
 
     def _follow(self, lost: int, lowest: int, checkpointing: Checkpointing) -> int | None:
-        shards = [to_wire(one) for one in self._reached(lost)]
+        shards = [to_wire(shard) for shard in self._reached(lost)]
 
         def write(orders: Mapping[str, Any]) -> dict[str, Any]:
             if "versions" not in orders:
@@ -131,27 +140,28 @@ class Replication:
             try:
                 checkpointing.close()
                 return emergency_checkpoint.to_wire(self._write(lost, [int(v) for v in orders["versions"]]))
-            except Exception as error:  # the lowest one is told, and says so
+            except Exception as error:  # The leader receives the error and logs it.
                 return {"error": f"ps-{self._launch.ordinal}: {error}"}
 
-        saying, limit = {"lost": lost, "shards": shards}, self._launch.step_limit
-        told = meeting.attend(self._launch, lowest, saying, write, self._patience, limit)
-        if told.get("why"):
-            raise PeerLost(str(told["why"]))
-        return None if told["step"] is None else int(told["step"])
+        report = {"lost": lost, "shards": shards}
+        limit = self._launch.step_limit
+        result = meeting.attend(self._launch, lowest, report, write, self._patience, limit)
+        if result.get("why"):
+            raise PeerLost(str(result["why"]))
+        return None if result["step"] is None else int(result["step"])
 
     def _reached(self, lost: int) -> list[Shards]:
-        """How far this shard is, and the copy of the lost one if it is here. Raises PeerLost."""
+        """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
         if any(executor.unsound for executor in self._executors.values()):
             raise PeerLost("the script had changed parameters beside an update")
-        found: list[Shards] = [{p: e.ask(partial(_reached, e), self._patience) for p, e in self._executors.items()}]
+        shards: list[Shards] = [{p: e.ask(partial(_reached, e), self._patience) for p, e in self._executors.items()}]
         if self._holder.of == lost:
             with self._holder.lock:
-                found.append({p: Reached(c.version, c.next_version) for p, c in self._holder.copies.items()})
-        return found
+                shards.append({p: Reached(c.version, c.next_version) for p, c in self._holder.copies.items()})
+        return shards
 
     def _write(self, lost: int, versions: list[int]) -> list[StoredFile]:
-        """Bring this shard, and the copy of the lost one if it is here, to these versions, and write them."""
+        """Advance this shard and, if held here, the lost shard's replica to these versions, and write them."""
         parts: list[tuple[int, Part]] = []
         for pair, version in enumerate(versions):
             save = Save(sum(versions), len(versions), asks=False)
@@ -173,7 +183,7 @@ class Replication:
         return root
 
     def _shared(self) -> dict[str, Any]:
-        """What the copy of shard 0 is told of all workers."""
+        """Return the shared worker state that is sent to shard 0's replica."""
         if self._launch.ordinal:
             return {"firsts": {}, "unrepeatable": False}
         kept = self._kept()
@@ -184,7 +194,8 @@ class Replication:
         return WorkersKept(self._holder.places, self._holder.left, shared.firsts, shared.unrepeatable, self._restored)
 
     def _new_shard(self, pair: int, ordinal: int) -> Shard | None:
-        executor, spec = self._executors.get(pair), self._launch.spec
+        executor = self._executors.get(pair)
+        spec = self._launch.spec
         if executor is None:
             return None
         bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
@@ -212,17 +223,17 @@ def _is_whole(root: CheckpointPlace, step: int) -> bool:
     return finding.of_step(root, step).manifest() is not None
 
 
-def _told_shards(told: Mapping[str, Any]) -> list[Shards]:
+def _told_shards(report: Mapping[str, Any]) -> list[Shards]:
     try:
-        return [from_wire(one) for one in told["shards"]]
+        return [from_wire(shard) for shard in report["shards"]]
     except UNREADABLE as error:
         raise PeerLost(f"another server tells what cannot be read: {error}") from error
 
 
-def _told_files(told: Mapping[str, Any]) -> list[StoredFile]:
-    if "error" in told:
-        raise PeerLost(str(told["error"]))
+def _told_files(report: Mapping[str, Any]) -> list[StoredFile]:
+    if "error" in report:
+        raise PeerLost(str(report["error"]))
     try:
-        return [stored(file, int(str(file["name"]).partition(".")[0].removeprefix("ps-"))) for file in told["files"]]
+        return [stored(file, int(str(file["name"]).partition(".")[0].removeprefix("ps-"))) for file in report["files"]]
     except UNREADABLE as error:
         raise PeerLost(f"another server tells what cannot be read: {error}") from error

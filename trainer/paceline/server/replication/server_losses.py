@@ -1,4 +1,4 @@
-"""When another server is taken for lost: its connections broke, and it has not come back for a while."""
+"""Decide when another server is lost: its connections broke and it has not reconnected in time."""
 
 from paceline.server.gradients.followers import FollowerConnections
 from paceline.server.gradients.leader_connection import GONE_SECONDS, LeaderConnection
@@ -6,12 +6,15 @@ from paceline_core.timeouts import Timeouts
 
 
 def limit(told_to_end: bool, timeouts: Timeouts) -> float:
-    """For how long it may be away, in seconds; who was told to end has not long to wait."""
+    """Return the seconds for which a server may be disconnected. A terminating process cannot wait long."""
     return GONE_SECONDS if told_to_end else timeouts.retry
 
 
 def away(leader: LeaderConnection | None, followers: FollowerConnections, seconds: float) -> int | None:
-    """A server that has been away for longer: to a follower it is shard 0, or the one that shard 0 names."""
+    """Return a server that has been disconnected for more than `seconds`, or None.
+
+    For a follower, that is either shard 0 or the server that shard 0 has declared lost.
+    """
     if leader is None:
         return followers.away(seconds)
     if leader.lost is not None:
