@@ -1,1 +1,1 @@
-"""The receiving side: parameter-server shards, and the coordinator of an all-reduce."""
+"""The server side of a training: parameter server shards and the all-reduce coordinator."""

@@ -1,4 +1,4 @@
-"""`python -m paceline.server`: a parameter server, or the coordinator of an all-reduce, as the environment says."""
+"""`python -m paceline.server`: run a parameter server or an all-reduce coordinator, depending on the environment."""
 
 import ctypes
 import gc
@@ -13,24 +13,26 @@ from paceline import failure
 from paceline_core.errors import LaunchError, PacelineError
 from paceline_core.launch import Launch, Role
 
-M_MMAP_THRESHOLD, M_ARENA_MAX = -3, -8  # malloc.h
+# From malloc.h.
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 LARGE_BYTES = 256 * 1024
-TOLD = 128 + signal.SIGTERM  # as a shell says it of a process that the signal ended
+TOLD = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
 
 
 def main() -> int:
-    """Serve until the training is over; 0 when it went well."""
+    """Serve until the training is over, and return the exit code."""
     logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout)
     launch = Launch.from_environment(os.environ)
     if launch is None or launch.role is Role.WORKER:
         raise LaunchError("a server is started by `paceline run` or by the operator, not by hand")
     _open_more_files()
-    sys.path.append(os.getcwd())  # last: for optimizers of one's own, and never in the place of what we import
+    sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
     service = None
     try:
         service = _service(launch)
         signal.signal(signal.SIGTERM, service.told_to_end.hear)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the runner, which ends us in order
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
         service.run()
         if service.told_to_end.is_replaced:
             return TOLD
@@ -47,7 +49,7 @@ def main() -> int:
 
 
 def _write_summary(summary: dict[str, Any], path: str | None) -> None:
-    """It only tells how the training ended: a full disk does not make it a failed one."""
+    """Write the summary. It is only informational, so a full disk does not fail the training."""
     try:
         failure.write_summary(summary, path)
     except OSError as error:
@@ -55,24 +57,24 @@ def _write_summary(summary: dict[str, Any], path: str | None) -> None:
 
 
 def _open_more_files() -> None:
-    """Take as many connections as the system allows; by default a process has only 1024 open files."""
+    """Raise the open-file limit, 1024 by default, to its maximum, to allow as many connections as possible."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError):
-        pass  # macOS allows less than it says
+        pass  # macOS allows less than the hard limit that it reports.
 
 
 def _compact_heap() -> None:
-    """Give large tensors pages of their own, and keep glibc to one heap for the rest.
+    """Make glibc allocate large tensors with mmap, and use a single arena for everything else.
 
-    An optimizer's temporaries would otherwise leave holes in the heap, and in each thread's: up to half of what the
-    shard holds. Their page faults are lost in the noise of a step of Adam (docs/decisions/0005).
+    An optimizer's temporaries would otherwise fragment the main heap and each thread's, wasting up to half the shard's
+    size. The extra page faults are negligible next to an Adam step (docs/decisions/0005).
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
-        return  # not glibc
+        return  # Not glibc.
     mallopt(M_ARENA_MAX, 1)
     mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
 
@@ -83,7 +85,7 @@ def _service(launch: Launch):  # type: ignore[no-untyped-def]
 
         return Coordinator(launch)
     _compact_heap()
-    gc.disable()  # nothing of what is imported is garbage: see startup/sitecustomize.py
+    gc.disable()  # Imports create no garbage; see startup/sitecustomize.py.
     import torch
 
     from paceline.server.service import ParameterService

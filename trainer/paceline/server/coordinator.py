@@ -1,7 +1,7 @@
-"""The coordinator of an all-reduce: a key-value store for torch.distributed's rendezvous, and the collector of reports.
+"""The all-reduce coordinator: a key-value store for torch.distributed's rendezvous, and the collector of reports.
 
-It holds no parameters and needs no torch. torch's own TCPStore listens on every interface and asks nobody who they are;
-this one is reached over the authenticated wire only.
+It holds no parameters and does not need torch. torch's own TCPStore listens on every interface without authentication,
+whereas this store is reachable only over the authenticated wire protocol.
 """
 
 import base64
@@ -41,7 +41,7 @@ log = logging.getLogger("paceline")
 
 
 class Coordinator:
-    """The process beside the workers of an all-reduce."""
+    """The coordinator process of an all-reduce training."""
 
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
@@ -53,15 +53,17 @@ class Coordinator:
         )
         self.training_status = TrainingStatus(launch, self.metrics, self.membership.begun)
         self.diagnosis = RingDiagnosis(launch, self.membership)
-        self._is_broken = False  # the ring, as a worker has said
-        self._known_to_have_ended = set[int]()  # workers, of which the others were told
-        patience = max(self.patience, launch.step_limit)
-        self.store = KeyValueStore(self.membership, patience, lambda *_: None, self.training_status.gathered)
+        self._is_broken = False  # A worker has reported that the ring is broken.
+        self._known_to_have_ended = set[int]()  # Exited workers that the others have been told about.
+        timeout = max(self.patience, launch.step_limit)
+        self.store = KeyValueStore(self.membership, timeout, lambda *_: None, self.training_status.gathered)
         self.store.gathering.are_alike = launch.spec.knobs.minimum is None
         self.regrouping = Regrouping(
-            self.membership, self.patience, lambda generation: self.store.keys.retire(f"generation-{generation}/"),
+            self.membership,
+            self.patience,
+            lambda generation: self.store.keys.retire(f"generation-{generation}/"),
             self._joined_again,
-        )  # fmt: skip
+        )
         self.store.gathering.waiting_for_ring = self.regrouping.come
         self.places = Places() if launch.replaced else None
         self._place_files = PlaceFiles(launch.output) if launch.output and launch.replaced else None
@@ -79,13 +81,20 @@ class Coordinator:
             self.told_to_end = ToldToEnd(
                 launch.end_limit, self._may_go, "others may have been too, and need it to save"
             )
-        self._goes_at: float | None = None  # when nobody else was told to end until then
+        self._goes_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
         self.reports = Reports(
-            self.membership, self.training_status, lambda *_: None, self.membership.fail, self.checkpoints,
-            self.places, lambda _: self.regrouping.updates, self._place_files, self.regrouping.takes_from,
-        )  # fmt: skip
+            self.membership,
+            self.training_status,
+            lambda *_: None,
+            self.membership.fail,
+            self.checkpoints,
+            self.places,
+            lambda _: self.regrouping.updates,
+            self._place_files,
+            self.regrouping.takes_from,
+        )
         if launch.in_place:
-            self.membership.begun.update(range(launch.world_size))  # as far as is known
+            self.membership.begun.update(range(launch.world_size))  # Assumed until more is known.
             if self._place_files is not None:
                 self._take_places(self._place_files)
         self.returning = ReturningWorkers(self.membership, launch.in_place, self._take_over())
@@ -97,7 +106,7 @@ class Coordinator:
         self.acceptor = Acceptor(launch, handlers, self.metrics, self.membership.is_newest)
 
     def run(self) -> None:
-        """Serve until every worker has left. Raises what made the training fail."""
+        """Serve until every worker has left. Raises the error that failed the training."""
         watch = WatchPage(self.launch, self.training_status)
         pages = {"/status": self.training_status.to_json, "/trace": self.trace.to_json, **watch.pages}
         web = serve(self.launch.metrics, self.metrics, pages, watch.log)
@@ -107,7 +116,7 @@ class Coordinator:
                 self.membership.rest(TICK_SECONDS)
                 self.checkpoints.look()
                 finished = (self.membership.finished() or self._ends_without()) and self.checkpoints.idle()
-                if self.membership.failure:  # perhaps by what the last to leave told before
+                if self.membership.failure:  # Checked after `finished`: the last worker's final report may have set it.
                     raise self.membership.failure
                 if finished or self.told_to_end.ends_now():
                     here = self.membership.connected_workers()
@@ -146,48 +155,55 @@ class Coordinator:
                 self._place_files.remove()
 
     def _may_go(self) -> bool:
-        """Told to end, it may: workers go on, and another takes its place. But who was told too has to save first."""
+        """Return True if the coordinator can exit after SIGTERM.
+
+        Workers continue while it is replaced, but any that are terminating too must save a checkpoint first.
+        """
         self._goes_at = self._goes_at or time.monotonic() + self.launch.timeouts.coordinator_exit
-        told, here = self.checkpoints.told_to_end(), self.membership.connected_workers()
-        self.training_status.servers_end |= here > 0 and len(told) == here
-        return self.checkpoints.idle() and not told and (not here or time.monotonic() > self._goes_at)
+        terminating = self.checkpoints.told_to_end()
+        connected = self.membership.connected_workers()
+        self.training_status.servers_end |= connected > 0 and len(terminating) == connected
+        return self.checkpoints.idle() and not terminating and (not connected or time.monotonic() > self._goes_at)
 
     def _take_over(self) -> dict[str, Callable[[Retold], object]]:
-        """Who takes what workers tell again of what a lost coordinator knew, by its kind."""
-        keys, store = self.store.keys, self.store
+        """Return the handler for each kind of journal entry that workers replay to a replacement coordinator."""
+        keys = self.store.keys
+        store = self.store
 
-        def each(take: Callable[[int, Entry], object]) -> Callable[[Retold], object]:
-            return lambda told: [take(worker, it) for worker, it in told]
+        def for_each(take: Callable[[int, Entry], object]) -> Callable[[Retold], object]:
+            return lambda entries: [take(worker, entry) for worker, entry in entries]
 
         return {
-            "met": each(lambda *_: self._went_on()),
+            "met": for_each(lambda *_: self._went_on()),
             "regroup": self._take_rings,
-            "set": each(lambda _, it: keys.set(str(it["key"]), base64.b64decode(it["value"]))),
-            "add": each(lambda _, it: keys.add(str(it["key"]), int(it["amount"]))),
-            "first": each(lambda _, it: store.set_firsts({str(it["name"]): str(it["value"])})),
-            "agree": each(lambda worker, it: store.comparisons.differs_from(worker, str(it["name"]), str(it["text"]))),
-            "gather": lambda told: store.gathering.go_on(
-                ToldCall(worker, int(it["call"]), *(str(it[name]) for name in ("what", "value", "place")))
-                for worker, it in told
+            "set": for_each(lambda _, entry: keys.set(str(entry["key"]), base64.b64decode(entry["value"]))),
+            "add": for_each(lambda _, entry: keys.add(str(entry["key"]), int(entry["amount"]))),
+            "first": for_each(lambda _, entry: store.set_firsts({str(entry["name"]): str(entry["value"])})),
+            "agree": for_each(
+                lambda worker, entry: store.comparisons.differs_from(worker, str(entry["name"]), str(entry["text"]))
             ),
-            "gradients": each(self.gradients.tell),
-            "save": each(lambda _, it: self.checkpoints.go_on(it)),
-            "reported": each(lambda worker, it: self.training_status.report(worker, [], it["values"])),
-            "weights": each(lambda worker, it: self.reports.compare_weights(worker, it["told"])),
+            "gather": lambda entries: store.gathering.go_on(
+                ToldCall(worker, int(entry["call"]), *(str(entry[name]) for name in ("what", "value", "place")))
+                for worker, entry in entries
+            ),
+            "gradients": for_each(self.gradients.tell),
+            "save": for_each(lambda _, entry: self.checkpoints.go_on(entry)),
+            "reported": for_each(lambda worker, entry: self.training_status.report(worker, [], entry["values"])),
+            "weights": for_each(lambda worker, entry: self.reports.compare_weights(worker, entry["told"])),
         }
 
     def _take_places(self, files: PlaceFiles) -> None:
-        for told, data in files.read():
-            self.reports.keep_place(told, data)
+        for header, data in files.read():
+            self.reports.keep_place(header, data)
             if self.places is not None:
-                self.places.begins(told.worker, told.incarnation)
+                self.places.begins(header.worker, header.incarnation)
 
-    def _take_rings(self, told: Retold) -> None:
-        """Some may know an older one than others."""
+    def _take_rings(self, entries: Retold) -> None:
+        """Restore the newest ring generation. Some workers may report an older one."""
         for worker, incarnation in self.returning.without.items():
             self.membership.went_without(worker, incarnation)
             self.training_status.went_without(worker, incarnation - 1)
-        for _, entry in told:
+        for _, entry in entries:
             self.regrouping.go_on(int(entry["generation"]))
 
     def _went_on(self) -> None:
@@ -196,10 +212,12 @@ class Coordinator:
         self.training_status.goes_on()
 
     def _takes_place(self, asker: Asker, ask: dict[str, Any]) -> bool:
-        takes, joins = self.regrouping.takes_place(asker, ask), asker.worker in self.membership.without
-        own_place = takes and not joins  # who joins others that went on goes on from the place of one of them
+        takes = self.regrouping.takes_place(asker, ask)
+        joins = asker.worker in self.membership.without
+        # A worker that joins a ring that continued without it resumes from another worker's snapshot.
+        own_place = takes and not joins
         if own_place and self.places and not self.places.newest(asker.worker, self.training_status.version):
-            self.membership.fail(lost(asker.worker))  # its place was lost with another coordinator
+            self.membership.fail(lost(asker.worker))  # Its snapshot was lost with the previous coordinator.
         return takes
 
     def _regroup(self, asker: Asker, ask: dict[str, Any]) -> dict[str, Any] | None:
@@ -207,27 +225,29 @@ class Coordinator:
         return self.regrouping.regroup(asker, ask)
 
     def _look_for_ended_workers(self) -> None:
-        """Who does not come back to a coordinator in a lost one's place had come to its end, unless the ring broke."""
+        """Treat a worker that never reconnects to a replacement coordinator as finished, or lost if the ring broke."""
         for worker in self.returning.absent() - self.membership.not_waited_for():
             if self._is_broken:
                 self.membership.expected(worker)
-            elif self.membership.left:  # in a ring all make the same steps
+            elif self.membership.left:  # In a ring, all workers make the same steps.
                 self.training_status.finishes(worker, done=True)
                 self.membership.leave(worker, 0)
 
     def _look_for_lost_workers(self) -> None:
-        minimum, seconds = self.launch.spec.knobs.minimum, self.launch.spec.knobs.lost_seconds
+        minimum = self.launch.spec.knobs.minimum
+        seconds = self.launch.spec.knobs.lost_seconds
         self._tell_of_ended_workers()
         waited_for = self.regrouping.waits_for() if minimum is not None else set[int]()
         making = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
-        at_once = (waited_for | making) - self.checkpoints.ever_told_to_end()  # the others of these may end soon too
+        # Terminating workers are excluded, because the others may be about to exit too.
+        at_once = (waited_for | making) - self.checkpoints.ever_told_to_end()
         for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._trains):
             if self.places is None or not self.training_status.replaceable(worker):
                 raise PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
             self.training_status.lost(worker, self.membership.incarnations.get(worker, 0))
             self.regrouping.lose(worker)
             if worker in self.membership.without:
-                continue  # it had come in a lost one's place, and was not in the ring yet
+                continue  # This was a replacement that had not joined the ring yet.
             log.warning("%s; the others wait for another in its place", lost(worker))
             self.diagnosis.tell_broken(set(range(self.launch.world_size)) - {worker}, self.regrouping.generation)
         if minimum is not None and self.membership.begun:
@@ -237,28 +257,29 @@ class Coordinator:
             raise lost(worker)
 
     def _trains(self, worker: int, since: float) -> bool:
-        """Whether a worker that is away since then, and cannot be replaced alone, is only cut off from here.
+        """Return True if a worker, disconnected at `since`, is not replaceable alone and seems to be only cut off.
 
-        In a ring each step needs all: one that others made since shows it. Where all are away they may wait for this
-        process, or have gone with their machine.
+        Every step of a ring needs all workers, so a later step by the others proves that it is alive. If all workers
+        are disconnected, they may be waiting for this process, or their machine may be gone.
         """
         if self.places is not None and self.training_status.replaceable(worker):
             return False
-        now, stepped = time.monotonic(), self.training_status.stepped
+        now = time.monotonic()
+        stepped = self.training_status.stepped
         timeouts = self.launch.timeouts
         if since + timeouts.short_worker_grace < stepped and now < stepped + timeouts.worker_grace:
             return math.isfinite(since)
         return now < since + min(timeouts.cut_off, self.launch.return_limit) and self.membership.is_cut_off()
 
     def _tell_of_ended_workers(self) -> None:
-        """Each is told of once, to those that make steps with it."""
+        """Tell the remaining workers that the ring is broken, once for each member whose process has exited."""
         ended = {worker for worker in self.membership.ended() if self.regrouping.is_in_ring(worker)}
         if ended - self._known_to_have_ended - self.checkpoints.ever_told_to_end():
             self.diagnosis.tell_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
         self._known_to_have_ended = ended
 
     def _go_on_without(self, waited_for: set[int], minimum: int, seconds: float) -> None:
-        """The others make a ring without lost workers; who comes in the place of one is let in at once."""
+        """Let the others rebuild the ring without lost workers. A replacement that has arrived is admitted at once."""
         here = self.regrouping.come()
         for worker, incarnation in self.membership.go_on_without(minimum, seconds, here) if waited_for else ():
             self.membership.retire(worker, incarnation)
@@ -267,7 +288,7 @@ class Coordinator:
         self.regrouping.look()
 
     def _ends_without(self) -> bool:
-        """Whether all have left but those without which they went on to the end."""
+        """Return True if all workers have left, except for lost ones that the others finished without."""
         absent = self.membership.without
         needless = {worker for worker in absent if self.regrouping.is_needless(worker)}
         if not absent or self.membership.left | needless != set(range(self.launch.world_size)):
@@ -276,13 +297,13 @@ class Coordinator:
             self.training_status.ends_without(worker)
         return True
 
-    def _decide_gradients(self, pair: int, told: Told) -> Mapping[int, WorkerQuarantined]:
-        found = self.training_status.gradients(pair, told)
+    def _decide_gradients(self, pair: int, reports: Told) -> Mapping[int, WorkerQuarantined]:
+        quarantined = self.training_status.gradients(pair, reports)
         self.training_status.demand_finite()
-        return found
+        return quarantined
 
     def _joined_again(self, worker: int) -> None:
-        """Another makes the ring's next steps in a worker's place: parts of checkpoints before are not to come."""
+        """Handle a replacement that joins the ring. The lost worker's checkpoint parts will never arrive."""
         self.reports.choose_place(worker, self.membership.incarnations[worker])
         self.checkpoints.replaced(worker, lambda step: self.places.at(worker, step) if self.places else None)
 

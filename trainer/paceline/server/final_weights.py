@@ -1,4 +1,4 @@
-"""The weights that a shard writes at the end, and whether they are finite."""
+"""Check and write a shard's final weights."""
 
 from pathlib import Path
 
@@ -10,16 +10,18 @@ from paceline.server.gradients.shard import Shard
 
 
 def not_finite(executor: Executor) -> str | None:
-    """The first tensor here that is not finite."""
-    shard, parameters = executor.shard, executor.shard.signature.parameters
-    trained = ((parameters[int(place.partition(":")[0])].name, piece) for place, piece in shard.state().items())
+    """Return the name of this shard's first non-finite tensor, or None."""
+    shard = executor.shard
+    parameters = executor.shard.signature.parameters
+    trained = ((parameters[int(key.partition(":")[0])].name, piece) for key, piece in shard.state().items())
     return weights.first_not_finite(trained, _untrained(executor, shard).items())
 
 
 def write(executor: Executor, pair: int, folder: Path) -> None:
-    """Write this shard's part; shard 0 also what is not trained, and the model's signature. Raises OSError.
+    """Write this shard's weights. Shard 0 adds the untrained tensors and the model signature. Raises OSError.
 
-    Not of a training that ends before all have joined: there are no weights without the signature.
+    Shard 0 writes nothing if the training ended before all workers joined. Without its signature, no weights are
+    merged.
     """
     shard = executor.shard
     if shard.ordinal == 0 and not executor.untrained.have_come:

@@ -1,4 +1,4 @@
-"""Shard 0 tells a worker that the gradient it computes can only come too late: then no more of it is sent."""
+"""Warn a worker, from shard 0, that the gradient it is computing will be too stale, so that it stops sending it."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -8,15 +8,18 @@ from paceline_core.events import Action, Admit, Apply, Refresh, Reject, Reply
 
 
 class LateGradients:
-    """Follows which parameters each worker has; a gradient older than `greatest_delay` updates is rejected."""
+    """A tracker of each worker's parameter version. Gradients staler than `greatest_delay` updates are rejected."""
 
     def __init__(self, lines: WorkerLines, greatest_delay: int) -> None:
-        self._lines, self._greatest_delay = lines, greatest_delay
-        self._versions = defaultdict[int, dict[int, int]](dict)  # by pair and worker; of none that was told
+        self._lines = lines
+        self._greatest_delay = greatest_delay
+        # By optimizer group and worker. A worker is removed once it has been warned.
+        self._versions = defaultdict[int, dict[int, int]](dict)
 
     def follow(self, pair: int, actions: Sequence[Action]) -> None:
-        """What was decided; called in the order of decisions."""
-        versions, newest = self._versions[pair], 0
+        """Track the actions and warn workers that have become too stale. Must be called in decision order."""
+        versions = self._versions[pair]
+        newest = 0
         for action in actions:
             match action:
                 case Admit() | Refresh() | Reply() | Reject():

@@ -1,4 +1,4 @@
-"""Shard 0 ends the rounds of workers that make steps of their own: it calls those that have not brought theirs."""
+"""End local-step rounds on shard 0 by requesting changes from the workers that have not pushed yet."""
 
 import threading
 import time
@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from paceline.server.worker_lines import WorkerLines
 from paceline_core.events import Action, Admit, Apply, Elapsed, Postpone, RequestChanges
 
-SAVES_SECONDS = 5.0  # before a checkpoint, at least
-SHARE = 0.04  # of a round's time, for which those that are called are waited for where no time is given
+SAVES_SECONDS = 5.0  # The minimum grace period before a checkpoint.
+SHARE = 0.04  # The default grace period, as a fraction of the round's duration.
 
 
 class RoundCalls:
-    """`elapsed` is told when those that were called have had their time."""
+    """Shard 0's requests for local-step changes. `elapsed` is called when a request's grace period expires."""
 
     def __init__(
         self,
@@ -21,15 +21,17 @@ class RoundCalls:
         elapsed: Callable[[Elapsed], None],
         merged: Callable[[int], None],
     ) -> None:
-        self._grace, self._elapsed, self._lines = grace, elapsed, lines
-        self._merged = merged  # told of how many workers an update has steps
-        self._postponed = set[int]()  # workers of which the next update has some
-        self._began = time.monotonic()  # the round
-        self._version = 0  # after the newest update
+        self._grace = grace
+        self._elapsed = elapsed
+        self._lines = lines
+        self._merged = merged  # Called with the number of workers that contributed to an update.
+        self._postponed = set[int]()  # Workers whose late changes are in the next update.
+        self._began = time.monotonic()  # When the current round started.
+        self._version = 0  # The version after the latest update.
         self._news = threading.Condition()
 
     def follow(self, actions: Sequence[Action]) -> None:
-        """What was decided; called in the order of decisions."""
+        """Track the actions and start any request for changes. Must be called in decision order."""
         for action in actions:
             match action:
                 case Admit():
@@ -39,13 +41,15 @@ class RoundCalls:
                 case Apply():
                     self._merged(len(self._postponed.union(push.worker for push in action.pushes)))
                     with self._news:
-                        self._postponed, self._began, self._version = set(), time.monotonic(), action.version
+                        self._postponed = set()
+                        self._began = time.monotonic()
+                        self._version = action.version
                         self._news.notify_all()
                 case RequestChanges():
                     threading.Thread(target=self._call, args=(action,), name="call", daemon=True).start()
 
     def _call(self, call: RequestChanges) -> None:
-        """Call the workers, and wait for them, or until the update is made."""
+        """Request the workers' changes, then wait until the update is applied or the grace period expires."""
         version = call.version
         self._lines.tell({"pair": 0, "version": version})
         seconds = SHARE * (time.monotonic() - self._began) if self._grace is None else self._grace

@@ -1,4 +1,4 @@
-"""One shard as a service: its connections, its part in the order, and its life from first join to last leave."""
+"""Run one shard as a service, from the first join to the last leave: its connections and its part in sequencing."""
 
 import logging
 import threading
@@ -56,7 +56,7 @@ from paceline_core.events import (
     Pushed,
     Reject,
     Wanted,
-)  # fmt: skip
+)
 from paceline_core.finiteness import NONFINITE
 from paceline_core.launch import Launch
 
@@ -65,12 +65,17 @@ log = logging.getLogger("paceline")
 
 
 class ParameterService:
-    """Shard `launch.ordinal`; shard 0 also decides the order and the end, holds the store, collects
-    reports, answers /status, and takes the frozen parameters and buffers."""
+    """The parameter server for shard `launch.ordinal`.
+
+    Shard 0 also sequences updates, decides when the training ends, hosts the store, collects reports, serves /status,
+    and holds the frozen parameters and buffers.
+    """
 
     def __init__(self, launch: Launch) -> None:
-        spec, self.launch, beginning = launch.spec, launch, Beginning.of(launch)
-        self.told_to_end = ToldToEnd(launch.end_limit, self._may_end)  # writes what is reached then, and ends
+        spec = launch.spec
+        self.launch = launch
+        beginning = Beginning.of(launch)
+        self.told_to_end = ToldToEnd(launch.end_limit, self._may_end)  # On SIGTERM: save the current state, then exit.
         self.metrics = metrics.of_server(launch.training, launch.ordinal, metric_series.level(spec))
         self.knobs = spec.knobs
         if self.knobs.greatest_delay is not None:
@@ -80,50 +85,92 @@ class ParameterService:
         self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace)
         self.first = launch.ordinal == 0
         self.connections = WorkerConnections(
-            launch, self.membership, self.metrics, self._arrived, self._waiting_for, self._new_executor,
-            self._local_steps, lambda: self.training_status.stepped, self._do_without_silent,
-        )  # fmt: skip
+            launch,
+            self.membership,
+            self.metrics,
+            self._arrived,
+            self._waiting_for,
+            self._new_executor,
+            self._local_steps,
+            lambda: self.training_status.stepped,
+            self._do_without_silent,
+        )
         self.training_status = TrainingStatus(launch, self.metrics, self.membership.begun)
-        patience = max(launch.start_limit, launch.step_limit)
-        self.store = KeyValueStore(self.membership, patience, self._left, self.training_status.gathered, self._gathers)
+        timeout = max(launch.start_limit, launch.step_limit)
+        self.store = KeyValueStore(self.membership, timeout, self._left, self.training_status.gathered, self._gathers)
         self.store.gathering.are_alike = self.knobs.waits_for_all and self.knobs.minimum is None
-        if not self.knobs.waits_for_all:  # one may be behind by hours, and comes to where the others wait
+        # A worker may be hours behind and still reach the call in which the others wait.
+        if not self.knobs.waits_for_all:
             self.store.gathering.stepped = lambda: self.training_status.stepped
         self.checkpointing = Checkpointing(
-            launch, beginning, self.connections.executors, self.membership, self.store,
-            None if self.first else self._tell_saved, self.training_status.checkpoints,
+            launch,
+            beginning,
+            self.connections.executors,
+            self.membership,
+            self.store,
+            None if self.first else self._tell_saved,
+            self.training_status.checkpoints,
             lambda: self.followers.away(GONE_SECONDS) is not None,
-        )  # fmt: skip
+        )
         self.norms = Norms(spec.server.replicas, launch.step_limit)
         self.followers = FollowerConnections(
-            spec.server.replicas, self._sequence, self.fail, self.norms, self.checkpointing.hear_shard,
-            self.checkpointing.begins_at, beginning.probe, launch.timeouts.retry,
-        )  # fmt: skip
+            spec.server.replicas,
+            self._sequence,
+            self.fail,
+            self.norms,
+            self.checkpointing.hear_shard,
+            self.checkpointing.begins_at,
+            beginning.probe,
+            launch.timeouts.retry,
+        )
         self.norms.give = self.followers.give_norm
-        local, self.lines = self.knobs.local, WorkerLines()
+        local = self.knobs.local
+        self.lines = WorkerLines()
         late = self.knobs.greatest_delay if self.first and local is None else None
         self.late_gradients = None if late is None else LateGradients(self.lines, late)
-        self.round_calls = RoundCalls(
-            self.lines, local.grace, self._end_round, lambda count: self.metrics.observe(metrics.PARTICIPANTS, count)
-        ) if local is not None and self.first else None  # fmt: skip
-        self._sequencers: dict[int, Sequencer] = {}  # of each pair of a model and an optimizer; on shard 0
+        self.round_calls = (
+            RoundCalls(
+                self.lines,
+                local.grace,
+                self._end_round,
+                lambda count: self.metrics.observe(metrics.PARTICIPANTS, count),
+            )
+            if local is not None and self.first
+            else None
+        )
+        self._sequencers: dict[int, Sequencer] = {}  # By optimizer group; only on shard 0.
         self._logs: dict[int, ArrivalLog] = {}
         self._making = threading.Lock()
         self.places = Places(self.knobs.waits_for_all) if launch.replaced else None
-        self.replication = Replication(
-            launch, self.connections.executors, beginning.restored, self.norms, lambda key: self._sum(key, 0.0),
-            self._workers_kept, lambda nbytes: self.metrics.add(metrics.SERVER_BYTES, nbytes, "copied"),
-        ) if spec.replicated else None  # fmt: skip
+        self.replication = (
+            Replication(
+                launch,
+                self.connections.executors,
+                beginning.restored,
+                self.norms,
+                lambda key: self._sum(key, 0.0),
+                self._workers_kept,
+                lambda nbytes: self.metrics.add(metrics.SERVER_BYTES, nbytes, "copied"),
+            )
+            if spec.replicated
+            else None
+        )
         self.reports = Reports(
-            self.membership, self.training_status, self._left, self.fail, self.checkpointing, self.places,
-            self._made_by, self.replication.places if self.replication else None,
-        )  # fmt: skip
+            self.membership,
+            self.training_status,
+            self._left,
+            self.fail,
+            self.checkpointing,
+            self.places,
+            self._made_by,
+            self.replication.places if self.replication else None,
+        )
         self.leader: LeaderConnection | None = None
-        self._over = threading.Event()  # shard 0 has said so
+        self._over = threading.Event()  # Set when shard 0 declares the training over.
         self.acceptor = Acceptor(launch, self._handlers(), self.metrics, self.membership.is_newest)
 
     def run(self) -> None:
-        """Serve until every worker has left, then write the weights. Raises what made the training fail."""
+        """Serve until every worker has left, then write the weights. Raises the error that failed the training."""
         pages: dict[str, Page] = {"/trace": self.trace.to_json}
         if self.first:
             watch = WatchPage(self.launch, self.training_status)
@@ -144,7 +191,7 @@ class ParameterService:
             raise self.membership.failure
 
     def fail(self, error: Exception) -> None:
-        """End the training with this error, unless it is over."""
+        """Fail the training with this error, unless it is already over."""
         if not self.training_status.finished:
             self.membership.fail(error)
             for executor in list(self.connections.executors.values()):
@@ -159,7 +206,7 @@ class ParameterService:
             self.fail(error)
 
     def _handlers(self) -> dict[str, Handler]:
-        """Who serves which kind of connection."""
+        """Return the handler for each kind of connection."""
         handlers: dict[str, Handler] = {"lane": self.connections.serve}
         if self.first:
             handlers |= {
@@ -183,15 +230,15 @@ class ParameterService:
             if failure is not None:
                 self._say_why(failure)
                 raise failure
-            at_once = (
-                self.membership.begun - self.checkpointing.ever_told_to_end()
-            )  # the others may be about to end too
-            for worker in self.membership.overdue((), at_once) if self.first else ():  # only it has each report
+            # Terminating workers are excluded, because the others may be about to exit too.
+            at_once = self.membership.begun - self.checkpointing.ever_told_to_end()
+            # Only shard 0 receives the workers' reports.
+            for worker in self.membership.overdue((), at_once) if self.first else ():
                 self._lost(worker)
             if self.knobs.minimum is not None and self.first:
                 seconds = 0.0 if self.training_status.servers_end else self.knobs.lost_seconds
-                for each in self.membership.go_on_without(self.knobs.minimum, seconds):
-                    self._go_on_without(*each)
+                for member in self.membership.go_on_without(self.knobs.minimum, seconds):
+                    self._go_on_without(*member)
             for worker in self.membership.not_replaced() if self.knobs.replaced_where_it_was else ():
                 self.fail(lost(worker))
             if (gone := self.followers.lost()) is not None:
@@ -203,7 +250,7 @@ class ParameterService:
                 return
             if ends:
                 self.training_status.servers_end = True
-            # who holds the only copy of a lost shard is needed until that is saved
+            # A server that holds the only replica of a lost shard must stay until that is saved.
             if self.followers.told_to_end() and self._away(0.0) is None and self._may_end():
                 self.followers.let_end()
             self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
@@ -211,12 +258,12 @@ class ParameterService:
             self.metrics.set(metrics.QUEUE, sum(len(e.pushes) for e in executors))
 
     def _away(self, seconds: float) -> int | None:
-        """Where what it holds can be saved, another server that has been away for longer than so many seconds."""
+        """Return a server that has been disconnected for more than `seconds`, if its shard can be rescued."""
         saves = self.replication is not None and not self.told_to_end.at_once
         return server_losses.away(self.leader, self.followers, seconds) if saves else None
 
     def _rescue(self, server: int) -> None:
-        """Save what a lost server held, and end the training: all go on from there."""
+        """Save a checkpoint that includes a lost server's shard, then fail so that the training resumes from it."""
         assert self.replication is not None, "else nobody holds it"
         if self.leader is None:
             self.followers.tell_lost(server)
@@ -225,7 +272,7 @@ class ParameterService:
         self.fail(PeerLost(f"ps-{server} was lost: its connection broke and it did not come back{saved}"))
 
     def _workers_kept(self) -> WorkersKept:
-        """Shard 0: what another server needs to know of the workers."""
+        """Return the worker state that shard 0 replicates to the next server."""
         places = self.places or Places()
         unrepeatable = self.training_status.has_gathered or places.cleared()
         left = self.checkpointing.ended_with()
@@ -250,7 +297,7 @@ class ParameterService:
             time.sleep(TICK_SECONDS)
 
     def _may_end(self) -> bool:
-        """Whether a server that was told to end waits for no checkpoint, or not any more."""
+        """Return True if this terminating server has no checkpoint to wait for."""
         if self.launch.spec.checkpoint is None:
             return True
         return self.leader.lets_end() if self.leader else self.checkpointing.may_end()
@@ -265,32 +312,32 @@ class ParameterService:
         else:
             log.warning("%s; the others go on", lost(worker))
             self._left(worker, self.membership.incarnations[worker])
-            if place := self._place_of(worker):
-                self.checkpointing.gone_without(worker, place)
+            if snapshot := self._place_of(worker):
+                self.checkpointing.gone_without(worker, snapshot)
 
     def _place_of(self, worker: int) -> bytes | None:
-        """Where a worker was last."""
+        """Return the snapshot that a worker would resume from."""
         return self.places.newest(worker, self._made_by(worker)) if self.places else None
 
     def _go_on_without(self, worker: int, incarnation: int) -> None:
-        """The others make rounds without a lost worker, until another has come in its place."""
-        self._left(worker, incarnation)  # from now on no step of it is decided
+        """Let the others continue without a lost worker until its replacement joins."""
+        self._left(worker, incarnation)  # None of its steps is decided after this.
         assert self.places is not None, "where others go on without one, places are kept"
-        place = self.places.of(worker, incarnation + 1, self._made_by(worker))
-        if not place:
+        snapshot = self.places.of(worker, incarnation + 1, self._made_by(worker))
+        if not snapshot:
             self.fail(lost(worker))
             return
-        state = worker_states.with_reached(place, self._steps_of(worker))
-        with self.membership.changed:  # in which another process is seen to have come
+        state = worker_states.with_reached(snapshot, self._steps_of(worker))
+        with self.membership.changed:  # A replacement's arrival is recorded under the same lock.
             if self.membership.retire(worker, incarnation):
                 taken = PlaceTaken(f"the others have gone on without worker-{worker}: another takes its place")
-                self.connections.refuse(worker, incarnation, taken)  # should it live
+                self.connections.refuse(worker, incarnation, taken)  # In case it is still alive.
                 self.checkpointing.gone_without(worker, state)
                 self.training_status.goes_without(worker)
                 log.warning("worker-%d: the others go on without it, until another is in its place", worker)
 
     def _made_by(self, worker: int) -> int:
-        """Steps of this worker, with all optimizers, that were decided."""
+        """Return the number of this worker's decided steps, summed over all optimizer groups."""
         return sum(self._steps_of(worker))
 
     def _steps_of(self, worker: int) -> list[int]:
@@ -310,7 +357,7 @@ class ParameterService:
             if self.launch.output and pair in self.connections.initialised:
                 try:
                     self._write_weights(pair, executor, Path(self.launch.output))
-                except OSError as error:  # a checkpoint that is on its way is written all the same
+                except OSError as error:  # A checkpoint in progress must still be written.
                     self.membership.fail(error)
         self.checkpointing.close()
         self.acceptor.close()
@@ -320,7 +367,7 @@ class ParameterService:
             try:
                 finish()
             except OSError as error:
-                self.membership.fail(error)  # a full disk: what was not written is lost, and the run has failed
+                self.membership.fail(error)  # For example a full disk. Unwritten output is lost, so the run fails.
 
     def _write_weights(self, pair: int, executor: Executor, folder: Path) -> None:
         if (name := final_weights.not_finite(executor)) is not None:
@@ -355,7 +402,7 @@ class ParameterService:
         return executor
 
     def _sum(self, key: Key, here: float) -> float:
-        """The sum of what every shard tells. Raises PeerLost, or Interrupted where a server is lost."""
+        """Return the sum of a value over all shards. Raises PeerLost, or Interrupted if a server is lost."""
         if self.leader:
             self.leader.tell_norm(key, here)
         else:
@@ -375,7 +422,7 @@ class ParameterService:
             self._sequence(pair, 0, event)
 
     def _sequence(self, pair: int, shard: int, event: Joined | Pushed) -> None:
-        """Shard 0: something is complete on a shard. An order that cannot be given ends the training."""
+        """Sequence a push or join that is complete on one shard. Shard 0 only; an error here fails the training."""
         if isinstance(event, Pushed):
             self.training_status.pushed(event.worker)
         try:
@@ -395,7 +442,7 @@ class ParameterService:
                 raise
 
     def _gathers(self, event: Gathers | Gathered) -> None:
-        """A worker waits for values of the others, one of which may be behind."""
+        """Tell the state machines that a worker enters or leaves a collective, since another may be steps behind."""
         if self.knobs.waits_for_steps:
             self._tell_all(event)
 
@@ -413,7 +460,7 @@ class ParameterService:
             raise
 
     def _sequencer(self, pair: int) -> Sequencer:
-        """Of one pair of a model and an optimizer: each has an order of its own."""
+        """Return an optimizer group's sequencer, creating it on first use. Each group is sequenced separately."""
         assert self.first, "only shard 0 decides"
         with self._making:
             if pair not in self._sequencers:
@@ -426,8 +473,8 @@ class ParameterService:
             return self._sequencers[pair]
 
     def _end_round(self, event: Elapsed) -> None:
-        with suppress(Exception):  # by which the training has ended
-            self._tell(0, event)  # there is one pair, where workers make steps of their own
+        with suppress(Exception):  # `_tell` has already failed the training.
+            self._tell(0, event)  # Local steps allow only one optimizer group.
 
     def _local_steps(self, pair: int, worker: int, step: int) -> int:
         return self._sequencer(pair).local_steps(worker, step) if self.first and self.launch.replay else 0
@@ -436,12 +483,12 @@ class ParameterService:
         return self._sequencer(pair).waiting_for() if self.first else ()
 
     def _do_without_silent(self, pair: int) -> None:
-        """Shard 0: those that have pushed nothing for the longest wait, as while they evaluate, hold up nobody."""
+        """Stop waiting for workers that have not pushed within the timeout, as during evaluation. Shard 0 only."""
         for worker in self._waiting_for(pair):
             self._tell(pair, Gathers(worker, self.membership.incarnations.get(worker, 0), SILENT))
 
     def _decided(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
-        """Shard 0: carry out an order here and hand it on. Called in the order of decisions."""
+        """Execute an order on shard 0 and forward it to the followers. Must be called in decision order."""
         actions = self.checkpointing.after(pair, event, actions, lambda other: self._sequencer(other).order)
         for action in actions:
             if isinstance(action, Apply):
@@ -474,7 +521,8 @@ class ParameterService:
 
     def _count_applied(self, pair: int, action: Apply) -> None:
         delays = {p.worker: action.version - 1 - p.version for p in action.pushes}
-        executor, sequencer = self.connections.executors[pair], self._sequencer(pair)
+        executor = self.connections.executors[pair]
+        sequencer = self._sequencer(pair)
         if self.knobs.local is not None:
             self._count_merged(pair, action.version, delays, {p.worker: p.step for p in action.pushes})
             return
@@ -487,13 +535,13 @@ class ParameterService:
         self.training_status.applied(action.version + self._versions_beside(pair), delays, arrivals)
 
     def _count_merged(self, pair: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:
-        """What many steps changed, each for itself: one that is not finite is left out alone."""
+        """Count local-step pushes one by one. A non-finite push is rejected without affecting the others."""
         pushes = self.connections.executors[pair].pushes
-        odd = {worker for worker in delays if not pushes[worker].applicable}
+        non_finite = {worker for worker in delays if not pushes[worker].applicable}
         self._count_not_finite(pair, steps)
-        for worker in odd:
+        for worker in non_finite:
             self.training_status.rejected(worker, NONFINITE, delays[worker])
-        merged = {worker: delay for worker, delay in delays.items() if worker not in odd}
+        merged = {worker: delay for worker, delay in delays.items() if worker not in non_finite}
         self.training_status.applied(version + self._versions_beside(pair), merged, None)
 
     def _versions_beside(self, pair: int) -> int:
@@ -501,15 +549,15 @@ class ParameterService:
         return sum(executor.version for number, executor in executors.items() if number != pair)
 
     def _count_not_finite(self, pair: int, steps: Mapping[int, int]) -> None:
-        """Which workers' gradients of these steps are not finite."""
+        """Record which of these steps had non-finite gradients, and quarantine workers or fail if necessary."""
         executor = self.connections.executors[pair]
         names = executor.shard.signature.parameters
-        told: dict[int, tuple[int, str | None]] = {}
+        reports: dict[int, tuple[int, str | None]] = {}
         for worker, step in steps.items():
             push = executor.pushes.get(worker)
             if push is not None and push.step == step and not push.found_inf:
-                told[worker] = step, None if push.not_finite is None else names[push.not_finite].name
-        for worker, refusal in self.training_status.gradients(pair, told).items():
+                reports[worker] = step, None if push.not_finite is None else names[push.not_finite].name
+        for worker, refusal in self.training_status.gradients(pair, reports).items():
             self.connections.refuse(worker, self.membership.incarnations[worker], refusal)
         try:
             self.training_status.demand_finite()
@@ -535,9 +583,9 @@ class ParameterService:
                 self.leader.lost = 0
                 return
             if self.told_to_end:
-                self.leader.ends = True  # nobody is left who could say so
+                self.leader.ends = True  # Shard 0 is gone and cannot give permission to exit.
                 return
             self.fail(error if error.from_peer else PeerLost(f"ps-0 was lost: {error}"))
-        except Exception as error:  # without orders every worker would wait in vain
+        except Exception as error:  # Without orders, every worker would wait until its timeout.
             error.add_note("the orders of ps-0 could not be carried out")
             self.fail(error)

@@ -1,4 +1,4 @@
-"""A server that is told to end, by SIGTERM: it waits for a checkpoint first, until it is told again or time is over."""
+"""Handle SIGTERM in a server: wait for a checkpoint, until a second signal or the end of the grace period."""
 
 import logging
 import time
@@ -11,34 +11,38 @@ log = logging.getLogger("paceline")
 
 
 class ToldToEnd:
-    """Counts the signals; `seconds` may be waited after the first, as long as `saved` says False."""
+    """A server's termination state. After the first SIGTERM, it waits up to `seconds` for `saved` to return True."""
 
     def __init__(self, seconds: float, saved: Callable[[], bool], does: str = SAVES) -> None:
-        self._seconds, self._saved, self._does = seconds, saved, does
-        self.is_replaced = False  # whether it ends before the training does, which goes on with another in its place
-        self._signals, self._first = 0, 0.0  # and when that was
+        self._seconds = seconds
+        self._saved = saved
+        self._does = does
+        self.is_replaced = False  # The process exits early, and the training continues with a replacement.
+        self._signals = 0
+        self._first = 0.0  # When the first signal arrived.
         self._until: float | None = None
 
     def __bool__(self) -> bool:
-        """Whether it was told."""
+        """Return True once SIGTERM has been received."""
         return self._signals > 0
 
     @property
     def at_once(self) -> bool:
-        """Whether it was told again."""
+        """Return True once a second SIGTERM has been received."""
         return self._signals > 1
 
     def hear(self, *_: object) -> None:
-        """Of a signal: takes no lock, because whoever it interrupts may hold that."""
+        """Handle SIGTERM. Takes no lock, because the interrupted code may hold it."""
         now = time.monotonic()
         if not self._signals or now > self._first + limits.SAME_ORDER_SECONDS:
             self._signals, self._first = self._signals + 1, self._first or now
 
     def ends_now(self) -> bool:
-        """Whether to end; asked now and then, and never by two threads."""
+        """Return True if the process should exit now. Must be polled regularly, from one thread only."""
         if not self._signals:
             return False
-        saved, now = self._saved(), time.monotonic()
+        saved = self._saved()
+        now = time.monotonic()
         if saved or self.at_once:
             return True
         if self._until is None:

@@ -1,4 +1,4 @@
-"""Connections to workers on which a server, or the coordinator, speaks first."""
+"""Connections on which a server or the coordinator sends unsolicited messages to workers."""
 
 import threading
 from collections.abc import Container, Iterator, Mapping
@@ -11,27 +11,27 @@ from paceline_core.errors import PeerLost
 
 
 class WorkerLines:
-    """One for each worker, its newest. Safe to call from any thread; `news` is notified when one ends."""
+    """The newest such connection of each worker. Thread-safe; `news` is notified when a connection ends."""
 
     def __init__(self) -> None:
         self.news = threading.Condition()
         self._open: dict[int, Channel] = {}
-        self._telling = threading.Lock()  # a channel is for one thread at a time
+        self._telling = threading.Lock()  # A channel must be used by one thread at a time.
 
     @property
     def workers(self) -> set[int]:
-        """Those with a connection; to be asked while `news` is held."""
+        """Return the connected workers. The caller must hold `news`."""
         return set(self._open)
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
-        """Keep a worker's connection until it ends; the worker sends nothing."""
+        """Keep a worker's connection open until it ends. The worker sends nothing."""
         with self.kept(hello.worker, channel):
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             wait_for_bytes(channel)
 
     @contextmanager
     def kept(self, worker: int, channel: Channel) -> Iterator[None]:
-        """While this connection is served."""
+        """Register a worker's connection for the duration of the context."""
         with self.news:
             self._open[worker] = channel
         try:
@@ -43,10 +43,10 @@ class WorkerLines:
                 self.news.notify_all()
 
     def tell(self, value: Mapping[str, Any], workers: Container[int] | None = None) -> None:
-        """Tell all, or these. One that is gone hears nothing."""
+        """Send a message to `workers`, or to all by default. Disconnected workers are skipped."""
         with self.news:
-            told = [channel for worker, channel in self._open.items() if workers is None or worker in workers]
+            channels = [channel for worker, channel in self._open.items() if workers is None or worker in workers]
         with self._telling:
-            for channel in told:
+            for channel in channels:
                 with suppress(PeerLost):
                     channel.send_json(Header(FrameKind.WAITING, channel.training), dict(value))
