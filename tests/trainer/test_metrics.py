@@ -1,6 +1,8 @@
 """What is exported, and how much of it."""
 
 import math
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -153,3 +155,23 @@ def test_every_metric_can_be_recorded_and_forgotten() -> None:
 def test_names_are_declared_once() -> None:
     names = [m.name for m in metrics.DECLARED]
     assert len(names) == len(set(names))
+
+
+def test_a_metric_can_be_cleared_while_another_thread_adds_series() -> None:
+    instruments = metrics.of_server("t", 0, Level.DETAILED)
+
+    def add_series() -> None:
+        for number in range(3000):
+            instruments.add(metrics.PEERS_REJECTED, 1, f"reason-{number}")
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            adding = pool.submit(add_series)
+            while not adding.done():
+                instruments.clear(metrics.STRAGGLER)
+            adding.result()
+    finally:
+        sys.setswitchinterval(interval)
+    assert generate_latest(instruments).count(b'reason="reason-') == 3000

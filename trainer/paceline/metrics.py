@@ -359,7 +359,9 @@ class Instruments:
         """Remove all series of a metric."""
         if metric in self._families:
             self._families[metric].clear()
-            self._children = {key: child for key, child in self._children.items() if key[0] != metric}
+            for key in list(self._children):  # Other threads add series meanwhile.
+                if key[0] == metric:
+                    self._children.pop(key, None)
 
     def collect(self) -> Iterator[Family]:
         """Yield the metric families, without the `_created` series that the library adds to counters and histograms."""
@@ -370,9 +372,10 @@ class Instruments:
     def _child(self, metric: Metric, labels: tuple[str, ...]) -> Counter | Gauge | Histogram:
         """Return the series with these labels. It is cached because `labels()` costs ten times as much as `inc()`."""
         key = (metric, labels)
-        if key not in self._children:
-            self._children[key] = self._families[metric].labels(*self._constant, *labels)
-        return self._children[key]
+        child = self._children.get(key)
+        if child is None:
+            child = self._children[key] = self._families[metric].labels(*self._constant, *labels)
+        return child
 
     def _make(self, metric: Metric, constant: tuple[str, ...]) -> Counter | Gauge | Histogram:
         names = (*constant, *metric.labels)

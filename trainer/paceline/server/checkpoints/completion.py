@@ -149,7 +149,7 @@ class Completion:
     @property
     def ended_with(self) -> dict[int, bytes]:
         """Return the final states of the workers that have left. The result is complete only after `close`."""
-        return {worker: bytes(data) for worker, data in self._last_states.items()}
+        return {worker: bytes(data) for worker, data in self._last_states.copy().items()}
 
     def saved(self, manifest: Manifest, seconds: float) -> None:
         """Record a checkpoint that was completed `seconds` after it started."""

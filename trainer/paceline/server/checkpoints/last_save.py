@@ -103,6 +103,6 @@ class LastSave:
             return self._lacks_for_ever()
         here, absent = self._membership.presence(ABSENT_SECONDS)
         # Forked data loader processes may keep an exited worker's connections open for a few seconds.
-        ended = {w for w, incarnation in self._ended.items() if self._membership.is_newest(w, incarnation)}
+        ended = {w for w, incarnation in self._ended.copy().items() if self._membership.is_newest(w, incarnation)}
         lacks_one = bool(absent | ended) and not self._knobs.saves_without
         return not self._unsaved() or not here - ended or lacks_one or self._lacks_server()

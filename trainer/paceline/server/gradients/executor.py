@@ -165,7 +165,7 @@ class Executor:
         self._thread.join()
         if not self.final:
             return
-        worker = max(self.final, key=lambda worker: (self.final[worker].version, -worker))
+        worker = max(self.final.copy(), key=lambda worker: (self.final[worker].version, -worker))
         last = self.final[worker]
         if last.version >= self.version - self._under_way():
             self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)

@@ -473,7 +473,7 @@ class TrainingStatus:
             "rejected": stats.rejected.total(),
             "rejected_by_reason": dict(stats.rejected),
             "phases": stats.steps.phases(),
-            "reported": stats.reported,
+            "reported": stats.reported.copy(),
             "loss_not_finite": {"step": bad_loss.step, "value": bad_loss.value} if bad_loss else None,
             "verdicts": verdict[0],
             "cause": verdict[1],

@@ -95,7 +95,7 @@ class Replication:
         return step
 
     def _stop(self) -> None:
-        for executor in self._executors.values():
+        for executor in dict(self._executors).values():
             executor.halt()
         self.close()
         self._holder.close()
@@ -152,9 +152,11 @@ class Replication:
 
     def _reached(self, lost: int) -> list[Shards]:
         """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
-        if any(executor.unsound for executor in self._executors.values()):
+        if any(executor.unsound for executor in dict(self._executors).values()):
             raise PeerLost("the script had changed parameters beside an update")
-        shards: list[Shards] = [{p: e.ask(partial(_reached, e), self._patience) for p, e in self._executors.items()}]
+        shards: list[Shards] = [
+            {p: e.ask(partial(_reached, e), self._patience) for p, e in dict(self._executors).items()}
+        ]
         if self._holder.of == lost:
             with self._holder.lock:
                 shards.append({p: Reached(c.version, c.next_version) for p, c in self._holder.copies.items()})
