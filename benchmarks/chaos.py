@@ -27,9 +27,9 @@ import numpy
 from benchmarks.peers import SCRIPTS as PEERS
 from benchmarks.peers import PeerRun, environment_of
 from benchmarks.runs import environment, launched
-from paceline.report.charts import axes, svg_chart
-from paceline.report.charts.downsampling import Point
-from paceline.views.sources import local_process
+from paceline.telemetry.report.charts import axes, svg_chart
+from paceline.telemetry.report.charts.downsampling import Point
+from paceline.telemetry.sources import local_process
 
 WORKERS, LEAST, EVERY_SECONDS = 16, 12, 15.0
 CALM_SECONDS = 5.0  # before a fault

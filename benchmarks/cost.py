@@ -13,7 +13,9 @@ LIMIT = 0.01
 # Without: hooks, marks, rows, traces and reports do nothing; what the exchange itself needs stays.
 SCRIPT = """
 import functools, json, time, torch, paceline
-from paceline.worker.observability import phase_clock, phase_hooks, step_record
+from paceline.telemetry.worker import phase_clock
+from paceline.telemetry.worker import phase_hooks
+from paceline.telemetry.worker import step_record
 measured = True
 
 def only_when_measured(owner, name, otherwise=lambda *a, **k: None):

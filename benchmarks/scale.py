@@ -8,8 +8,8 @@ from typing import Any
 
 from benchmarks.prometheus import Prometheus
 from charts.dashboards import filled, queries
-from paceline import http_pages, metrics
-from paceline.server.observability.training_status import TrainingStatus
+from paceline.telemetry import http_pages, metrics
+from paceline.telemetry.server.training_status import TrainingStatus
 from paceline_core import metric_series
 from paceline_core.attribution import PHASES
 from paceline_core.launch import Launch, Role

@@ -4,14 +4,14 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from paceline import metrics as trainer
+from paceline.telemetry import metrics as trainer
 from paceline_core.metric_series import DETAILED_WORKERS, STANDARD_WORKERS, Metric
 from paceline_operator.observability import metrics as operator
 
 TARGET = Path(__file__).with_name("metrics.md")
 HEAD = f"""# Metrics
 
-Everything that Paceline exports for Prometheus. Written by `make docs` from the declarations in `paceline.metrics` and
+Everything that Paceline exports for Prometheus. Written by `make docs` from the declarations in the trainer and
 `paceline_operator.observability.metrics`; do not edit. How to collect it: [monitoring](monitoring.md); what the
 words mean: [concepts](concepts.md).
 

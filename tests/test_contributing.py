@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.trainer.conftest import manifest
-from tests.trainer.test_runs import script
+from tests.support.runs import manifest
+from tests.trainer.launcher.test_runs import script
 
 ROOT = Path(__file__).parents[1]
 RECIPE = (ROOT / "CONTRIBUTING.md").read_text().partition("## A new update strategy")[2]

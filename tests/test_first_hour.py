@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline import cli
-from tests.trainer.conftest import command, environment
+from paceline.cli.commands import _parser
+from tests.support.runs import command, environment
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -29,7 +29,7 @@ def commands(page: Path) -> list[list[str]]:
 def test_the_commands_of_a_page_are_ones_that_there_are(page: Path) -> None:
     for words in commands(page):
         if Path(words[0]).name == "paceline":
-            cli._parser().parse_args(words[1:])
+            _parser().parse_args(words[1:])
         elif words[0] == "make":
             assert {word for word in words[1:] if "=" not in word} <= TARGETS, words
 

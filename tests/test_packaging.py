@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import paceline
-from tests.trainer.conftest import manifest, write
+from tests.support.runs import manifest, write
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = "paceline,paceline_core,paceline_credentials,paceline_operator"  # layers: import-linter keeps them apart

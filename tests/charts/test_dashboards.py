@@ -18,7 +18,7 @@ from grafana_foundation_sdk.models import dashboard as schema
 
 from charts.dashboards import DASHBOARDS, Query, __main__, filled, queries
 from charts.dashboards.layout import Dashboard
-from paceline import metrics as trainer
+from paceline.telemetry import metrics as trainer
 from paceline_core.metric_series import Metric, MetricKind
 from paceline_operator.observability import metrics as operator
 

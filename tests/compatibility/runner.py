@@ -15,13 +15,13 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from paceline import merged_weights, weight_files
-from paceline.server.coordinator import Coordinator
-from paceline.server.service import ParameterService
+from paceline.backends.all_reduce.coordinator import Coordinator
+from paceline.backends.parameter_server.server.service import ParameterService
+from paceline.model import merged_weights, weight_files
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from tests.compatibility.table import Row
-from tests.trainer.inprocess import end_at_once
+from tests.support.inprocess import end_at_once
 
 WORKERS = 2
 START_SECONDS, LIMIT_SECONDS = 90, 100  # on a busy machine a host that is started anew is long in loading PyTorch

@@ -7,7 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.trainer.made import COLUMNS, a_result, a_row, a_run, a_status, a_trace, a_worker, straggling, write_steps
+from tests.support.run_builders import (
+    COLUMNS,
+    a_result,
+    a_row,
+    a_run,
+    a_status,
+    a_trace,
+    a_worker,
+    straggling,
+    write_steps,
+)
 
 ESCAPE = "\x1b[31mred\x1b]0;title\x07\u202e\x9b\x7f"
 SECRET = "root:x:0:0"

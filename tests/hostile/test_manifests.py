@@ -12,7 +12,8 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline import cli, manifest, manifest_nodes
+from paceline import cli, manifest
+from paceline.manifest import nodes
 from paceline_core.errors import SpecError
 from tests.support.seeds import examples
 
@@ -166,4 +167,4 @@ def _read(data: bytes) -> None:
 
 
 def test_the_fast_reader_of_yaml_is_there() -> None:
-    assert manifest_nodes._Loader is yaml.CSafeLoader
+    assert nodes._Loader is yaml.CSafeLoader

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from paceline import cli, manifest
 from paceline.files import private_writing
-from paceline.manifest_redaction import HIDDEN, masked, redacted, secret
+from paceline.manifest.redaction import HIDDEN, masked, redacted, secret
+from tests.support.runs import command, environment, write
+from tests.support.runs import manifest as a_training
 from tests.support.seeds import examples
-from tests.trainer.conftest import command, environment, write
-from tests.trainer.conftest import manifest as a_training
 
 from . import folders
 from .manifests import with_container

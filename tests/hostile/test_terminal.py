@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
-from paceline.local.output.display import TextDisplay
-from paceline.terminal import printable, printable_lines
-from paceline.views.sources import local_process
-from tests.trainer.made import a_result, a_run, a_status, a_worker, serving
+from paceline.launcher.output.display import TextDisplay
+from paceline.telemetry.sources import local_process
+from paceline.terminal.text import printable, printable_lines
+from tests.support.run_builders import a_result, a_run, a_status, a_worker, serving
 
 from .checks import check_output
 from .folders import ESCAPE

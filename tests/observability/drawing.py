@@ -16,11 +16,11 @@ from markupsafe import Markup
 from charts.dashboards import filled
 from charts.dashboards.layout import Row
 from charts.dashboards.panels import Panel
-from paceline.report import formatting, rendering
-from paceline.report.charts import axes, svg_chart
-from paceline.report.charts.downsampling import Point
-from paceline.report.charts.svg_chart import Chart, Line
-from paceline.report.sections import Section
+from paceline.telemetry.report import formatting, rendering
+from paceline.telemetry.report.charts import axes, svg_chart
+from paceline.telemetry.report.charts.downsampling import Point
+from paceline.telemetry.report.charts.svg_chart import Chart, Line
+from paceline.telemetry.report.sections import Section
 from paceline_core import palette
 from tests.observability.browser import BROWSER
 from tests.observability.grafana import Viewer

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.trainer.conftest import command, environment, manifest, write
+from tests.support.runs import command, environment, manifest, write
 
 WORKERS, STEPS, PAUSE = 3, 3000, 0.1
 SLOW, LATE = "1", 0.15  # the slow worker, and by how many seconds

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse
 from paceline_core.attribution import PHASES
 from paceline_core.goodput import Loss
 from paceline_core.modes import MODES
-from tests.trainer.conftest import Outcome, Run
+from tests.support.runs import Outcome, Run
 
 pytestmark = pytest.mark.slow
 WORKERS, STEPS = 3, 100

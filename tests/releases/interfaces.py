@@ -16,7 +16,8 @@ from typing import Any
 import yaml
 
 import paceline
-from paceline import cli, metrics
+from paceline.cli import commands
+from paceline.telemetry import metrics
 from paceline_core import errors
 from paceline_core.spec import DistributedTraining
 
@@ -35,7 +36,7 @@ def python_api(_: Path) -> Iterator[str]:
 
 
 def command_line(_: Path) -> Iterator[str]:
-    return _arguments(cli._parser(), "paceline")
+    return _arguments(commands._parser(), "paceline")
 
 
 def resource_fields(root: Path) -> Iterator[str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from safetensors.numpy import load_file
 
 from tests.releases import FIXTURES, SCRIPTS
-from tests.trainer.conftest import LONGEST_SECONDS, Outcome, command, environment
+from tests.support.runs import LONGEST_SECONDS, Outcome, command, environment
 
 
 def copy_run(release: str, strategy: str, tmp_path: Path) -> Path:

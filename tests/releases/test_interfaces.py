@@ -7,7 +7,8 @@ import pytest
 
 from tests.releases import FIXTURES, RELEASES, SCRIPTS
 from tests.releases.interfaces import INTERFACES
-from tests.trainer.conftest import Run, run  # noqa: F401 - a fixture
+from tests.support.runs import Run
+from tests.trainer.conftest import run  # noqa: F401 - a fixture
 
 ROOT = Path(__file__).parents[2]
 PUBLIC_API = (SCRIPTS / "public_api.py").read_text()

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader
 
-from paceline.worker.data.datasets import DataSets
-from paceline.worker.data.legacy_shard import legacy_batch_source
-from tests.trainer.together import NobodyElse
+from paceline.data.datasets import DataSets
+from paceline.data.legacy_shard import legacy_batch_source
+from tests.support.together import NobodyElse
 
 
 @pytest.mark.parametrize(

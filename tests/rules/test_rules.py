@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from paceline import metrics as trainer
+from paceline.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
 
 ROOT = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from paceline import metrics as trainer
+from paceline.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
 from tests.rules.test_rules import ALERTS, RECORDS, ROOT, RUNBOOKS, metrics, promtool, recorded
 

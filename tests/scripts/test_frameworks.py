@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.trainer.conftest import Run, run
+from tests.support.runs import Run
+from tests.trainer.conftest import run
 
 __all__ = ["run"]
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.trainer.conftest import Run, environment, run
+from tests.support.runs import Run, environment
+from tests.trainer.conftest import run
 
 __all__ = ["run"]
 

@@ -27,11 +27,11 @@ PRELOADED = (
     "numpy.random",
     "rich.table",
     "safetensors.torch",
-    "paceline.local.run",
-    "paceline.merged_weights",
-    "paceline.server.coordinator",
-    "paceline.server.service",
-    "paceline.views.checkpoint_command",
+    "paceline.launcher.run",
+    "paceline.model.merged_weights",
+    "paceline.backends.all_reduce.coordinator",
+    "paceline.backends.parameter_server.server.service",
+    "paceline.cli.checkpoint_command",
     "paceline.worker.training",
 )
 MAX_DESCRIPTORS = 32
@@ -47,16 +47,12 @@ import numpy  # noqa: E402
 import paceline_deferred_compiler  # noqa: E402
 import torch  # noqa: E402
 
-import paceline  # noqa: E402
-
 
 def preload() -> None:
     """Import what workers, servers and the runner import, with the compiler deferred as they defer it."""
     paceline_deferred_compiler.defer()
-    report = paceline.report
     for name in PRELOADED:
         importlib.import_module(name)
-    paceline.report = report  # Importing the runner replaces this function with the subpackage of the same name.
     for name in ("tests", "tests.support", "tests.support.forking"):
         del sys.modules[name]
     gc.freeze()

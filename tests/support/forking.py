@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from paceline import startup
+from paceline._torch import startup
 
 PR_SET_CHILD_SUBREAPER = 36
 MAX_MESSAGE_BYTES = 100_000

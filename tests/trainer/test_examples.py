@@ -12,8 +12,7 @@ from safetensors.torch import load_file
 
 from paceline_core.modes import MODES
 from paceline_core.validation import training
-
-from .conftest import command, environment, manifest, write
+from tests.support.runs import command, environment, manifest, write
 
 EXAMPLES = Path(__file__).parents[2] / "manifests/examples"
 PRETRAINED = "EleutherAI/pythia-14m"  # the smallest that learns at once: 28 MB to download

@@ -16,35 +16,34 @@ from typing import Any
 
 import pytest
 
-from paceline import http_pages
-from paceline.checkpoints.part_writer import PartWriter
-from paceline.local.planned_kills import PlannedKills
-from paceline.local.replica import Replica, Start
-from paceline.local.run_monitor import RunMonitor
-from paceline.local.run_processes import Interrupts
-from paceline.server.checkpoints.completion import Completion
-from paceline.server.gradients.followers import FollowerConnections
-from paceline.server.gradients.sequencer import Sequencer
-from paceline.server.gradients.shard import Shard
-from paceline.server.gradients.worker_connections import WorkerConnection
-from paceline.server.membership.acceptor import Acceptor
-from paceline.server.observability.strategy_advice import StrategyAdvice
-from paceline.server.observability.worker_statistics import new_workers
-from paceline.server.replication.copy_sender import CopyConnection, PlaceSender
-from paceline.server.service import ParameterService
-from paceline.worker.observability.socket_queues import SocketQueues
-from paceline.worker.observability.step_metrics import StepMetrics
-from paceline.worker.parameter_server.shard_connection import ShardConnection
+from paceline._torch.gloo_sockets import SocketQueues
+from paceline.backends.parameter_server.client.shard_connection import ShardConnection
+from paceline.backends.parameter_server.replication.replica_sender import CopyConnection, PlaceSender
+from paceline.backends.parameter_server.server.followers import FollowerConnections
+from paceline.backends.parameter_server.server.sequencer import Sequencer
+from paceline.backends.parameter_server.server.service import ParameterService
+from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.worker_connections import WorkerConnection
+from paceline.checkpoint.commit import Completion
+from paceline.checkpoint.part_writer import PartWriter
+from paceline.control.acceptor import Acceptor
+from paceline.control.server_line import ServerLine
+from paceline.launcher.planned_kills import PlannedKills
+from paceline.launcher.replica import Replica, Start
+from paceline.launcher.run_monitor import RunMonitor
+from paceline.launcher.run_processes import Interrupts
+from paceline.telemetry import http_pages
+from paceline.telemetry.server.strategy_advice import StrategyAdvice
+from paceline.telemetry.server.worker_statistics import new_workers
+from paceline.telemetry.worker.step_metrics import StepMetrics
 from paceline.worker.preemption import Preemption
-from paceline.worker.server_line import ServerLine
 from paceline_core.events import Admit, RequestChanges
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
 from paceline_core.timeouts import Timeouts
-
-from .conftest import eventually
-from .inprocess import Served, Trainee, launch
-from .made import a_status, serving
+from tests.support.inprocess import Served, Trainee, launch
+from tests.support.run_builders import a_status, serving
+from tests.support.runs import eventually
 
 SOURCE = Path(__file__).parents[2] / "trainer/paceline"
 TOLD, GOES_ON = "the worker ends with the error's text", "the training goes on"
@@ -76,32 +75,32 @@ def carry_out(self: ParameterService, *arguments: Any) -> None:
 ORIGINAL = ParameterService._carry_out
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("server/service.py", "self._listen"): (lambda p: p.setattr(ParameterService, "_carry_out", carry_out), TOLD),
-    ("server/gradients/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
-    ("server/membership/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
-    ("server/membership/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
-    ("checkpoints/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), GOES_ON),
-    ("server/checkpoints/completion.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), GOES_ON),
-    ("worker/parameter_server/shard_connection.py", "self._run"): (
+    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(ParameterService, "_carry_out", carry_out), TOLD),
+    ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
+    ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
+    ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
+    ("checkpoint/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), GOES_ON),
+    ("checkpoint/commit.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), GOES_ON),
+    ("backends/parameter_server/client/shard_connection.py", "self._run"): (
         lambda p: p.setattr(ShardConnection, "_send_early", raises), TOLD,
     ),
-    ("worker/observability/reporter.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), GOES_ON),
-    ("http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), GOES_ON),
+    ("telemetry/worker/reporter.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), GOES_ON),
+    ("telemetry/http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), GOES_ON),
 }  # fmt: skip
 BY_THEMSELVES = {  # each has a test of its own below
-    ("worker/observability/socket_queues.py", "self._sample"),
-    ("worker/server_line.py", "self._listen"),
-    ("server/round_calls.py", "self._call"),
-    ("server/observability/strategy_advice.py", "self._look"),
-    ("worker/all_reduce/recovery/ring_work.py", "self._finish"),  # in test_ring_work.py
-    ("local/run_monitor.py", "self._poll"),
-    ("local/replica.py", "self._read"),
-    ("local/output/background_output.py", "self._pass_on"),  # in test_output.py
-    ("checkpoints/object_store.py", "answer"),  # in test_object_store.py
-    ("wire/process_port.py", "self._hold"),  # in test_membership.py, as the next
-    ("server/membership/membership.py", "self._await_end"),
+    ("_torch/gloo_sockets.py", "self._sample"),
+    ("control/server_line.py", "self._listen"),
+    ("backends/local_steps/round_calls.py", "self._call"),
+    ("telemetry/server/strategy_advice.py", "self._look"),
+    ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
+    ("launcher/run_monitor.py", "self._poll"),
+    ("launcher/replica.py", "self._read"),
+    ("launcher/output/background_output.py", "self._pass_on"),  # in test_output.py
+    ("checkpoint/storage/object_store.py", "answer"),  # in test_object_store.py
+    ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
+    ("control/membership.py", "self._await_end"),
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
-    ("server/replication/copy_sender.py", "self._run"),
+    ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),
     ("worker/preemption.py", "self._ask_until_over"),
 }

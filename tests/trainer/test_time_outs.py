@@ -12,32 +12,31 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.server.gradients.executor import waited_for
-from paceline.server.gradients.gradient_norm import NORM, Norms
-from paceline.server.membership.gathering import Call, Gathering
-from paceline.server.membership.key_value_store import KeyValueStore
-from paceline.server.membership.membership import Membership
-from paceline.server.membership.ring_diagnosis import RingDiagnosis
-from paceline.wire import endpoint
-from paceline.wire.channel import Channel
-from paceline.worker.all_reduce.ring_member import RingMember
+from paceline.backends.all_reduce.diagnosis import RingDiagnosis
+from paceline.backends.all_reduce.member import RingMember
+from paceline.backends.parameter_server.server.executor import waited_for
+from paceline.backends.parameter_server.server.gradient_norm import NORM, Norms
+from paceline.control.gathering import Call, Gathering
+from paceline.control.key_value_store import KeyValueStore
+from paceline.control.membership import Membership
+from paceline.transport import endpoint
+from paceline.transport.channel import Channel
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Role
 from paceline_core.limits import START, STEP, Limit, words
-
-from .conftest import eventually
-from .test_ring import launch
+from tests.support.runs import eventually
+from tests.trainer.backends.all_reduce.test_ring import launch
 
 ROOT = Path(paceline.__file__).parents[2]
 # every other place that writes seconds with a limit's words; why no field moves it
 FIXED = {
-    "trainer/paceline/checkpoints/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
-    "trainer/paceline/checkpoints/folder_probe.py": "70 s for NFS to show the probe file",
-    "trainer/paceline/supervisor.py": "5 s for a process that somebody stopped to go on",
+    "trainer/paceline/checkpoint/storage/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
+    "trainer/paceline/checkpoint/storage/folder_probe.py": "70 s for NFS to show the probe file",
+    "trainer/paceline/launcher/supervisor.py": "5 s for a process that somebody stopped to go on",
     "trainer/paceline/files/bounded_reading.py": "a pipe that a user gave: 30 s",
-    "trainer/paceline/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
-    "trainer/paceline/server/gradients/followers.py": "10 s for a broken connection between servers to come back",
-    "trainer/paceline/views/sources/kubectl.py": "20 s for an answer of kubectl",
+    "trainer/paceline/launcher/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
+    "trainer/paceline/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
+    "trainer/paceline/telemetry/sources/kubectl.py": "20 s for an answer of kubectl",
     "trainer/paceline_core/limits.py": "the words themselves",
     "operator/paceline_operator/decisions/completion.py": "servers save within an hour",
 }

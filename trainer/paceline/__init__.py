@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     import torch
 
-    from paceline.worker.observability.step_metrics import LastStep
+    from paceline.telemetry.worker.step_metrics import LastStep
     from paceline.worker.training import Training
     from paceline_core.launch import Launch
 
@@ -187,7 +187,7 @@ def all_gather(value: Any) -> list[Any]:
     Example:
         samples = sum(paceline.all_gather(len(predictions)))
     """
-    from paceline.worker.collectives.all_gather import all_gather
+    from paceline.control.collectives.all_gather import all_gather
 
     training = _training()
     return all_gather(value, training.store_client if training else None)
@@ -212,7 +212,7 @@ def mean(value: Any) -> Any:
     Example:
         accuracy = paceline.mean(correct / total)
     """
-    from paceline.worker.collectives.all_gather import mean
+    from paceline.control.collectives.all_gather import mean
 
     training = _training()
     return mean(value, training.store_client if training else None)

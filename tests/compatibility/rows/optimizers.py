@@ -66,12 +66,12 @@ optimizer = torch.optim.Muon(model.parameters(), lr=0.01)
 {TRAINED}""", refused=refused("Muon cannot run on a parameter server.*AllReduce", *SERVERS), tolerance=1e-2,
         note="its iteration is in bfloat16, so that the order of a sum shows"),
     Row("an optimizer of one's own class, allowed by name", f"""
-from tests.trainer.own_optimizer import Lion
+from tests.support.own_optimizer import Lion
 model = net()
 optimizer = Lion(model.parameters(), lr=0.01)
-{TRAINED}""", spec={"parameterServer": {"optimizers": ["tests.trainer.own_optimizer:Lion"]}}),
+{TRAINED}""", spec={"parameterServer": {"optimizers": ["tests.support.own_optimizer:Lion"]}}),
     Row("an optimizer of one's own class, not allowed", f"""
-from tests.trainer.own_optimizer import Lion
+from tests.support.own_optimizer import Lion
 model = net()
 optimizer = Lion(model.parameters(), lr=0.01)
 {TRAINED}""", refused=refused(r"may be allowed with `parameterServer: \{optimizers: \[\S+:Lion\]\}`", *SERVERS)),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from paceline import standard_streams
+from paceline.terminal import standard_streams
 
 PATIENCE_SECONDS = 600.0  # How long to wait for a full disk.
 MOST_BYTES = 16 << 20  # The most data to buffer meanwhile.

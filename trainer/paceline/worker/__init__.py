@@ -1,1 +1,1 @@
-"""The worker's side: watching gradients, exchanging them for parameters, and measuring where the time goes."""
+"""The lifecycle of a worker process: joining, termination signals and exit."""

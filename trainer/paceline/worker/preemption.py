@@ -17,7 +17,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import NoReturn
 
-from paceline.worker.collectives.store_client import StoreClient
+from paceline.control.collectives.store_client import StoreClient
 from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch

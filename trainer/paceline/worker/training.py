@@ -13,25 +13,25 @@ from typing import Any
 
 import torch
 
-from paceline import failure, metrics
-from paceline.http_pages import serve
-from paceline.legacy_replay import is_legacy_replay
+from paceline.backends.all_reduce.backend import Ring
+from paceline.backends.native.backend import DdpScript
+from paceline.backends.parameter_server.client.backend import Session
+from paceline.control.collectives.store_client import ScriptPlace, StoreClient
+from paceline.data.datasets import DataSet, DataSets
+from paceline.data.epochs import Pass
+from paceline.data.legacy_shard import legacy_batch_source
+from paceline.data.loader_kinds import batch_source
+from paceline.data.sharded_loader import ShardedLoader
+from paceline.model.description import warn_of_modules_outside
+from paceline.recovery.legacy_replay import is_legacy_replay
+from paceline.recovery.resume import OwnState
+from paceline.telemetry import failure, metrics
+from paceline.telemetry.http_pages import serve
+from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.telemetry.worker.telemetry import Measuring
 from paceline.worker import script_end
-from paceline.worker.all_reduce.ddp_script import DdpScript
-from paceline.worker.all_reduce.ring import Ring
-from paceline.worker.collectives.store_client import ScriptPlace, StoreClient
-from paceline.worker.data.datasets import DataSet, DataSets
-from paceline.worker.data.epochs import Pass
-from paceline.worker.data.legacy_shard import legacy_batch_source
-from paceline.worker.data.loader_kinds import batch_source
-from paceline.worker.data.sharded_loader import ShardedLoader
 from paceline.worker.exit_code import Exits
-from paceline.worker.model_description import warn_of_modules_outside
-from paceline.worker.observability.measuring import Measuring
-from paceline.worker.observability.step_metrics import LastStep
 from paceline.worker.own_process import OwnProcess, metrics_address
-from paceline.worker.own_state import OwnState
-from paceline.worker.parameter_server.session import Session
 from paceline.worker.preemption import Preemption
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError
 from paceline_core.launch import Launch, Slowed

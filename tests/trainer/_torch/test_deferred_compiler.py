@@ -1,0 +1,88 @@
+"""torch's compiler is loaded by a process that uses it, and then is as it would have been."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import paceline
+
+STARTUP = Path(paceline.__file__).parent / "_torch/startup"
+BEGINS = """
+import sys, threading, torch, paceline_deferred_compiler
+paceline_deferred_compiler.defer()
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.Adam(model.parameters())
+
+def step(x=torch.ones(3, 2)):
+    optimizer.zero_grad()
+    model(x).sum().backward()
+    optimizer.step()
+
+step()
+assert "torch._dynamo.eval_frame" not in sys.modules
+"""
+USES = {
+    "nothing": "",
+    "a function": "assert torch.compile(torch.sin, backend='eager', fullgraph=True)(torch.zeros(2)).tolist() == [0, 0]",
+    "a step": "torch.compile(step, backend='eager')()",
+    "a mark of the script's own": """
+@torch.compiler.disable
+def shown():
+    assert not torch.compiler.is_compiling()
+torch.compile(lambda: shown(), backend='eager')()
+""",
+    "a part of it": """
+import torch._dynamo.config as config
+assert config is torch._dynamo.config is sys.modules["torch._dynamo.config"]
+assert config.__spec__.origin.endswith("config.py")
+""",
+    "what an import gives": "from torch._dynamo import optimize; from torch._dynamo.eval_frame import innermost_fn",
+    "DistributedDataParallel": """
+import torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+torch.nn.parallel.DistributedDataParallel(model)(torch.ones(3, 2))
+""",
+    "several threads at once": """
+errors = []
+def first(use):
+    try:
+        for _ in range(100):
+            use()
+    except BaseException as error:
+        errors.append(error)
+uses = [step, lambda: torch._dynamo.config.verbose, lambda: torch._dynamo.list_backends()]
+threads = [threading.Thread(target=first, args=(use,)) for use in uses]
+[it.start() for it in threads]
+[it.join() for it in threads]
+assert not errors, errors
+""",
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.real_start
+@pytest.mark.sweep_except("a step")
+def test_a_script_does_not_see_that_it_was_not_there(use: str) -> None:
+    ended = subprocess.run(
+        [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"], env={"PYTHONPATH": str(STARTUP)},
+        capture_output=True, text=True, timeout=120,
+    )  # fmt: skip
+    assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.real_start
+@pytest.mark.sweep
+def test_torch_marks_its_own_functions_once_it_is_there() -> None:
+    """Else a compiled script would trace into what torch leaves out."""
+    shows = "\ntorch._dynamo.config\nprint(type(torch._dynamo), optimizer.add_param_group.__wrapped__.__dict__.keys())"
+    marks = []
+    for begins in (BEGINS, BEGINS.replace("paceline_deferred_compiler.defer()", "").replace("\nassert", "\n# ")):
+        ended = subprocess.run(
+            [sys.executable, "-c", begins + shows], env={"PYTHONPATH": str(STARTUP)},
+            capture_output=True, text=True, timeout=120, check=True,
+        )  # fmt: skip
+        marks.append(ended.stdout)
+    assert marks[0] == marks[1]

@@ -1,0 +1,100 @@
+"""LocalSteps: what comes of changes that were late, and of those that travel in fewer bits."""
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.support import inprocess
+from tests.support.together import Worker, saved, together
+
+
+def one_weight(worker: Worker) -> Callable[..., None]:
+    """Gives what makes a step, which adds 1 to the only weight, for a gradient of -1."""
+    model = torch.nn.Linear(1, 1, bias=False)
+    with torch.no_grad():
+        model.weight.zero_()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    worker.distribute(model, optimizer)
+
+    def step(gradient: float = -1.0) -> None:
+        optimizer.zero_grad()
+        (model.weight.sum() * gradient).backward()
+        optimizer.step()
+
+    return step
+
+
+def test_the_last_change_of_who_was_late_is_in_the_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both make 2 steps, which are a round. Worker 1 brings them just after the update, and both scripts end."""
+    monkeypatch.setitem(
+        inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": {"steps": 2, "quorum": 1, "graceSeconds": 0}}
+    )
+    began, updated, measured = threading.Event(), threading.Event(), threading.Barrier(2)
+
+    def script(worker: Worker) -> None:
+        step = one_weight(worker)
+        if worker.rank == 0:
+            began.wait(20)
+            step()
+            step()
+            updated.set()
+        else:
+            step()
+            began.set()
+            updated.wait(20)
+            step()
+        measured.wait(20)  # each looks at its model, and then ends
+
+    together(script, tmp_path, workers=2, strategy="LocalSteps")
+    assert float(saved(tmp_path)["weight"]) == pytest.approx(4.0), "worker 1's 2 steps are in no update"
+
+
+def test_what_was_no_number_and_too_old_does_not_end_the_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """onNonFinite: Skip. What rounding left out of the rejected change stays NaN, and goes with the next one."""
+    settings = {"steps": 1, "quorum": 1, "graceSeconds": 0, "maxStaleness": 0, "encoding": "Int8"}
+    monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": settings})
+    updated, ended = threading.Event(), threading.Event()
+
+    def script(worker: Worker) -> None:
+        step = one_weight(worker)
+        if worker.rank == 0:
+            step()
+            updated.set()
+            ended.wait(20)
+            return
+        updated.wait(20)
+        try:
+            step(float("nan"))  # too old, and no number
+            step()
+        finally:
+            ended.set()
+
+    together(script, tmp_path, workers=2, strategy="LocalSteps")
+
+
+def test_an_encoding_leaves_batchnorms_variances_positive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    local = {"localSteps": {"steps": 50, "encoding": "Int8"}}
+    monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", local)
+    torch.manual_seed(1)
+    scale = torch.logspace(-2, 1.5, 16)  # features with standard deviations of 0.01 to 30
+    data = [torch.randn(32, 16) * scale for _ in range(100)]
+
+    def script(worker: Worker) -> tuple[torch.Tensor, torch.Tensor]:
+        model = torch.nn.Sequential(torch.nn.BatchNorm1d(16), torch.nn.Linear(16, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        worker.distribute(model, optimizer)
+        for x in data:
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+        with torch.no_grad():
+            return model[0].running_var.clone(), model.eval()(data[0])
+
+    [(variances, predicted)] = together(script, tmp_path, workers=1, strategy="LocalSteps")
+    assert float(variances.min()) >= 0, variances
+    assert torch.isfinite(predicted).all()

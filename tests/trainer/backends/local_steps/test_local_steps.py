@@ -1,0 +1,327 @@
+"""LocalSteps in real runs: its formula bit for bit, who is called, what a lost worker costs, its replay and its end."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from paceline.backends.local_steps.exchange import follow_steps
+from paceline_core.timeouts import Timeouts
+from tests.support.runs import Outcome, Run, manifest
+from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
+from tests.trainer.worker.test_preemption import gone_on, told_at
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+TRAINED = """
+import os, time, torch, paceline
+from torch import nn
+torch.manual_seed(3)
+data = [(torch.randn(8, 6), torch.randn(8, 1)) for _ in range(STEPS)]
+model = nn.Sequential(nn.Linear(6, 2000), nn.BatchNorm1d(2000), nn.ReLU(), nn.Linear(2000, 1))
+model.register_buffer("mask", torch.full((4, 4), float("-inf")).triu(1))
+"""
+ALONE = """
+import copy
+from safetensors.torch import save_file
+local, merged = copy.deepcopy(model), copy.deepcopy(model)
+names = [name for name, it in merged.state_dict().items() if it.is_floating_point() and name != "mask"]
+held = {name: it.detach().clone() for name, it in merged.state_dict().items()}
+followed = [name for name in names if "running" in name]
+inner = torch.optim.AdamW(local.parameters(), lr=0.01)
+outer = torch.optim.SGD(
+    [{"params": [held[n] for n in names if n not in followed]},
+     {"params": [held[n] for n in followed], "lr": 1.0, "momentum": 0.0, "nesterov": False}],
+    lr=0.7, momentum=0.9, nesterov=True)
+sent, now = None, local.state_dict()
+for step, (x, y) in enumerate(data, start=1):
+    inner.zero_grad()
+    nn.functional.mse_loss(local(x), y).backward()
+    inner.step()
+    if sent is not None and (step % 5 == OVERLAP or step == len(data)):
+        for name in names:
+            if name not in followed:
+                now[name].copy_(held[name] + (now[name] - sent[name]))
+        sent = None
+    if step % 5 == 0 or step == len(data):
+        for name in names:
+            held[name].grad = held[name] - now[name]
+        if OVERLAP and step < len(data):
+            sent = {name: now[name].clone() for name in names}
+        outer.step()
+        for name in names if sent is None else ():
+            now[name].copy_(held[name])
+save_file({name: held[name].clone() for name in names}, "alone.safetensors")
+"""
+PART = """
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+model, optimizer = paceline.distribute(model, optimizer)
+for x, y in data:
+    optimizer.zero_grad()
+    loss = nn.functional.mse_loss(model(x), y)
+    loss.backward()
+    optimizer.step()
+    paceline.report(loss=loss)
+"""
+
+
+def local(**settings: Any) -> dict[str, Any]:
+    """What a manifest says of the servers."""
+    return {"strategy": "LocalSteps", "replicas": 2, "localSteps": settings}
+
+
+def weights(outcome: Outcome) -> dict[str, torch.Tensor]:
+    assert outcome.code == 0, outcome.output
+    return load_file(outcome.folder / "weights.safetensors")
+
+
+@pytest.mark.parametrize("overlap", [0, 2])
+def test_of_one_worker_it_is_a_plain_loop_bit_for_bit(run: Run, tmp_path: Path, overlap: int) -> None:
+    script = TRAINED.replace("STEPS", "23") + ALONE.replace("OVERLAP", str(overlap)) + PART
+    outer = {"learningRate": 0.7, "momentum": 0.9}
+    outcome = run(script, workers=1, parameterServer=local(steps=5, outer=outer, overlapSteps=overlap))
+    found, expected = weights(outcome), load_file(tmp_path / "alone.safetensors")
+    assert outcome.result["version"] == 5
+    for name, tensor in expected.items():
+        assert torch.equal(found[name], tensor), name
+
+
+EXACT = """
+import torch, paceline
+torch.manual_seed(1)
+model = torch.nn.Linear(3000, 4)
+with torch.no_grad():
+    for it in model.parameters():
+        it.copy_(torch.randint(-8, 9, it.shape) / 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.125)
+model, optimizer = paceline.distribute(model, optimizer)
+torch.manual_seed(100 + paceline.rank())
+for _ in range(40):
+    optimizer.zero_grad()
+    model(torch.randint(-4, 5, (4, 3000)).float()).sum().backward()
+    optimizer.step()
+"""
+
+
+def test_with_one_step_and_plain_sgd_it_is_synchronous(run: Run) -> None:
+    """Bit for bit where no number is rounded; else a change has the rounding of the parameters, and not its own."""
+    plain = local(steps=1, outer={"learningRate": 1, "momentum": 0})
+    merged, expected = run(EXACT, parameterServer=plain), run(EXACT, servers=2)
+    assert weights(merged).keys() == weights(expected).keys()
+    assert merged.result["weights_sha256"] == expected.result["weights_sha256"]
+    assert merged.result["version"] == expected.result["version"] == 40
+    rounded = EXACT.replace("/ 4)", "/ 3)").replace("0.125", "0.01")
+    merged, expected = run(rounded, parameterServer=plain), run(rounded, servers=2)
+    for name, tensor in weights(expected).items():
+        torch.testing.assert_close(weights(merged)[name], tensor, rtol=0, atol=1e-5)
+
+
+SHARED = """
+import os, time, torch, paceline
+from torch import nn
+torch.manual_seed(3)
+target = torch.randn(8, 1)
+x = torch.randn(SAMPLES, 8)
+data = torch.utils.data.TensorDataset(x, x @ target)
+model = nn.Linear(8, 1)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+model, optimizer = paceline.distribute(model, optimizer)
+seen = 0
+for epoch in range(EPOCHS):
+    for x, y in paceline.shard(torch.utils.data.DataLoader(data, batch_size=10, shuffle=True)):
+        time.sleep(0.02)
+        optimizer.zero_grad()
+        loss = nn.functional.mse_loss(model(x), y)
+        loss.backward()
+        optimizer.step()
+        paceline.report(loss=loss)
+        seen += 1
+        if "SEEN" in os.environ:
+            with open(os.environ["SEEN"] + f"-{paceline.rank()}", "a") as file:
+                print(epoch, *(f"{it:.6f}" for it in x[:, 0]), file=file)
+print(f"made {seen} steps, finished {paceline.finished()}", flush=True)
+"""
+
+
+def shared(samples: int, epochs: int = 1) -> str:
+    return SHARED.replace("SAMPLES", str(samples)).replace("EPOCHS", str(epochs))
+
+
+@pytest.mark.parametrize("overlap", [0, 4])
+@pytest.mark.sweep_except("4")
+def test_nobody_waits_for_a_slow_worker_whose_steps_count_all_the_same(run: Run, overlap: int) -> None:
+    asked = {
+        "workers": 3,
+        "parameterServer": local(steps=10, quorum=2, outer={"momentum": 0.5}, overlapSteps=overlap),
+    }
+    first = run(shared(2400), "--slow", "worker-2=200ms", **asked)
+    assert first.code == 0, first.output
+    fast, slow = first.result["workers"][0], first.result["workers"][2]
+    assert fast["step"] == slow["step"] == 80
+    assert fast["phases"]["wait"] < 0.3 * fast["step_seconds"], "it would be nine tenths if they waited for it"
+    assert slow["verdicts"] == ["slow"]
+    assert not fast["verdicts"]
+    assert slow["applied"] >= 8
+    assert slow["rejected"] == 0
+    again = run(shared(2400), "--replay", str(first.folder), **asked)
+    assert again.code == 0, again.output
+    assert again.result["weights_sha256"] == first.result["weights_sha256"]
+
+
+def test_the_training_ends_after_so_many_updates(run: Run) -> None:
+    outcome = run(shared(3000, epochs=100), workers=3, parameterServer=local(steps=10, updates=7))
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["version"] == 7
+    assert outcome.output.count("made 70 steps, finished True") == 3
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_worker_that_is_killed_costs_its_last_steps_alone(tmp_path: Path, saves: bool) -> None:
+    """Without checkpoints another begins its script anew; with them it goes on after the last exchange."""
+    more = {"checkpoint": {"everySteps": 1000}} if saves else {}
+    asked = manifest(["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), **more)
+    if not saves:
+        asked["spec"]["parameterServer"]["localSteps"]["updates"] = 12
+    runner = started(tmp_path, asked, shared(3600, 1 if saves else 100))
+    killed_when(runner, "worker-0", lambda: steps_of(tmp_path, 0) >= 35)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-0", True)]
+    assert outcome.result["version"] >= 12
+    assert outcome.result["workers"][1]["loss"] < 3.0
+    if saves:
+        made = (tmp_path / "seen-0").read_text().splitlines()
+        assert len(set(made)) == 120, "every batch was trained with"
+        assert 120 < len(made) <= 131, "what was not exchanged was made again"
+
+
+def test_steps_that_are_not_finite_are_left_out_and_their_worker_goes_on(run: Run) -> None:
+    odd = shared(1800).replace("loss.backward()", "(loss * (float('nan') if seen == 15 else 1)).backward()")
+    odd = odd.replace("seen == 15", "seen == 15 and paceline.rank() == 1")
+    outcome = run(odd, workers=3, parameterServer=local(steps=10))
+    assert all(bool(torch.isfinite(it).all()) for it in weights(outcome).values())
+    assert [w["rejected_by_reason"] for w in outcome.result["workers"]] == [{}, {"nonfinite": 1}, {}]
+    assert outcome.result["version"] == 6
+    assert outcome.result["workers"][1]["loss"] < 10
+    assert outcome.output.count("this worker's parameters were not finite: it goes on from the others'") == 1
+
+
+def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
+    asked = {"workers": 3, "parameterServer": local(steps=10, quorum=2, updates=25)}
+    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+2s", **asked)
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["version"] == 25
+    (restart,) = outcome.result["restarts"]
+    assert (restart["replica"], restart["message"]) == ("worker-1", "was killed, as --kill asks")
+    lost = outcome.result["goodput"]["lost"]
+    assert lost["absent"] > 0.5, "one of three was away for 2 s at least"
+
+
+def test_a_killed_worker_delays_nobody_although_the_quorum_is_all(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server sees that the process has ended. The grace period and the replacement's delay outlast the test."""
+    for name, value in Timeouts(worker_grace=3600, short_worker_grace=3600).to_environment().items():
+        monkeypatch.setenv(name, value)
+    asked = {"workers": 3, "parameterServer": local(steps=10, updates=15)}
+    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+3600s", **asked)
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["version"] == 15
+    first, killed, third = (worker["step"] for worker in outcome.result["workers"])
+    assert killed < min(first, third)
+
+
+def test_a_run_that_is_interrupted_saves_the_steps_of_a_round_that_would_last_long(tmp_path: Path) -> None:
+    saves = {"everySteps": 1000}
+    asked = manifest(["python", "train.py"], workers=2, parameterServer=local(steps=1000), checkpoint=saves)
+    outcome = told_at(tmp_path, asked, "runner", step=30, script=shared(2400))
+    assert outcome.code == 130, outcome.output
+    resumed = gone_on(tmp_path, outcome)
+    assert resumed.code == 0, resumed.output
+    assert "from step 1 of" in resumed.output
+    for worker in range(2):
+        made = (tmp_path / f"seen-{worker}").read_text().splitlines()
+        assert len(made) == len(set(made)) == 120, "each batch was trained with once"
+
+
+@pytest.mark.parametrize("encoding", ["BFloat16", "Int8", "Int4"])
+@pytest.mark.sweep_except("Int8")
+def test_changes_may_travel_in_fewer_bits(run: Run, encoding: str) -> None:
+    """What rounding leaves out is sent later: with workers that stand still at the end, all of it has come."""
+    outcome = run(shared(1200, epochs=4), parameterServer=local(steps=10, encoding=encoding, outer={"momentum": 0.5}))
+    assert outcome.code == 0, outcome.output
+    torch.manual_seed(3)
+    target = torch.randn(8, 1)
+    assert torch.allclose(weights(outcome)["weight"], target.T, atol=0.05)
+
+
+SETS = """
+import copy, torch, paceline
+torch.manual_seed(paceline.rank())
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+model, optimizer = paceline.distribute(model, optimizer)
+model[0].requires_grad_(False)
+for it in model.parameters():
+    it.data.fill_(2.0)  # as what is loaded from a file
+for step in range(10):
+    optimizer.zero_grad()
+    model(torch.ones(3, 4)).sum().backward()
+    optimizer.step()
+best = copy.deepcopy(model.state_dict())
+LAST
+"""
+
+
+@pytest.mark.parametrize("steps", [5, 7])
+@pytest.mark.sweep_except("7")
+def test_what_a_script_sets_between_two_steps_is_no_change_of_theirs(run: Run, steps: int) -> None:
+    outcome = run(SETS.replace("LAST", ""), parameterServer=local(steps=steps))
+    found = weights(outcome)
+    assert torch.equal(found["0.weight"], torch.full((8, 4), 2.0)), "it is frozen, and stays what it was set to"
+    assert outcome.result["version"] == 3
+    assert float(found["1.bias"].max()) < 2.0
+    ended = run(SETS.replace("LAST", "model.load_state_dict({k: 0 * v for k, v in best.items()})"),
+                parameterServer=local(steps=steps))  # fmt: skip
+    assert not any(bool(it.any()) for it in weights(ended).values()), "best weights that are loaded at the end"
+
+
+def test_after_its_last_update_a_training_can_be_measured(run: Run) -> None:
+    measured = (
+        shared(3000, epochs=100)
+        + """
+test = torch.utils.data.DataLoader(data, batch_size=100)
+print("measured", sum(len(x) for x, y in paceline.shard(test)), flush=True)
+"""
+    )
+    outcome = run(measured, workers=2, parameterServer=local(steps=10, updates=3))
+    assert outcome.code == 0, outcome.output
+    assert outcome.output.count("measured 1500") == 2
+
+
+def test_a_second_optimizer_is_refused_with_what_to_do(run: Run) -> None:
+    two = SETS.replace("LAST", "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))")
+    outcome = run(two, parameterServer=local())
+    assert outcome.code == 1
+    assert "in LocalSteps a script trains with one optimizer" in outcome.result["error"]["message"]
+
+
+def test_a_step_that_raised_does_not_end_the_exchanges() -> None:
+    weight, said = torch.nn.Parameter(torch.ones(2)), list[str]()
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    follow_steps(optimizer, lambda: said.append("begins"), lambda: said.append("ends"))
+    with pytest.raises(MemoryError):
+        optimizer.step(lambda: (_ for _ in ()).throw(MemoryError()))
+    optimizer.step()
+    assert said == ["begins", "begins", "ends"]
+
+
+def test_averages_that_are_swapped_in_for_a_measurement_leave_the_last_steps_in(run: Run) -> None:
+    swaps = """
+kept = copy.deepcopy(model.state_dict())
+model.load_state_dict({k: 0 * v for k, v in kept.items()})
+model.load_state_dict(kept)
+"""
+    outcomes = [run(SETS.replace("LAST", last), parameterServer=local(steps=4)) for last in ("", swaps)]
+    first, second = map(weights, outcomes)
+    assert all(torch.equal(first[name], second[name]) for name in first)
+    assert outcomes[0].result["version"] == outcomes[1].result["version"]

@@ -1,0 +1,275 @@
+"""The copy of each shard that the next server holds: bit for bit the shard, whatever makes its updates."""
+
+import itertools
+import os
+import random
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from paceline.backends.parameter_server.client.backend import Session
+from paceline.backends.parameter_server.replication.replica_holder import ShardCopy
+from paceline.backends.parameter_server.replication.replication import Replication
+from paceline.backends.parameter_server.server.gradient_norm import REPLICATED
+from paceline.data.datasets import DataSets
+from paceline.recovery.resume import OwnState
+from paceline.telemetry.worker.telemetry import Measuring
+from paceline.transport import endpoint
+from paceline.transport.frames import FrameKind, Header
+from paceline_core.errors import PeerLost
+from paceline_core.launch import Role
+from tests.support.inprocess import ID, Served, launch
+from tests.support.runs import eventually
+from tests.support.seeds import chosen_seed
+from tests.support.together import NobodyElse
+from tests.trainer.backends.parameter_server.test_between_steps import (
+    empties_a_row,
+    loads,
+    network,
+    nothing,
+    optimizer_goes_back,
+    replaces_data,
+    train,
+    writes_through_data,
+    zeroes_momentum,
+)
+
+Serving = Callable[..., "Servers"]
+Optimizer = Callable[[nn.Module], torch.optim.Optimizer]
+CHECKPOINT = {"everySteps": 1000}
+OPTIMIZERS: dict[str, Optimizer] = {
+    "Adam": lambda model: torch.optim.Adam(model.parameters(), lr=0.01),
+    "SGD with momentum": lambda model: torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9),
+    "NAdam": lambda model: torch.optim.NAdam(model.parameters(), lr=0.01),
+}
+
+
+class Servers:
+    """Servers of which each knows the address of all, in threads of this process, and one worker."""
+
+    def __init__(self, output: Path, shards: int, **more: Any) -> None:
+        asked = {"shards": shards, "checkpoint": CHECKPOINT, "replication": 1, **more}
+        sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(shards)]
+        addresses = ",".join(f"127.0.0.1:{it.getsockname()[1]}" for it in sockets)
+        self.served = [
+            Served(output, addresses=addresses, ordinal=k, listen=f"fd:{os.dup(it.fileno())}", replaced=True, **asked)
+            for k, it in enumerate(sockets)
+        ]
+        for it in sockets:
+            it.close()
+        worker = launch(Role.WORKER, addresses, **asked)
+        self.session = Session(worker, Measuring.of(worker), OwnState(DataSets(NobodyElse())))
+
+    def replication(self, ordinal: int) -> Replication:
+        found = self.served[ordinal].service.replication
+        assert found is not None
+        return found
+
+    def copies(self, ordinal: int) -> dict[int, ShardCopy]:
+        """Of this server's shards."""
+        return self.replication((ordinal + 1) % len(self.served))._holder.copies
+
+    def demand_alike(self) -> None:
+        """Each copy is its shard, once it has carried out what it holds."""
+        for ordinal, served in enumerate(self.served):
+            for pair, executor in served.service.connections.executors.items():
+                copy, steps = self.copies(ordinal)[pair], self.session.exchanges[pair].number
+                eventually(lambda e=executor, n=steps: e.version == n)  # type: ignore[misc]
+                eventually(lambda c=copy, n=steps: (c.version, c.next_version) == (n - 1, n))  # type: ignore[misc]
+                copy.settle(copy.next_version)
+                assert copy.shard.state().keys() == executor.shard.state().keys()
+                for name, tensor in executor.shard.state().items():
+                    assert torch.equal(copy.shard.state()[name], tensor), (ordinal, name)
+                assert copy.shard.optimizer_state() == executor.shard.optimizer_state()
+                assert copy.untrained.held() == executor.untrained.held()
+
+    def close(self) -> None:
+        self.session.leave()
+        for served in self.served:
+            served.thread.join(30)
+            assert not served.thread.is_alive()
+            assert served.error is None
+
+
+@pytest.fixture
+def serving(tmp_path: Path) -> Iterator[Callable[..., Servers]]:
+    made = list[Servers]()
+
+    def start(shards: int, **more: Any) -> Servers:
+        made.append(Servers(tmp_path, shards, **more))
+        return made[-1]
+
+    yield start
+    for served in (served for servers in made for served in servers.served):
+        served.stop()
+
+
+CHANGES = [nothing, loads, writes_through_data, replaces_data, empties_a_row, optimizer_goes_back]
+
+
+@pytest.mark.parametrize(("after", "optimizer"), [*itertools.product(CHANGES, OPTIMIZERS), (zeroes_momentum, "Adam")])
+def test_a_copy_follows_whatever_a_script_changes(serving: Serving, after: Any, optimizer: str) -> None:
+    servers = serving(3)
+    model = network()
+    trained = OPTIMIZERS[optimizer](model)
+    servers.session.add(model, trained)
+    train(model, trained, after, 0)
+    servers.demand_alike()
+    servers.close()
+
+
+class Sparse(nn.Module):
+    """With a part that gets a gradient now and then, half precision, a frozen parameter and buffers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.norm = nn.Linear(30, 40), nn.BatchNorm1d(40)
+        self.rare, self.small = nn.Linear(40, 40), nn.Parameter(torch.ones(40, dtype=torch.bfloat16))
+        self.frozen = nn.Parameter(torch.ones(40), requires_grad=False)
+
+    def forward(self, x: torch.Tensor, rare: bool) -> torch.Tensor:
+        y = self.norm(self.first(x)) * self.small.float() * self.frozen
+        return self.rare(y) if rare else y
+
+
+@pytest.mark.parametrize("limit", [None, 0.1])
+def test_a_copy_follows_where_gradients_are_missing_not_finite_or_limited(
+    serving: Serving, limit: float | None
+) -> None:
+    servers = serving(2, gradients={"maxNorm": limit, "connections": 2})
+    torch.manual_seed(5)
+    model = Sparse()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    servers.session.add(model, optimizer)
+    for step in range(8):
+        optimizer.zero_grad()
+        loss = model(torch.randn(6, 30), rare=step % 3 == 0).square().mean()
+        (loss * (float("nan") if step == 4 else 1.0)).backward()
+        optimizer.step()
+        if step in (1, 4, 5):
+            servers.demand_alike()
+    servers.demand_alike()
+    servers.close()
+
+
+def test_a_copy_follows_each_of_two_optimizers(serving: Serving) -> None:
+    servers = serving(2)
+    pairs = [(network(), 3), (network(), 2)]
+    optimizers = [torch.optim.Adam(model.parameters(), lr=0.01) for model, _ in pairs]
+    for (model, _), optimizer in zip(pairs, optimizers, strict=True):
+        servers.session.add(model, optimizer)
+    for (model, _), optimizer in zip(pairs, optimizers, strict=True):
+        train(model, optimizer, nothing, 0)
+    servers.demand_alike()
+    servers.close()
+
+
+def test_connections_between_servers_that_break_cost_nothing(serving: Serving) -> None:
+    seed = chosen_seed()
+    print(f"seed {seed}")
+    chance, servers = random.Random(seed), serving(3)
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+
+    def cuts(*_: Any) -> None:
+        connections = servers.replication(chance.randrange(3))._sender._connections
+        channel = connections[0]._channel
+        if channel is not None:
+            channel.end()
+
+    servers.session.add(model, optimizer)
+    train(model, optimizer, cuts, 0)
+    servers.demand_alike()
+    alone = network()
+    train(alone, torch.optim.Adam(alone.parameters(), lr=0.01), nothing, 0)
+    for name, tensor in alone.state_dict().items():
+        assert torch.equal(model.state_dict()[name], tensor), name
+    servers.close()
+
+
+BAD = [
+    {},
+    {"what": "much"},
+    {"what": "all", "pair": 7, "version": 1},
+    {"what": "place", "worker": 0},
+    {"what": "update", "pair": 0, "version": 99},
+    {"what": "update", "pair": 9, "version": 7},
+]
+
+
+@pytest.mark.parametrize("number", range(len(BAD)))
+def test_what_is_no_update_ends_its_connection_and_changes_nothing(serving: Serving, number: int) -> None:
+    servers = serving(3)
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    servers.session.add(model, optimizer)
+    train(model, optimizer, nothing, 0)
+    training, asked = bytes.fromhex(ID), {"role": "server", "channel": "replica"}
+    for opener, answers in ((0, True), (2, False)):  # 2 keeps its copy on 0
+        channel = endpoint.connect(servers.served[1].address, training, "ps-1", None, 5.0, 5.0)
+        hello = Header(FrameKind.HELLO, training, worker=opener)
+        if answers:
+            channel.introduce(hello, asked)
+            channel.send_json(Header(FrameKind.REPLICA, training, worker=opener), BAD[number])
+            with pytest.raises(EOFError):
+                channel.header()
+            channel.close()
+        else:
+            with pytest.raises(PeerLost):
+                channel.introduce(hello, asked)
+    servers.demand_alike()
+    train(model, optimizer, nothing, 0)
+    servers.demand_alike()
+    servers.close()
+
+
+@pytest.mark.parametrize(("server", "worker"), [(0, 1), (0, -1), (0, 1 << 31), (1, 0)])
+@pytest.mark.parametrize("what", ["place", "left"])
+def test_states_of_workers_are_told_by_shard_0_alone_and_of_those_that_there_are(
+    serving: Serving, what: str, server: int, worker: int
+) -> None:
+    servers, training = serving(3), bytes.fromhex(ID)
+    channel = endpoint.connect(servers.served[server + 1].address, training, "a server", None, 5.0, 5.0)
+    head = Header(FrameKind.HELLO, training, worker=server)
+    channel.introduce(head, {"role": "server", "channel": "replica"})
+    value = {"what": what, "worker": worker, "incarnation": 0, "step": 0, "optimizers": 1}
+    channel.send_json(Header(FrameKind.REPLICA, training, worker=server), value)
+    with pytest.raises(EOFError):
+        channel.header()
+    channel.close()
+
+
+def test_no_update_is_seen_before_every_copy_has_it(serving: Serving) -> None:
+    """Where one server's copy cannot be given an update, no server carries it out, and no worker goes on."""
+    servers = serving(3)
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    servers.session.add(model, optimizer)
+    train(model, optimizer, nothing, 0)
+    executors = [served.service.connections.executors[0] for served in servers.served]
+    before = executors[0].version
+    servers.replication(1)._sender.interrupt()
+
+    def step() -> None:
+        with suppress(PeerLost):
+            model(torch.ones(4, 20)).sum().backward()
+            optimizer.step()
+
+    worker = threading.Thread(target=step)
+    worker.start()
+    eventually(lambda: all(executor.prepared is not None for executor in executors))
+    eventually(lambda: (0, before + 1, REPLICATED) in servers.served[0].service.norms._parts)
+    eventually(lambda: set(servers.served[0].service.norms._parts[0, before + 1, REPLICATED]) == {0, 2})
+    assert [executor.version for executor in executors] == [before] * 3
+    assert worker.is_alive()
+    for served in servers.served:
+        served.stop()
+    assert [executor.version for executor in executors] == [before] * 3
+    worker.join(30)

@@ -1,0 +1,297 @@
+"""A training that goes on with another number of workers: each epoch's samples once, from the same weights."""
+
+import subprocess
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from paceline.checkpoint import state_values, worker_states
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.data.epochs import DataPosition, Epochs
+from paceline.data.remainder import WHOLE, Uneven
+from paceline.data.sampling import batched, share
+from paceline.recovery.resume import OwnState
+from paceline_core.errors import UsageError
+from tests.support.runs import Outcome, command, environment, manifest, write
+from tests.trainer.data.test_sampling import Worker, no_counting_for_others  # noqa: F401 - a fixture
+from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
+
+SCRIPT = """
+import os, torch, paceline
+from torch import nn
+torch.manual_seed(3)
+class Data(torch.utils.data.{kind}):
+    {body}
+model = nn.Linear(1, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.005 * paceline.world_size())
+model, optimizer = paceline.distribute(model, optimizer)
+loader = paceline.shard(torch.utils.data.DataLoader(Data(), batch_size=4, shuffle={shuffle}))
+seen, last = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), int(os.environ["LAST"])
+step = 0
+for epoch in range(2):
+    for x in loader:
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x[:, None] / 100), x[:, None]).backward()
+        optimizer.step()
+        step += 1
+        print(epoch, *map(int, x), file=seen, flush=True)
+        if step == last: raise SystemExit
+open(f"{{os.environ['SEEN']}}-rate", "w").write(str(optimizer.param_groups[0]["lr"]))
+"""
+ITEMS = 240
+MAPPED = SCRIPT.format(
+    kind="Dataset", shuffle=True, body=f"def __len__(self): return {ITEMS}\n    def __getitem__(self, i): return torch.tensor(float(i))"
+)  # fmt: skip
+STREAMED = SCRIPT.format(
+    kind="IterableDataset", shuffle=False, body=f"def __iter__(self): return (torch.tensor(float(i)) for i in range({ITEMS}))"
+)  # fmt: skip
+SAVED = 10  # steps
+
+
+def outcome_of(
+    where: Path, script: str, mode: str, workers: int, last: int, resume: Path | None = None,
+    checkpoint: Mapping[str, int] = {"everySteps": SAVED},
+) -> Outcome:  # fmt: skip
+    where.mkdir()
+    asked = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint=checkpoint)
+    told = environment() | {"SEEN": str(where / "seen"), "LAST": str(last)}
+    whole = command(write(where, script, asked), where / "run", *(("--resume", str(resume)) if resume else ()))
+    done = subprocess.run(whole, cwd=where, env=told, capture_output=True, text=True, timeout=110, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return Outcome(done.returncode, done.stdout + done.stderr, where / "run")
+
+
+def batches(where: Path, workers: int) -> list[list[list[int]]]:
+    """Of each worker its batches: the epoch, and the items."""
+    lines = [(where / f"seen-{worker}").read_text().splitlines() for worker in range(workers)]
+    return [[[int(word) for word in line.split()] for line in each] for each in lines]
+
+
+def once(where: Path, workers: int) -> list[list[list[int]]]:
+    """The same without those that came again, because their gradients were too stale."""
+    return [[list(line) for line in dict.fromkeys(map(tuple, worker))] for worker in batches(where, workers)]
+
+
+def items(lines: Sequence[Sequence[Sequence[int]]], epoch: int) -> Counter[int]:
+    return Counter(item for worker in lines for line in worker if line[0] == epoch for item in line[1:])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "before", "after", "script"),
+    [
+        ("Synchronous", 2, 4, MAPPED),
+        ("AllReduce", 3, 2, MAPPED),
+        ("Synchronous", 3, 1, STREAMED),
+        ("AllReduce", 2, 4, STREAMED),
+    ],
+    ids=["more", "fewer", "alone", "twice as many"],
+)
+@pytest.mark.sweep_except("more", "fewer")
+def test_each_sample_of_each_epoch_is_used_once(
+    tmp_path: Path, mode: str, before: int, after: int, script: str
+) -> None:
+    outcome_of(tmp_path / "before", script, mode, before, last=SAVED + 3)
+    outcome = outcome_of(tmp_path / "after", script, mode, after, last=0, resume=tmp_path / "before/run")
+    assert outcome.result["resumed_from"].endswith(f"step-{SAVED:09}")
+    until_then = [worker[:SAVED] for worker in batches(tmp_path / "before", before)]
+    since = batches(tmp_path / "after", after)
+    assert items([*until_then, *since], 0) == Counter(range(ITEMS)), "none lost, none twice"
+    assert items(since, 1) == Counter(range(ITEMS))
+    assert len({len(worker) for worker in since}) == 1
+    assert float((tmp_path / "after/seen-rate").read_text()) == 0.005 * before, "as it was saved"
+    assert "those of the checkpoint count" in outcome.output
+
+
+@pytest.mark.slow
+def test_where_nobody_waits_what_each_has_left_is_divided(tmp_path: Path) -> None:
+    """Workers are in epochs of their own; each sample of each is used once, before the checkpoint or after it."""
+    script = MAPPED.replace(
+        "        step += 1\n", "        step += 1; __import__('time').sleep(0.02 * paceline.rank())\n"
+    )
+    before, resume = [list[list[int]]()], None
+    for number, workers in enumerate((3, 2, 4)):
+        asked = {"everySteps": 25, "keep": 50}
+        outcome_of(tmp_path / str(number), script, "Asynchronous", workers, 0, resume, checkpoint=asked)
+        where, step = tmp_path / str(number), 25 * (number + 1)
+        for epoch in range(2):
+            used = items([*before, *once(where, workers)], epoch)
+            assert set(used) == set(range(ITEMS)), "none is lost"
+            assert used.total() <= ITEMS + 10, "none is there twice, but for filling up an uneven rest"
+        resume = where / f"run/checkpoints/step-{step:09}"
+        for worker, known in enumerate(once(where, workers)):
+            data = state_values.decode((resume / f"worker-{worker}.state").read_bytes())["data"][0]
+            given = [line for line in known if line[0] == data["epoch"]][: data["given"]]
+            before.append([line for line in known if line[0] < data["epoch"]] + given)
+    assert len({tuple(line) for worker in before for line in worker}) > 20
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_it_may_change_more_than_once_in_an_epoch(tmp_path: Path) -> None:
+    numbers = (2, 3, 1)
+    resume, parts = None, []
+    for number, workers in enumerate(numbers):
+        last = 0 if number == len(numbers) - 1 else SAVED + 1
+        script = MAPPED.replace("batch_size=4", "batch_size=2")
+        outcome_of(tmp_path / str(number), script, "Synchronous", workers, last, resume)
+        resume = tmp_path / str(number) / "run"
+        kept = None if last == 0 else SAVED
+        parts += [worker[:kept] for worker in batches(tmp_path / str(number), workers)]
+    assert items(parts, 0) == Counter(range(ITEMS))
+
+
+COUNTED = """
+class Steps:
+    made = 0
+    def state_dict(self): return {"made": self.made}
+    def load_state_dict(self, held): self.made = held["made"]
+steps = Steps()
+paceline.state(steps=steps)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.scalable
+@pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("AllReduce")
+def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(tmp_path: Path, mode: str) -> None:
+    """Two workers, one of which is killed; then three, of which one is killed, and then the server or a second one."""
+    script = (
+        MAPPED.replace("step = 0\n", COUNTED)
+        .replace("step += 1\n", "steps.made += 1; __import__('time').sleep(0.05)\n")
+        .replace("if step == last", "if steps.made == last")
+    )
+    arguments, parts, saved = list[str](), [], 15  # steps, after which what is left can be divided by three
+    for number, (workers, victims) in enumerate(((2, ["worker-1"]), (3, ["worker-2", "ps-0"]))):
+        folder, last = tmp_path / str(number), 0 if number else saved + 3
+        folder.mkdir()
+        asked = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint={"everySteps": saved})
+        runner = started(folder, asked, script, arguments, LAST=str(last))
+        for count, victim in enumerate(victims):
+            name = "worker-0" if victim == "ps-0" and mode == "AllReduce" else victim
+            killed_when(runner, name, lambda: steps_of(folder) >= 5 + 10 * count)  # noqa: B023 - now
+        outcome = ended(runner, folder)
+        assert outcome.code == 0, outcome.output
+        assert len(outcome.result["restarts"]) == len(victims)
+        parts.append(once(folder, workers))
+        arguments = ["--resume", str(folder / "run")]
+    assert outcome.result["resumed_from"].endswith(f"step-{saved:09}")
+    before = [worker[:saved] for worker in parts[0]]
+    for epoch in range(2):
+        assert items([*before, *parts[1]], epoch) == Counter(range(ITEMS)), "none lost, none twice"
+
+
+def test_the_beginning_of_the_order_is_what_all_have_handed_out() -> None:
+    for workers, size, given in ((2, 4, 3), (5, 1, 7), (3, 8, 2)):
+        place = DataPosition(0, given, {}, size, 12).of_others(workers)
+        order = list(range(12, 500))
+        handed = [list(batched(share(order, rank, workers, False), size, False))[:given] for rank in range(workers)]
+        assert sorted(i for worker in handed for batch in worker for i in batch) == order[: place.base - 12]
+        assert place.given == 0
+    ended = DataPosition(3, None, {}, 4, 12)
+    assert ended.of_others(7) is ended
+    with pytest.raises(UsageError, match="divides the samples itself"):
+        DataPosition(0, 2, {}, None, 0).of_others(2)
+
+
+def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
+    """Three with batches of two: one has ended the first epoch, one is in its second batch, one in the second epoch."""
+    order, at = list(range(24)), DataPosition(0, 1, {}, 2)
+    place = at.of_uneven([(0, None), (0, 1), (1, 3)])
+    assert (place.epoch, place.given) == (0, 0)
+    assert list(place.rest.of(order)) == [i for i in order if i % 3 == 1 and i // 3 >= 2]
+    later = replace(place, epoch=1)
+    assert list(later.rest.of(order)) == [i for i in order if i % 3 != 2 or i // 3 >= 6]
+    again = place.of_uneven([(0, 1), (1, 2)])
+    left = list(place.rest.of(order))
+    assert list(again.rest.of(order)) == [i for n, i in enumerate(left) if n % 2 == 0 and n // 2 >= 2]
+    assert DataPosition.of_state(asdict(again)) == again
+    ended = DataPosition(0, None, {}, 2)
+    assert ended.of_uneven([(0, None), (0, None)]) == ended
+    begun = ended.of_uneven([(0, None), (1, 1)])
+    assert (begun.epoch, begun.given, [*begun.uneven]) == (0, None, [1])
+    with pytest.raises(UsageError, match="divides the samples itself"):
+        DataPosition(0, 2, {}, None).of_uneven([(0, 2), (0, 1)])
+
+
+def test_an_epoch_of_which_others_have_made_all_counts() -> None:
+    epochs, seen = Epochs(lambda: 0), list[int]()
+    epochs.go_on(DataPosition(0, None, uneven={1: Uneven(WHOLE, (None, None))}), lambda: None, lambda: None)
+    for _ in range(3):
+        it = epochs.begin()
+        if epochs.before(it, 2) is None:
+            epochs.reach(it)
+        epochs.end(it)
+        seen.append(it.epoch)
+    assert seen == [0, 1, 2]
+
+
+def a_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
+    """Of a worker: for each data set its epoch, and the batches that it was given in it."""
+    data = {int(name[1:]): asdict(DataPosition(*place, {0: 1}, 4)) for name, place in places.items()}
+    return state_values.encode({"numbers": [steps], "asker": asker, "data": data})
+
+
+@pytest.mark.parametrize(
+    ("states", "behind", "places"),
+    [
+        ((a_state(50, 1, _0=(4, None)), a_state(20, 0, _0=(2, 3))), 20, {0: [(4, None), (2, 3)]}),
+        ((b"", a_state(20, 0, _0=(2, 3))), 20, {0: [(2, None), (2, 3)]}),
+        (
+            (a_state(30, 0, _0=(2, 3)), a_state(50, 1, _0=(4, None), _1=(0, 7))),
+            30, {0: [(2, 3), (4, None)], 1: [(0, 0), (0, 7)]},
+        ),
+    ],
+    ids=["one has ended, and evaluates", "one has no state", "one reads another data set by now"],
+)  # fmt: skip
+def test_all_go_on_from_the_one_that_was_furthest_behind(
+    states: Sequence[bytes], behind: int, places: Mapping[int, list[tuple[int, int | None]]]
+) -> None:
+    made = state_values.decode(worker_states.common(states))
+    assert made["numbers"] == [behind]
+    assert made[worker_states.PLACES] == places
+    assert made["data"].keys() == places.keys()
+
+
+def test_of_data_sets_that_are_gone_everywhere_the_places_stay() -> None:
+    def state(ended: int, given: int) -> bytes:
+        runs: list[worker_states.Run] = []
+        for number in range(ended):
+            worker_states.add_ended(runs, number, asdict(DataPosition(0, None, {}, 4)))
+        assert len(runs) == 1
+        return state_values.encode({**state_values.decode(a_state(ended, ended)), worker_states.ENDED: runs,
+                                    "data": {ended: asdict(DataPosition(0, given, {}, 4))}})  # fmt: skip
+
+    own = OwnState(Worker(0, 1, {}).sets)
+    own.begin([], lambda *_: None, worker_states.common([state(5, 2), state(6, 1)]))
+    goals = own.data_sets._goals
+    assert {number: (place.epoch, place.given) for number, place in goals.items()} == {
+        **dict.fromkeys(range(5), (0, None)), 5: (0, 0), 6: (0, 0)
+    }  # fmt: skip
+    assert [goals[number].uneven[0].given for number in (5, 6)] == [(8, None), (0, 4)]
+
+
+@pytest.mark.parametrize(("before", "expected"), [(3, [0, 1, 2, 2, 2]), (1, [0] * 5)])
+def test_who_comes_in_addition_goes_on_as_the_last(tmp_path: Path, before: int, expected: list[int]) -> None:
+    """Not as worker 0, whose script may do more than the others': it looks at a batch, say, that counts in its data."""
+    files = tuple(
+        Folder(tmp_path).write(f"worker-{worker}.state", lambda path, held=bytes([worker]): path.write_bytes(held))  # type: ignore[misc]
+        for worker in range(before)
+    )
+    restored = Restored(Folder(tmp_path), Manifest(1, (1,), "test", "", 0.0, 1, before, {}, files))
+    assert [restored.worker_state(worker)[0] for worker in range(5)] == expected
+
+
+@pytest.mark.slow
+def test_workers_that_come_in_addition_draw_other_random_numbers(tmp_path: Path) -> None:
+    script = MAPPED.replace("        step += 1\n", "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n")  # fmt: skip
+    outcome_of(tmp_path / "before", script, "Synchronous", 1, last=SAVED + 1)
+    outcome_of(tmp_path / "after", script, "Synchronous", 2, last=0, resume=tmp_path / "before/run")
+    first, second = ((tmp_path / f"after/seen-drawn-{rank}").read_text().splitlines() for rank in range(2))
+    assert not set(first) & set(second)

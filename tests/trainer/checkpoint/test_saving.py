@@ -1,0 +1,565 @@
+"""Servers save, and servers that begin with what was saved train on as if nothing had been."""
+
+import errno
+import logging
+import math
+import random
+import threading
+import tracemalloc
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+import torch
+from torch import nn
+
+from paceline.backends.parameter_server import optimizer_state
+from paceline.backends.parameter_server.server import checkpointing
+from paceline.checkpoint import commit, manifest, part_writer, random_states, state_values
+from paceline.checkpoint.commit import Completion
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.storage import checkpoint_folder
+from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.control import reports
+from paceline.recovery import resume
+from paceline.telemetry import metrics
+from paceline.telemetry.server.checkpoint_record import CheckpointRecord
+from paceline_core.buckets import Slice
+from paceline_core.errors import CheckpointDamaged, ModelMismatch
+from paceline_core.launch import NEWEST, Role
+from paceline_core.spec import Level
+from tests.support import own_optimizer
+from tests.support.inprocess import launch
+from tests.support.runs import damage, eventually
+from tests.support.together import Worker, saved, together
+from tests.trainer.backends.parameter_server.test_between_steps import seeded
+from tests.trainer.data.test_sampling import no_counting_for_others  # noqa: F401 - a fixture
+
+STEPS = 9
+SAVED = set[tuple[str, int]]()  # folders of checkpoints, and steps
+CHECKPOINT: dict[str, Any] = {"everySteps": 2, "keep": 99}
+Script = Callable[[Worker], None]
+DRAW: list[Callable[[], float]] = [random.random, numpy.random.random, lambda: torch.rand(1).item()]
+
+
+def train(worker: Worker, steps: int = STEPS, width: int = 300, ready: Callable[[int], bool] = lambda _: True) -> None:
+    """A batch of its own for each worker and step; the learning rate falls.
+
+    A step begins when `ready` says so of the step before the last, whose state was sent with the last one's begin.
+    """
+    model = seeded(lambda: nn.Sequential(nn.Linear(20, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 2)))
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    worker.distribute(model, optimizer)
+    for step in range(worker.session.exchanges[0].number, steps):
+        optimizer.zero_grad()
+        model(batch(worker.rank, step)).square().mean().backward()
+        optimizer.param_groups[0]["lr"] = 0.01 * 0.9**step
+        optimizer.step()
+        eventually(lambda before=step: ready(before))  # type: ignore[misc]
+
+
+def is_saved(folder: Path, step: int) -> bool:
+    """Whether the checkpoint of this step is whole, if one is due."""
+    return step % 2 == 1 or step == 0 or (str(folder / "checkpoints"), step) in SAVED
+
+
+@pytest.fixture(autouse=True)
+def notes_saves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Note what is saved: the next checkpoint can only be begun then, some time after the manifest is there."""
+
+    def saved(self: Completion, made: Manifest, seconds: float, does: Any = Completion.saved) -> None:
+        does(self, made, seconds)
+        SAVED.add((self._root.absolute, made.step))
+
+    monkeypatch.setattr(Completion, "saved", saved)
+
+
+def two(worker: Worker) -> None:
+    """Two models, each with an optimizer."""
+    models = [seeded(lambda: nn.Linear(20, 20)) for _ in range(2)]
+    optimizers = [torch.optim.SGD(models[0].parameters(), 0.1, momentum=0.9), torch.optim.Adam(models[1].parameters())]
+    for model, optimizer in zip(models, optimizers, strict=True):
+        worker.distribute(model, optimizer)
+    for step in range(worker.session.exchanges[1].number, STEPS):
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+            models[1](models[0](batch(worker.rank, step))).square().mean().backward()
+            optimizer.step()
+
+
+def one_in_the_other(worker: Worker) -> None:
+    """Two models, of which the second has the first in it, each with an optimizer for what is its own."""
+    first = seeded(lambda: nn.Linear(20, 20))
+    models = [first, seeded(lambda: nn.Sequential(first, nn.Linear(20, 20)))]
+    optimizers = [torch.optim.Adam(first.parameters(), 0.01), torch.optim.Adam(models[1][1].parameters(), 0.01)]
+    for model, optimizer in zip(models, optimizers, strict=True):
+        worker.distribute(model, optimizer)
+    for step in range(worker.session.exchanges[1].number, STEPS):
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+            models[1](batch(worker.rank, step)).square().mean().backward()
+            optimizer.step()
+
+
+def batch(rank: int, step: int) -> torch.Tensor:
+    return torch.randn(8, 20, generator=torch.Generator().manual_seed(100 * rank + step))
+
+
+def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
+    return one.keys() == other.keys() and all(torch.equal(tensor, other[name]) for name, tensor in one.items())
+
+
+def weights(folder: Path, script: Script, models: int = 1, **asked: Any) -> list[dict[str, torch.Tensor]]:
+    folder.mkdir()
+    together(script, folder, **asked)
+    return [saved(folder, model) for model in range(models)]
+
+
+def newest(folder: Path) -> Path:
+    return checkpoint_folder.complete(folder / "checkpoints")[0]
+
+
+@pytest.mark.parametrize(("shards", "later", "gradients"), [(1, 3, {}), (3, 2, {}), (3, 3, {"maxNorm": 0.05})])
+def test_from_each_checkpoint_on_the_weights_are_the_same(
+    tmp_path: Path, shards: int, later: int, gradients: dict[str, float]
+) -> None:
+    (expected,) = weights(tmp_path / "plain", train, shards=shards, gradients=gradients)
+    saves = partial(train, ready=partial(is_saved, tmp_path / "saving"))
+    (saving,) = weights(tmp_path / "saving", saves, shards=shards, gradients=gradients, checkpoint=CHECKPOINT)
+    assert equal(saving, expected), "saving changes nothing"
+    found = checkpoint_folder.complete(tmp_path / "saving" / "checkpoints")
+    assert [int(path.name[5:]) for path in found] == [8, 6, 4, 2]
+    for path in found:
+        asked = {"shards": later, "gradients": gradients, "resume": str(path), "checkpoint": CHECKPOINT}
+        (resumed,) = weights(tmp_path / path.name, train, **asked)
+        assert equal(resumed, expected), path.name
+    again = newest(tmp_path / found[-1].name)
+    (resumed,) = weights(tmp_path / "again", train, shards=later, gradients=gradients, resume=str(again))
+    assert equal(resumed, expected), "from a checkpoint of a training that went on from one"
+
+
+def clipped(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> None:
+    """The script clips the weights after each step, as for a Wasserstein GAN's critic."""
+    model = seeded(lambda: nn.Sequential(nn.Linear(20, 30), nn.Tanh(), nn.Linear(30, 2)))
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+    worker.distribute(model, optimizer)
+    for step in range(worker.session.exchanges[0].number, STEPS):
+        optimizer.zero_grad()
+        model(batch(worker.rank, step)).square().mean().backward()
+        optimizer.step()
+        for parameter in model.parameters():
+            parameter.data.clamp_(-0.1, 0.1)
+        eventually(lambda before=step: ready(before))  # type: ignore[misc]
+
+
+def test_weights_that_a_script_changes_after_a_step_are_saved_so(tmp_path: Path) -> None:
+    (expected,) = weights(tmp_path / "plain", clipped, shards=2)
+    saves = partial(clipped, ready=partial(is_saved, tmp_path / "saving"))
+    (saving,) = weights(tmp_path / "saving", saves, shards=2, checkpoint=CHECKPOINT)
+    assert equal(saving, expected)
+    for path in checkpoint_folder.complete(tmp_path / "saving" / "checkpoints"):
+        (resumed,) = weights(tmp_path / path.name, clipped, shards=2, resume=str(path))
+        assert equal(resumed, expected), path.name
+
+
+def follows(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> None:
+    """A frozen target network becomes the other one after every second step, at which checkpoints are made."""
+    online, target = seeded(lambda: (nn.Linear(20, 20), nn.Linear(20, 20).requires_grad_(False)))
+    model = nn.ModuleList([online, target])
+    worker.distribute(model, torch.optim.SGD(online.parameters(), lr=0.05))
+    optimizer = worker.session.exchanges[0].optimizer
+    worker.session.own_state.data_sets.rank = worker.rank  # type: ignore[union-attr]
+    for step in range(worker.session.exchanges[0].number, STEPS):
+        optimizer.zero_grad()
+        x = batch(worker.rank, step)
+        (online(x) - target(x) / 2 - x).square().mean().backward()
+        optimizer.step()
+        if step % 2:
+            target.load_state_dict(online.state_dict())
+        eventually(lambda before=step: ready(before))  # type: ignore[misc]
+
+
+@pytest.mark.parametrize("most", [resume.MOST_CHANGED_BYTES, 0])
+def test_what_is_frozen_and_follows_after_a_step_is_saved_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int
+) -> None:
+    """All workers keep it, of much only worker 0."""
+    monkeypatch.setattr(resume, "MOST_CHANGED_BYTES", most)
+    saves = partial(follows, ready=partial(is_saved, tmp_path / "saving"))
+    (expected,) = weights(tmp_path / "saving", saves, checkpoint=CHECKPOINT)
+    for path in checkpoint_folder.complete(tmp_path / "saving" / "checkpoints"):
+        states = [state_values.decode((path / f"worker-{rank}.state").read_bytes()) for rank in (0, 1)]
+        assert [len(state["untrained"]) for state in states] == [2, 2 if most else 0]
+        (resumed,) = weights(tmp_path / path.name, follows, resume=str(path))
+        assert equal(resumed, expected) or not most, path.name
+
+
+@pytest.mark.parametrize("script", [two, one_in_the_other])
+def test_two_models_go_on_together(tmp_path: Path, script: Script) -> None:
+    expected = weights(tmp_path / "whole", script, models=2, shards=2, checkpoint={"everySteps": 6, "keep": 9})
+    path = checkpoint_folder.complete(tmp_path / "whole" / "checkpoints")[-1]
+    assert manifest.read(path).versions == (3, 3)  # type: ignore[union-attr]
+    resumed = weights(tmp_path / "resumed", script, models=2, resume=str(path))
+    assert all(map(equal, resumed, expected))
+
+
+def test_what_an_optimizer_of_ones_own_has_counted_goes_on(tmp_path: Path) -> None:
+    def script(worker: Worker) -> None:
+        model = seeded(lambda: nn.Linear(20, 2))
+        optimizer = own_optimizer.Counting(model.parameters(), lr=0.5)
+        worker.distribute(model, optimizer)
+        for step in range(worker.session.exchanges[0].number, STEPS):  # type: ignore[union-attr]
+            optimizer.zero_grad()
+            model(batch(worker.rank, step)).square().mean().backward()
+            optimizer.step()
+
+    asked = {"optimizers": [f"{own_optimizer.__name__}:Counting"], "checkpoint": {"everySteps": 6}}
+    (whole,) = weights(tmp_path / "whole", script, shards=2, **asked)
+    (again,) = weights(tmp_path / "again", script, shards=3, resume=str(newest(tmp_path / "whole")), **asked)
+    assert equal(whole, again)
+
+
+def test_a_checkpoint_of_the_last_step_is_awaited_and_ends_at_once(tmp_path: Path) -> None:
+    (expected,) = weights(tmp_path / "whole", train, checkpoint={"everySteps": STEPS})
+    (resumed,) = weights(tmp_path / "resumed", train, resume=str(newest(tmp_path / "whole")))
+    assert equal(resumed, expected)
+
+
+def test_time_passes_too(tmp_path: Path) -> None:
+    weights(tmp_path / "whole", train, checkpoint={"everySeconds": 0.001, "keep": 99})
+    assert newest(tmp_path / "whole")
+
+
+def test_a_worker_that_had_left_has_left(tmp_path: Path) -> None:
+    """Asynchronous: worker 1 makes three steps alone."""
+
+    left = threading.Event()
+
+    def script(worker: Worker) -> None:
+        if worker.rank:
+            train(worker, 3)
+            worker.session.leave()
+            worker.session.leave = lambda: None  # type: ignore[method-assign]
+            left.set()
+        else:
+            train(worker, ready=lambda _: left.is_set())
+
+    asked = {"strategy": "Asynchronous", "checkpoint": {"everySteps": 8}}  # when worker 0 is alone
+    weights(tmp_path / "whole", script, **asked)
+    path = newest(tmp_path / "whole")
+    numbers = [state_values.decode((path / f"worker-{rank}.state").read_bytes())["numbers"] for rank in (0, 1)]
+    assert numbers[1] == [3]
+    made = [manifest.read(path).step]  # type: ignore[union-attr]
+
+    def goes_on(worker: Worker) -> None:
+        script(worker)
+        made.append(worker.session.exchanges[0].number)
+
+    weights(tmp_path / "resumed", goes_on, resume=str(path), **asked)
+    assert sorted(made[1:]) == [3, STEPS]
+
+
+@pytest.mark.parametrize("strategy", ["Asynchronous", "BackupWorkers"])
+def test_where_nobody_waits_for_all_it_goes_on_and_ends(tmp_path: Path, strategy: str) -> None:
+    weights(tmp_path / "whole", train, shards=2, strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
+    numbers: list[int] = []
+
+    def script(worker: Worker) -> None:
+        train(worker)
+        numbers.append(worker.session.exchanges[0].number)
+
+    path = checkpoint_folder.complete(tmp_path / "whole" / "checkpoints")[-1]
+    weights(tmp_path / "resumed", script, shards=3, strategy=strategy, resume=str(path))
+    assert numbers == [STEPS, STEPS]
+
+
+def test_a_worker_that_is_lost_is_not_waited_for(tmp_path: Path) -> None:
+    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    away, recorded = set[int](), CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
+    saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
+    assert saving.begin(2)
+    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.hear_worker(0, 2, b"state")
+    saving.look()
+    assert not saving.begin(4), "one is on its way"
+    away.add(1)
+    saving.look()
+    eventually(lambda: not saving.busy)
+    saving.close()
+    found = manifest.read(tmp_path / "step-000000002")
+    assert found is not None
+    assert [file.name for file in found.files] == ["worker-0.state"]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_state_that_is_too_large_for_memory_goes_through_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, has_room: bool
+) -> None:
+    """As an average of a large model's weights."""
+    monkeypatch.setattr(reports, "STATE_BYTES", 10_000)
+    if not has_room:
+        monkeypatch.setattr(reports.tempfile, "TemporaryFile", lambda: Path("/dev/full").open("r+b", buffering=0))
+
+    def ready(step: int) -> bool:
+        return is_saved(tmp_path / "saving", step) if has_room else step < 2 or "No space left" in caplog.text
+
+    def averages(worker: Worker, resumed: bool = False) -> None:
+        average = nn.Linear(100, 100)
+        worker.session.own_state.register({"average": average})  # type: ignore[union-attr]
+        with torch.no_grad():
+            average.weight.fill_(worker.rank)
+        train(worker, ready=(lambda _: True) if resumed else ready)
+        assert (average.weight == worker.rank).all()
+
+    weights(tmp_path / "saving", averages, checkpoint=CHECKPOINT)
+    found = checkpoint_folder.complete(tmp_path / "saving" / "checkpoints")
+    assert bool(found) == has_room
+    for path in found[-1:]:
+        assert [(path / f"worker-{rank}.state").stat().st_size > 40_000 for rank in (0, 1)] == [True, True]
+        weights(tmp_path / "resumed", partial(averages, resumed=True), resume=str(path))
+
+
+def test_a_state_that_never_comes_keeps_no_later_checkpoint_from_being_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
+    saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
+    assert saving.begin(2)
+    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.hear_worker(0, 2, b"state")
+    assert not saving.begin(4), "it may be on its way"
+    monkeypatch.setattr(commit, "STATE_SECONDS", 0.0)
+    assert not saving.begin(6)
+    eventually(lambda: not saving.busy)
+    assert "the state of worker-1 has not come" in caplog.text
+    assert saving.is_owed
+    assert saving.begin(7)
+    saving.close()
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_what_a_killed_save_has_left_is_removed_before_the_next(tmp_path: Path, in_place: bool) -> None:
+    """Of an attempt before, also of a later step: while workers go on, they may be writing it."""
+    asked = launch(Role.SERVER, checkpoint=CHECKPOINT, output=str(tmp_path), resume=NEWEST, in_place=in_place)
+    place, left = Folder(tmp_path / "checkpoints"), {"step-000000007", "step-000000009"}
+    for name in left:
+        place.inside(name).write("x", lambda path: path.touch())
+    Beginning.of(asked)
+    assert {path.name for path in place.path.iterdir()} == (left if in_place else set())
+    saving = Completion(asked, place, 2, 1, set, dict, CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED)))
+    assert saving.begin(8)
+    saving.close()
+    assert {path.name for path in place.path.iterdir()} == ({"step-000000009"} if in_place else set())
+
+
+@pytest.mark.parametrize("kept", [b"its place", None])
+def test_what_a_lost_worker_had_not_sent_comes_from_its_place_or_not_at_all(tmp_path: Path, kept: bytes | None) -> None:
+    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
+    saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
+    assert saving.begin(2)
+    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.hear_worker(0, 2, b"state")
+    saving.replaced(1, {2: kept}.__getitem__)
+    eventually(lambda: not saving.busy)
+    assert saving.begin(4), "the next one is not kept waiting"
+    saving.close()
+    found = manifest.read(tmp_path / "step-000000002")
+    assert (found is not None) == (kept is not None)
+    if kept is not None:
+        assert (tmp_path / "step-000000002/worker-1.state").read_bytes() == kept
+
+
+def test_one_that_may_be_behind_a_worker_that_is_gone_without_is_given_up(tmp_path: Path) -> None:
+    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    least = asked.spec.workers.model_copy(update={"min_replicas": 1})
+    asked = replace(asked, spec=asked.spec.model_copy(update={"workers": least}))
+    away = set[int]()
+    recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
+    saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
+    for step in (2, 4):
+        assert saving.begin(step)
+        saving.hear_part(0, {"step": step, "versions": [step], "files": []})
+        saving.hear_worker(0, step, b"state")
+        if step == 2:
+            saving.gone_without(1, b"its last state, perhaps of step 3")
+        away.add(1)
+        saving.look()
+        eventually(lambda: not saving.busy)
+    saving.close()
+    assert manifest.read(tmp_path / "step-000000002") is None
+    assert (tmp_path / "step-000000004/worker-1.state").read_bytes() == b"its last state, perhaps of step 3"
+
+
+@pytest.fixture
+def full(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    """Make writing a file of this name fail, once."""
+    names: list[str] = []
+    real = checkpoint_folder.write
+
+    def write(folder: Path, name: str, fill: Callable[[Path], object]) -> Any:
+        if name in names:
+            names.remove(name)
+            raise OSError(errno.ENOSPC, "No space left on device", str(folder / name))
+        return real(folder, name, fill)
+
+    monkeypatch.setattr(checkpoint_folder, "write", write)
+    yield names.append
+    assert not names
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["ps-0.0.parameters.safetensors", "ps-1.0.optimizer.safetensors", "worker-1.state", manifest.FILE],
+)
+def test_what_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
+    tmp_path: Path, full: Callable[[str], None], caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    (expected,) = weights(tmp_path / "plain", train, shards=2)
+    full(name)
+
+    def said() -> bool:
+        return "a checkpoint could not be saved, and the training goes on" in caplog.text
+
+    with caplog.at_level(logging.WARNING, "paceline"):
+        saves = partial(train, ready=lambda step: said() if step == 2 else is_saved(tmp_path / "saving", step))
+        (saving,) = weights(tmp_path / "saving", saves, shards=2, checkpoint=CHECKPOINT)
+    assert equal(saving, expected)
+    assert f"step-000000002/{name}: No space left on device" in caplog.text
+    kept = checkpoint_folder.complete(tmp_path / "saving" / "checkpoints")
+    assert [path.name for path in kept] == ["step-000000008", "step-000000006", "step-000000004"]
+
+
+def test_no_memory_for_a_copy_costs_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def no_memory(*_: Any) -> Any:
+        raise MemoryError("cannot allocate")
+
+    monkeypatch.setattr(checkpointing, "_copied", no_memory)
+    weights(tmp_path / "saving", train, shards=2, checkpoint=CHECKPOINT)
+    assert "cannot allocate" in caplog.text
+    assert checkpoint_folder.complete(tmp_path / "saving" / "checkpoints") == []
+
+
+def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def breaks_the_folder(worker: Worker) -> None:
+        if worker.rank == 0:
+            (tmp_path / "volume").rename(tmp_path / "gone")
+            (tmp_path / "volume").touch()
+        train(worker)
+
+    weights(tmp_path / "saving", breaks_the_folder, checkpoint={"everySteps": 2, "to": str(tmp_path / "volume")})
+    assert "Not a directory" in caplog.text
+
+
+def test_all_servers_go_on_from_the_checkpoint_that_the_first_takes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It alone has read the newest, and passes it over."""
+    asked: dict[str, Any] = {"shards": 3, "checkpoint": {**CHECKPOINT, "to": str(tmp_path / "kept")}}
+    saves = partial(
+        train, ready=lambda step: step % 2 == 1 or step == 0 or (str(tmp_path / "kept/test"), step) in SAVED
+    )
+    (expected,) = weights(tmp_path / "saving", saves, **asked)
+    damage(checkpoint_folder.complete(tmp_path / "kept/test")[0] / "ps-2.0.optimizer.safetensors")
+    (resumed,) = weights(tmp_path / "resumed", train, resume=NEWEST, **asked)
+    assert equal(resumed, expected)
+    assert "a checkpoint is passed over" in caplog.text
+
+
+def damaged(path: Path) -> None:
+    damage(path / "ps-0.0.optimizer.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("change", "script", "more", "error", "words"),
+    [
+        (damaged, train, {}, CheckpointDamaged, "ps-0.0.optimizer.safetensors: is not as it was written"),
+        (lambda _: None, lambda worker: train(worker, width=301), {}, ModelMismatch, "is of another model"),
+        (lambda _: None, two, {}, ModelMismatch, "is of another model"),
+    ],
+)
+def test_what_does_not_fit_is_refused_in_words(
+    tmp_path: Path, change: Callable[[Path], None], script: Script, more: dict[str, Any],
+    error: type[Exception], words: str,
+) -> None:  # fmt: skip
+    weights(tmp_path / "whole", train, checkpoint={"everySteps": 4})
+    path = newest(tmp_path / "whole")
+    change(path)
+    with pytest.raises(error, match=words):
+        weights(tmp_path / "resumed", script, resume=str(path), **more)
+
+
+def test_weights_that_are_not_finite_are_not_saved(tmp_path: Path) -> None:
+    told: list[dict[str, Any]] = []
+    writer = PartWriter(1, Folder(tmp_path), told.append)
+    for step, value in ((2, 1.0), (4, math.nan), (6, -math.inf)):
+        tensors = {"0:0": torch.ones(3), "3:5": torch.tensor([1.0, value]), "mask": torch.tensor([-math.inf])}
+        writer.write(step, Part(step, 0, 1, step, tensors, [], None))
+    writer.close()
+    assert [it.get("error") for it in told] == [None, *2 * ["the weights are not finite: parameter 3 of model 1"]]
+
+
+def test_what_is_written_is_not_copied_again_nor_kept(tmp_path: Path) -> None:
+    """A part may be gibibytes: while bytes of it are made, the interpreter is held, and the training waits."""
+    told: list[dict[str, Any]] = []
+    writer = PartWriter(0, Folder(tmp_path), told.append)
+    state = {"exp_avg": torch.ones(1 << 22), "step": torch.tensor(3.0)}
+    kept = weakref.ref(state["exp_avg"])
+    part = Part(2, 0, 1, 2, {"0:0": torch.ones(1 << 22)}, [(Slice(0, 0, 1 << 22, 0), state)], None)
+    del state
+    tracemalloc.start()
+    try:
+        writer.write(2, part)
+        del part
+        eventually(lambda: kept() is None)
+        _, most = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        writer.close()
+    assert "error" not in told[0]
+    assert most < 8 << 20
+    held = optimizer_state.unpack((tmp_path / "step-000000002/ps-0.0.optimizer.safetensors").read_bytes())
+    assert held[0, 0]["exp_avg"].sum() == 1 << 22
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.complex64])
+@pytest.mark.parametrize("rows", [0, 3, 3000])
+def test_a_copy_stays_what_it_was(dtype: torch.dtype, rows: int) -> None:
+    values = torch.ones(1000, rows, dtype=dtype).T
+    copied = part_writer.copy(values)
+    values.zero_()
+    assert copied.is_contiguous()
+    assert torch.equal(copied, torch.ones(rows, 1000, dtype=dtype))
+
+
+def as_tensors(text: str, dtype: torch.dtype) -> torch.Tensor:
+    return torch.frombuffer(bytearray.fromhex(text), dtype=dtype).long()
+
+
+@pytest.mark.parametrize("before", ["now", "tensors", "numbers"])
+def test_random_generators_go_on_as_checkpoints_of_every_version_have_them(before: str) -> None:
+    held = state_values.decode(state_values.encode(random_states.random_states()))
+    if before != "now":
+        version, words, gauss = held["python"]
+        kind, keys, *rest = held["numpy"]
+        held["torch"] = as_tensors(held["torch"], torch.uint8).byte()
+        held["python"] = version, as_tensors(words, torch.int32) & 0xFFFFFFFF, gauss
+        held["numpy"] = (kind, as_tensors(keys, torch.int32) & 0xFFFFFFFF, *rest)
+    if before == "numbers":
+        held["python"] = version, held["python"][1].tolist(), gauss
+        held["numpy"] = (kind, held["numpy"][1].tolist(), *rest)
+    drawn = [draw() for draw in DRAW]
+    random_states.set_random_states(held)
+    assert [draw() for draw in DRAW] == drawn

@@ -1,0 +1,104 @@
+"""`paceline report A B`: what the page says of runs beside each other."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from paceline import cli
+from paceline.telemetry.report.manifest_differences import differences
+from tests.support.run_builders import a_result, a_row, a_run, a_status, a_worker, write_steps
+from tests.trainer.cli.test_report import Reader, a_run_without_steps
+
+
+def a_run_of(folder: Path, seconds: float, loss: float, **result: Any) -> str:
+    """Four workers that made 100 steps of so many seconds, the last with this loss."""
+    run = a_run(folder, result=a_result(a_status(), **result), status=a_status())
+    rows = [a_row(w, s, time=1_800_000_000 + s * seconds, loss=loss * 100 / s) for s in range(1, 101) for w in range(4)]
+    write_steps(folder, rows)
+    return str(run.folder)
+
+
+def test_two_runs_are_shown_beside_each_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    slow, fast = a_run_of(tmp_path / "slow", 0.2, 0.01), a_run_of(tmp_path / "fast", 0.1, 0.02)
+    file = Path(fast, "manifest.yaml")
+    other = yaml.safe_load(file.read_text())
+    other["spec"]["parameterServer"]["strategy"] = "Asynchronous"
+    file.write_text(yaml.safe_dump(other))
+    assert cli.main(["report", slow, fast]) == 0
+    assert capsys.readouterr().out.startswith(f"{slow}/comparison.html: ")
+    read = Reader(Path(slow, "comparison.html").read_text())
+    assert "slow and fast" in read.words
+    assert "B took 2.00 times as many batches a second as A." in read.words
+    assert "batches a second 20.2 40.2" in read.words
+    assert "loss at the end 0.01 0.02" in read.words
+    assert "until a loss of 0.02 9.8 s 10.0 s" in read.words
+    assert "spec.parameterServer.strategy Synchronous Asynchronous" in read.words
+    assert [load for load in read.loads if load != "data:,"] == []
+
+
+def test_what_went_on_from_a_checkpoint_has_no_time_to_a_loss(tmp_path: Path) -> None:
+    whole, rest = (
+        a_run_of(tmp_path / "a", 0.1, 0.01),
+        a_run_of(tmp_path / "b", 0.1, 0.02, resumed_from="a/checkpoints/x"),
+    )
+    assert cli.main(["report", rest, whole]) == 0
+    assert "until a loss of 0.02 5.0 s accuracy" in Reader(Path(rest, "comparison.html").read_text()).words
+
+
+def test_the_same_weights_are_told(tmp_path: Path) -> None:
+    runs = [a_run_of(tmp_path / name, 0.1, 0.01, weights_sha256="5f" * 32) for name in "xyz"]
+    assert cli.main(["report", *runs]) == 0
+    words = Reader(Path(runs[0], "comparison.html").read_text()).words
+    assert "x, y and z" in words
+    assert "The weights of A and B are the same, bit for bit." in words
+    assert "The weights of A and C are the same, bit for bit." in words
+    assert "What differs in the manifests Nothing." in words
+
+
+def test_a_run_that_diverged_has_no_loss_at_its_end(tmp_path: Path) -> None:
+    good, bad = a_run_of(tmp_path / "good", 0.1, 0.01), a_run_of(tmp_path / "bad", 0.1, 1e30)
+    odd = {"worker": 0, "step": 101, "value": "inf"}
+    reported = {"accuracy": 0.0, "perplexity": None}
+    workers = [a_worker(w, loss=None, loss_not_finite=odd, reported=reported) for w in range(4)]
+    Path(bad, "status.json").write_text(json.dumps(a_status(workers)))
+    assert cli.main(["report", good, bad]) == 0
+    words = Reader(Path(good, "comparison.html").read_text()).words
+    assert "loss at the end 0.01 not finite until a loss of 0.01 10.0 s accuracy 0.99 0 perplexity not finite" in words
+
+
+def test_a_run_without_steps_is_beside_others(tmp_path: Path) -> None:
+    trained, other = a_run_of(tmp_path / "x", 0.1, 0.01), a_run_without_steps(tmp_path / "y")
+    assert cli.main(["report", str(other.folder), trained, "-o", str(tmp_path / "page.html")]) == 0
+    assert "result Interrupted Succeeded" in Reader((tmp_path / "page.html").read_text()).words
+
+
+def test_more_runs_than_there_are_colours_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    runs = [str(a_run_without_steps(tmp_path / str(n)).folder) for n in range(9)]
+    assert cli.main(["report", *runs]) == 2
+    assert "9 runs are more than a page can show: name 8 at most" in capsys.readouterr().err
+
+
+def _with(**variables: str) -> dict[str, Any]:
+    return {
+        "containers": [
+            {"name": "it", "command": ["a", "b"], "env": [{"name": k, "value": v} for k, v in variables.items()]}
+        ]
+    }
+
+
+@pytest.mark.parametrize(
+    ("manifests", "found"),
+    [
+        ([{"a": 1, "b": 2}, {"b": 2, "a": 1}], []),
+        ([{"a": {"b": 1}}, {"a": {"b": 2}}, {}], [("a.b", "1", "2", "not set")]),
+        ([{"a": {}}, {}], [("a", "{}", "not set")]),
+        ([_with(RATE="1", KIND="x"), _with(KIND="x", RATE="2")], [("containers[it].env[RATE].value", "(not shown)", "(not shown)")]),
+        ([{"command": ["a", "b"]}, {"command": ["a"]}], [("command", "a b", "a")]),
+        ([{"a": [[1], [2]]}, {"a": [[1], [3]]}], [("a[1]", "2", "3")]),
+    ],
+)  # fmt: skip
+def test_the_fields_in_which_manifests_differ(manifests: list[Any], found: list[tuple[str, ...]]) -> None:
+    assert differences([json.dumps(each) for each in manifests]) == found

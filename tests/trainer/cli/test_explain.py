@@ -1,0 +1,71 @@
+"""`paceline explain` says what another strategy would bring, and runs with it bring that."""
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paceline import cli
+from paceline.cli.explain_command import measured
+from paceline.telemetry.sources.run_folders import Run as RunFolder
+from paceline_core.simulation import throughput
+from paceline_core.spec import ParameterServer
+from tests.support.runs import Run
+
+WORKERS, STEPS = 4, 120  # long ones: what else a busy machine does to a step is then a small part of it
+SCRIPT = f"""
+import time, torch, paceline
+model = torch.nn.Linear(64, 64)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.001))
+for _ in range({STEPS} if paceline.rank() else {STEPS} // 5):
+    optimizer.zero_grad()
+    time.sleep(0.05 if paceline.rank() else 0.25)
+    model(torch.randn(8, 64)).square().mean().backward()
+    optimizer.step()
+"""
+
+
+def batches(folder: Path) -> float:
+    """That counted in a second, while all workers trained."""
+    with (folder / "steps.csv").open() as file:
+        rows = [(float(row["time"]), row["worker"]) for row in csv.DictReader(file) if row["accepted"] == "True"]
+    ends = {worker: max(time for time, who in rows if who == worker) for _, worker in rows}
+    begins = {worker: min(time for time, who in rows if who == worker) for _, worker in rows}
+    first, last = max(begins.values()), min(ends.values())
+    return sum(first < time <= last for time, _ in rows) / (last - first)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "settings"),
+    [
+        ("Asynchronous", {}),
+        ("BackupWorkers", {}),
+        ("DelayAdaptive", {}),
+        ("LocalSteps", {"localSteps": {"steps": 10, "quorum": 3}}),
+        ("Ringmaster", {}),
+        ("StaleSynchronous", {}),
+    ],
+)
+@pytest.mark.sweep_except("Asynchronous-settings0")
+@pytest.mark.exclusive
+def test_what_it_says_is_what_comes(run: Run, strategy: str, settings: dict[str, Any], capsys: Any) -> None:
+    plain = run(SCRIPT, workers=WORKERS)
+    assert plain.code == 0, plain.output
+    servers = {"strategy": strategy, **settings}
+    knobs = ParameterServer.model_validate(servers).knobs(WORKERS)
+    expected = throughput(knobs, measured(RunFolder(plain.folder))).batches
+    other = run(SCRIPT, workers=WORKERS, parameterServer=servers)
+    assert other.code == 0, other.output
+    assert batches(other.folder) == pytest.approx(expected, rel=0.15)
+    assert cli.main(["explain", str(plain.folder)]) == 0
+    told = capsys.readouterr().out
+    assert "Synchronous" in told
+    assert "times the batches" in told
+
+
+def test_without_steps_it_says_so(tmp_path: Path, capsys: Any) -> None:
+    (tmp_path / "manifest.yaml").touch()
+    assert cli.main(["explain", str(tmp_path)]) == 2
+    assert "each worker must have made 10 steps before anything can be said" in capsys.readouterr().err

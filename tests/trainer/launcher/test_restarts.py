@@ -1,0 +1,386 @@
+"""Processes that are killed while a run goes on: the run goes on by itself, and ends as one that nobody disturbed."""
+
+import csv
+import os
+import random
+import signal
+import subprocess
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import checkpoint_folder
+from paceline.checkpoint.storage.bucket import ObjectFolder
+from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.launcher.preflight import Request
+from paceline.launcher.restarts import RunHistory
+from paceline_core.errors import BatchNeeded, CheckpointDamaged
+from paceline_core.launch import NEWEST, Launch, Role
+from paceline_core.spec import DistributedTraining, TrainingSpec
+from tests.support.runs import (
+    LONGEST_SECONDS,
+    Outcome,
+    Reference,
+    Run,
+    command,
+    environment,
+    eventually,
+    manifest,
+    write,
+)
+from tests.support.seeds import chosen_seed
+from tests.trainer.checkpoint.test_checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
+
+SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
+PLACES = {
+    "Synchronous": ("worker-0", "worker-1", "ps-0", "ps-1"),
+    "AllReduce": ("worker-0", "worker-1", "coordinator-0"),
+}
+
+
+KEPT = """
+def wait_until_kept():  # at most 10 s: some scripts' places are not
+    import json, os, time, urllib.request, paceline
+    with open(os.environ["PACELINE_OUTPUT"] + "/endpoints.json") as file:
+        status = json.load(file)["status"]
+    for _ in range(100):
+        with urllib.request.urlopen(status) as answer:
+            if json.load(answer)["workers"][paceline.rank()].get("kept_step") is not None:
+                return
+        time.sleep(0.1)
+"""
+
+
+def started(
+    tmp_path: Path, asked: dict[str, Any], script: str = SCRIPT, arguments: Sequence[str] = (), **told: str
+) -> subprocess.Popen[str]:
+    file, variables = write(tmp_path, script, asked), environment() | {"SEEN": str(tmp_path / "seen")} | told
+    with (tmp_path / "output").open("w") as output:
+        return subprocess.Popen(
+            command(file, tmp_path / "run", *arguments),
+            cwd=tmp_path,
+            env=variables,
+            stdout=output,
+            stderr=output,
+            text=True,
+        )
+
+
+def ended(process: subprocess.Popen[str], tmp_path: Path, seconds: float = LONGEST_SECONDS) -> Outcome:
+    try:
+        code = process.wait(seconds)
+    finally:
+        process.kill()
+    return Outcome(code, (tmp_path / "output").read_text(), tmp_path / "run")
+
+
+def process_of(runner: int, name: str) -> int | None:
+    """The process of a replica, by its environment; None while there is none."""
+    role, _, ordinal = name.rpartition("-")
+    wanted = {f"PACELINE_ROLE={role}".encode(), f"PACELINE_ORDINAL={ordinal}".encode()}
+    children = list[str]()
+    for thread in Path(f"/proc/{runner}/task").iterdir():
+        with suppress(OSError):  # it has ended
+            children += (thread / "children").read_text().split()
+    for child in children:
+        try:
+            if wanted <= set(Path(f"/proc/{child}/environ").read_bytes().split(b"\0")):
+                return int(child)
+        except OSError:
+            continue  # it has ended
+    return None
+
+
+def steps_of(tmp_path: Path, worker: int = 0) -> int:
+    """How many batches a worker has seen, in all attempts."""
+    file = tmp_path / f"seen-{worker}"
+    return len(file.read_text().splitlines()) if file.exists() else 0
+
+
+def killed_when(runner: subprocess.Popen[str], name: str, when: Callable[[], bool]) -> None:
+    eventually(lambda: when() or runner.poll() is not None)
+    pid = process_of(runner.pid, name)
+    if pid is not None:
+        os.kill(pid, signal.SIGKILL)
+
+
+@pytest.fixture(scope="module", params=PLACES)
+def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
+    return reference(saving(request.param), SCRIPT)
+
+
+def saving(strategy: str) -> dict[str, Any]:
+    return manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
+
+
+@pytest.mark.slow
+@pytest.mark.scalable
+@pytest.mark.timeout(240 + 60 * SAMPLE)
+def test_whatever_is_killed_the_run_goes_on_and_ends_with_the_same_weights(
+    tmp_path: Path, undisturbed: Outcome
+) -> None:
+    seed = chosen_seed()
+    print(f"seed {seed}")
+    chance = random.Random(seed)
+    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+    strategy = undisturbed.result["strategy"]
+    for number in range(SAMPLE):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        name, step = chance.choice(PLACES[strategy]), chance.randrange(1, STEPS)
+        print(f"killed around step {step}: {name}")
+        runner = started(folder, saving(strategy), slow)
+        killed_when(runner, name, lambda: steps_of(folder) >= step)  # noqa: B023 - of this round
+        outcome = ended(runner, folder)
+        assert outcome.code == 0, outcome.output
+        assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
+        assert outcome.result["restarts"] or step > STEPS - 4, "it was killed, and not at the end"
+        for restart in outcome.result["restarts"]:
+            alone = not name.startswith("ps-")
+            assert (restart["replica"], restart["alone"]) == (name, alone)
+            assert "SIGKILL" in restart["message"]
+            assert restart["step"] is None or restart["step"] <= step + 1
+            assert (folder / "run/attempt-1/logs").is_dir() != alone
+            assert f"{name}: was ended by signal SIGKILL" in outcome.output
+
+
+DIES_WHEN_SAVED = """
+import glob, os, time
+def dies():
+    while not glob.glob(os.environ["PACELINE_OUTPUT"] + "/checkpoints/*/checkpoint.json"): time.sleep(0.05)
+    os.kill(os.getpid(), 9)
+"""
+PLATEAU = "paceline.state(rate=torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer))"
+
+
+@pytest.mark.slow
+def test_a_run_goes_on_as_often_as_it_may_and_says_where_from(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
+    counted = "        step += 1\n"
+    dies = DIES_WHEN_SAVED + SCRIPT.replace(
+        "loader = ", f"{PLATEAU}\nloader = "
+    ).replace(  # else one might be replaced alone
+        counted,
+        f"{counted}        time.sleep(0.1)\n        if epoch == 1 and step in (3, 13): dies()\n",
+    )
+    outcome = run(dies, workers=2, strategy="AllReduce", checkpoint={"everySteps": 10}, runPolicy={"backoffLimit": 2})
+    assert outcome.code == 1
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [10, 10]
+    assert "goes on from the checkpoint of step 10 (restart 2 of 2)" in outcome.output
+    goodput = outcome.result["goodput"]
+    assert goodput["lost"]["restart"] > 0
+    assert goodput["seconds"] == pytest.approx(outcome.result["duration_seconds"], abs=0.5)
+    assert goodput["productive"] + sum(goodput["lost"].values()) == pytest.approx(goodput["seconds"])
+
+
+@pytest.mark.slow
+def test_a_scripts_own_error_is_not_tried_again(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
+    outcome = run(
+        SCRIPT.replace("        step += 1\n", "        step += 1\n        if step == 9: raise RuntimeError('mine')\n"),
+        workers=2, servers=1, checkpoint=CHECKPOINT,
+    )  # fmt: skip
+    assert outcome.code == 1
+    assert outcome.result["restarts"] == []
+    assert "mine" in outcome.result["error"]["message"]
+
+
+@pytest.mark.slow
+def test_an_asynchronous_worker_that_was_killed_is_replaced_alone(tmp_path: Path) -> None:
+    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
+    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+    runner = started(tmp_path, asked, slow)
+    killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    (restart,) = outcome.result["restarts"]
+    assert (restart["replica"], restart["alone"]) == ("worker-1", True)
+    assert "It is replaced (restart 1 of 3); the others go on" in outcome.output
+    assert all(w["state"] == "finished" for w in outcome.result["workers"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.sweep_except("0")
+def test_with_checkpoints_it_goes_on_where_it_was(tmp_path: Path, victim: int) -> None:
+    """It makes each of its steps once, and no epoch again that it had made."""
+    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
+    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.1)")
+    runner = started(tmp_path, asked, slow)
+    for kills in (1, 2):
+        made = steps_of(tmp_path, victim)
+        killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= made + 7)  # noqa: B023
+        eventually(lambda: (tmp_path / "output").read_text().count("goes on where it was lost") == kills)  # noqa: B023
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [it["alone"] for it in outcome.result["restarts"]] == [True, True]
+    for worker in range(2):
+        with (outcome.folder / "steps.csv").open() as file:
+            steps = [int(row["step"]) for row in csv.DictReader(file) if row["worker"] == str(worker)]
+        assert steps == sorted(set(steps)), "none is told twice"
+        assert steps[-1] == STEPS
+
+
+DIES = """
+import os, signal, time, torch, paceline
+model = torch.nn.Linear(8, 8)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+first = paceline.rank() == 1 and not os.path.exists("died")
+for step in range(40):
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    time.sleep(0.05 if step < 30 else 0.2)  # the others' last steps are made after its return
+    optimizer.step()
+    if first and step == 5:
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+def test_a_checkpoint_does_not_wait_for_what_a_lost_worker_was_asked_for(tmp_path: Path) -> None:
+    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1})
+    outcome = ended(started(tmp_path, asked, DIES), tmp_path)
+    assert outcome.code == 0, outcome.output
+    (restart,) = outcome.result["restarts"]
+    assert (restart["replica"], restart["alone"]) == ("worker-1", True)
+    newest = checkpoint_folder.complete(outcome.folder / "checkpoints")[0]
+    assert int(newest.name[5:]) > outcome.result["version"] - 10, outcome.output
+
+
+def test_the_newest_checkpoint_of_the_training_itself_is_found_and_damaged_ones_are_passed_over(tmp_path: Path) -> None:
+    launch = Launch(
+        Role.SERVER, 0, "test", "00" * 16, TrainingSpec.model_validate(manifest(["true"], checkpoint={"everySteps": 1, "to": str(tmp_path)})["spec"]), ("127.0.0.1:1",),
+        resume=NEWEST,
+    )  # fmt: skip
+    assert Restored.of(launch) is None
+    for step in (4, 8):
+        path = checkpoint_folder.of_step(tmp_path / "test", step)
+        path.mkdir(parents=True)
+        checkpoint_folder.commit(path, Manifest(step, (step,), "test", "ab", 1.5, 1, 2))
+    found = Restored.of(launch)
+    assert found is not None
+    assert (found.manifest.step, found.passed_over) == (8, [])
+    written = path / "checkpoint.json"
+    written.write_text(written.read_text().replace("1.5", "2.5"))
+    found = Restored.of(launch)
+    assert found is not None
+    assert found.manifest.step == 4
+    assert str(written) in found.passed_over[0]
+    (tmp_path / "test/step-000000004/checkpoint.json").write_text("{}")
+    with pytest.raises(CheckpointDamaged, match="step-000000004"):
+        Restored.of(launch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("Synchronous")
+def test_a_script_that_ends_before_it_came_to_its_place_has_not_succeeded(tmp_path: Path, strategy: str) -> None:
+    """As one with early stopping, which counts the epochs that pass."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    for folder in (first, second):
+        folder.mkdir()
+    assert ended(started(first, saving(strategy)), first).code == 0
+    stops = SCRIPT.replace("range(3)", "range(1)")
+    outcome = ended(started(second, saving(strategy), stops, ["--resume", str(first / "run")]), second)
+    assert (outcome.code, outcome.result["result"]) == (1, "Failed"), outcome.output
+    assert "the script ended before it came to the place in its data" in outcome.result["error"]["message"]
+    assert outcome.result["restarts"] == [], "it would end so again"
+
+
+NEEDS_A_BATCH = SCRIPT.replace(
+    "    each_epoch.step()\n", "    each_epoch.step(); print('last loss', loss.item(), flush=True)\n"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce", "Asynchronous"])
+@pytest.mark.parametrize("victim", ["worker-1", "all"])
+@pytest.mark.sweep_except("worker-1-Synchronous")
+def test_a_script_that_uses_the_last_loss_after_its_loop_goes_on_too(
+    tmp_path: Path, strategy: str, victim: str
+) -> None:
+    """It fails without a batch of the epochs before, and is started once more with one."""
+    expected = ended(started(tmp_path, saving(strategy), NEEDS_A_BATCH), tmp_path)
+    folder = tmp_path / "killed"
+    folder.mkdir()
+    slow = NEEDS_A_BATCH.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.05)")
+    runner = started(folder, saving(strategy), slow)
+    all_begin_again = ("worker-0", "worker-1") if strategy == "AllReduce" else ("ps-0",)
+    for lost in all_begin_again if victim == "all" else (victim,):
+        killed_when(runner, lost, lambda: steps_of(folder, 1) >= 18)  # in the second epoch
+    outcome = ended(runner, folder)
+    assert outcome.code == 0, outcome.output
+    assert "NameError: name 'loss' is not defined: the script went through epochs" in outcome.output
+    if strategy != "Asynchronous":
+        assert outcome.result["weights_sha256"] == expected.result["weights_sha256"], outcome.output
+
+
+def a_history(folder: Path, resume: Path, strategy: str = "Synchronous", **checkpoint: Any) -> RunHistory:
+    """Of a run that began with this checkpoint."""
+    asked = manifest(["true"], strategy, checkpoint={"everySteps": 100} | checkpoint)
+    (folder / "logs").mkdir(parents=True)
+    (folder / "manifest.yaml").touch()
+    return RunHistory(Request(folder, "", DistributedTraining.model_validate(asked), folder, resume=Folder(resume)))
+
+
+def test_what_lay_in_its_place_before_is_not_gone_on_from(tmp_path: Path) -> None:
+    a_checkpoint(tmp_path / "to/test", 3)
+    named = a_checkpoint(tmp_path / "elsewhere", 7)
+    history = a_history(tmp_path / "run", named, to=str(tmp_path / "to"))
+    said = history.begin_anew({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
+    assert "goes on from the checkpoint of step 7" in said
+    assert history.request.resume == Folder(named)
+    assert history.how_to_go_on() == "no checkpoint was saved"
+    a_checkpoint(tmp_path / "to/test", 9)
+    assert str(history.how_to_go_on()).startswith("saved: step 9; to go on: paceline run ")
+
+
+def test_scripts_that_need_a_batch_use_up_no_restart(tmp_path: Path) -> None:
+    history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "elsewhere", 7))
+
+    def lost(kind: str) -> Any:
+        return SimpleNamespace(name="worker-0", is_worker=True, failure=lambda: {"kind": kind, "message": "it ended"})
+
+    told = [history.replaced(lost(BatchNeeded.__name__)) for _ in range(4)]
+    assert [it for it in told if "It is replaced (not counted as a restart)" not in it] == []
+    assert "It is replaced (restart 1 of 3)" in history.replaced(lost(""))
+
+
+def test_what_is_typed_to_go_on_is_this_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", [".venv/bin/paceline", "run"])
+    monkeypatch.setenv("PATH", "")
+    history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
+    assert "to go on: .venv/bin/paceline run " in str(history.how_to_go_on())
+
+
+def test_what_came_from_standard_input_is_gone_on_with_from_its_copy(tmp_path: Path) -> None:
+    history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
+    history.request = replace(history.request, file=Path("/dev/stdin"))
+    run = tmp_path / "run"
+    assert str(history.how_to_go_on()).endswith(f"paceline run {run}/manifest.yaml --resume {run}")
+
+
+def test_a_lost_coordinator_is_replaced_though_the_first_checkpoint_is_gone(tmp_path: Path) -> None:
+    named = a_checkpoint(tmp_path / "elsewhere", 5)
+    history = a_history(tmp_path / "run", named, "AllReduce")
+    (named / "checkpoint.json").write_text("{")
+    history.account({"version": 9, "goodput": {"seconds": 2.0, "productive": 1.0, "lost": {}}})
+    assert history.first_step() == 5
+
+
+def test_who_ends_a_run_waits_for_no_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    history = a_history(tmp_path / "run", a_checkpoint(tmp_path, 5), to="s3://bucket/place")
+    monkeypatch.setattr(
+        ObjectFolder, "complete", lambda self: pytest.fail(f"waits {self.patience} s") if self.patience else []
+    )
+    assert history.how_to_go_on() == "no checkpoint was saved"

@@ -1,0 +1,211 @@
+"""`workers.minReplicas`: rounds go on without a lost worker until another is in its place, and each step counts once."""
+
+import math
+import os
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from paceline.backends.parameter_server.server.sequencer import read_arrivals
+from paceline.checkpoint import state_values
+from paceline.checkpoint.storage import checkpoint_folder
+from paceline.control.membership import Membership
+from paceline_core.replay import Entry
+from tests.support.runs import Outcome, command, environment, eventually, manifest
+from tests.trainer.launcher.test_restarts import ended, process_of, started
+
+WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch
+SAMPLES = WORKERS * BATCHES * 4
+# Who takes a lost worker's place comes LATE seconds later; a batch is known by its first sample.
+SCRIPT = f"""
+import os, time, torch, paceline
+from torch import nn
+torch.manual_seed(3)
+if os.environ.get("PACELINE_INCARNATION", "0") != "0": time.sleep(float(os.environ["LATE"]))
+data = torch.utils.data.TensorDataset(torch.arange({SAMPLES}), torch.randn({SAMPLES}, 6))
+model = nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.3), nn.Linear(16, 1))
+model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters(), lr=0.01))
+schedule = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.9)
+paceline.state(schedule=schedule)
+loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size=4, shuffle=True))
+seen, step = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), 0
+for epoch in range(int(os.environ.get("EPOCHS", {EPOCHS}))):
+    for which, x in loader:
+        print(*which.tolist(), file=seen, flush=True)
+        time.sleep(0 if os.path.exists(os.environ["SEEN"] + "-enough") else 0.08)
+        optimizer.zero_grad()
+        loss = model(x).square().mean()
+        loss.backward()
+        optimizer.step()
+        schedule.step()
+        with torch.no_grad():
+            for p in model.parameters(): p.clamp_(-2, 2)
+        paceline.report(loss=loss.item())
+"""
+
+
+def asked(least: int = 2, how: str = "Continue", **checkpoint: Any) -> dict[str, Any]:
+    made = manifest(["python", "train.py"], workers=WORKERS, servers=2, checkpoint={"everySteps": 1000} | checkpoint)
+    made["spec"]["workers"] |= {"minReplicas": least, "onLoss": how}
+    return made
+
+
+def seen(folder: Path, worker: int) -> list[str]:
+    file = folder / f"seen-{worker}"
+    return file.read_text().splitlines() if file.exists() else []
+
+
+def kill(folder: Path, runner: "subprocess.Popen[str]", worker: int, step: int) -> None:
+    """Kill a worker once it has begun this step."""
+    eventually(lambda: len(seen(folder, worker)) >= step)
+    pid = process_of(runner.pid, f"worker-{worker}")
+    assert pid is not None
+    os.kill(pid, signal.SIGKILL)
+
+
+def applied(log: Path, until: float = math.inf) -> list[Entry]:
+    """What counted: the pushes of all updates up to version `until`, which are the same on every shard."""
+    logs = [read_arrivals(log / f"arrivals-ps-{shard}.csv") for shard in (0, 1)]
+    first, second = ([e for e in entries if e.kind == "apply" and e.version <= until] for entries in logs)
+    assert first == second
+    return first
+
+
+def every_sample_once(folder: Path, counted: list[Entry], epochs: int = EPOCHS) -> None:
+    """Each worker's steps counted once, in order, and its batches of an epoch are its whole share."""
+    shares = []
+    for worker in range(WORKERS):
+        assert [e.step for e in counted if e.worker == worker] == list(range(1, epochs * BATCHES + 1)), worker
+        batches = list(dict.fromkeys(seen(folder, worker)))  # a step that is made again has the same
+        assert len(batches) == epochs * BATCHES
+        shares.append(batches)
+    for epoch in range(epochs):
+        of_all = [batch for share in shares for batch in share[epoch * BATCHES : (epoch + 1) * BATCHES]]
+        assert sorted(int(sample) for batch in of_all for sample in batch.split()) == list(range(SAMPLES)), epoch
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
+)
+def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: Path, victims: tuple[int, ...]) -> None:
+    epochs = 2 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
+    runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))
+    for number, victim in enumerate(victims):
+        kill(tmp_path, runner, victim, 8 + 25 * number)
+        eventually(lambda: "goes on where it was lost" in output(tmp_path).partition(f"worker-{victim}: the")[2])  # noqa: B023
+    (tmp_path / "seen-enough").touch()
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [
+        (f"worker-{v}", True) for v in victims
+    ]
+    counted = applied(tmp_path / "run")
+    every_sample_once(tmp_path, counted, epochs)
+    in_each = [sum(e.version == version for e in counted) for version in range(1, counted[-1].version + 1)]
+    assert in_each[0] == WORKERS
+    assert in_each.count(WORKERS - 1) >= 5, "rounds without it"
+    assert outcome.result["version"] == len(in_each)
+    for victim in victims:
+        assert f"worker-{victim}: the others go on without it, until another is in its place" in outcome.output
+
+
+def output(folder: Path) -> str:
+    return (folder / "output").read_text()
+
+
+GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_who_waits_for_the_values_of_one_that_is_behind_lets_it_step_alone(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked(), GATHERS, LATE="1")
+    kill(tmp_path, runner, 1, 4)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    counted = applied(tmp_path / "run")
+    every_sample_once(tmp_path, counted)
+    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    in_each = [sum(e.version == version for e in counted) for version in range(1, counted[-1].version + 1)]
+    assert in_each[-BATCHES:] == [WORKERS] * BATCHES, "after the first values all are together again"
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked(everySteps=5), SCRIPT, LATE="60")
+    try:
+        kill(tmp_path, runner, 1, 8)
+        eventually(lambda: "the others go on without it" in output(tmp_path))
+        counted = len(seen(tmp_path, 0))
+        eventually(lambda: len(seen(tmp_path, 0)) >= counted + 12)
+    finally:
+        runner.kill()  # as in a power cut: nothing is saved now
+        runner.wait()
+    newest = checkpoint_folder.complete(tmp_path / "run/checkpoints")[0]
+    state = state_values.decode((newest / "worker-1.state").read_bytes())
+    (reached,), version = state["reached"], int(newest.name[5:])
+    assert 5 <= reached < version, "it is saved where it was lost, and the others further on"
+    before = applied(tmp_path / "run", until=version)  # of later updates one shard may have made one more
+    assert max(e.step for e in before if e.worker == 1) == reached
+    again = [*command(tmp_path / "training.yaml", tmp_path / "again"), "--resume", str(tmp_path / "run")]
+    variables = environment() | {"SEEN": str(tmp_path / "seen"), "LATE": "0"}
+    done = subprocess.run(again, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    every_sample_once(tmp_path, [*before, *applied(tmp_path / "again")])
+    other = asked(everySteps=5)
+    other["spec"]["workers"] |= {"replicas": 2, "minReplicas": 1}
+    (tmp_path / "training.yaml").write_text(yaml.safe_dump(other))
+    again[again.index("--run-dir") + 1] = str(tmp_path / "other")
+    refused = subprocess.run(
+        again, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=100, check=False
+    )
+    assert refused.returncode == 1
+    assert (
+        "of which worker-1 has steps to make again, because a worker or a server was lost"
+        in refused.stdout + refused.stderr
+    )
+
+
+@pytest.mark.slow
+def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
+    def weights(folder: Path, kills: bool) -> Outcome:
+        folder.mkdir()
+        runner = started(folder, asked(least=3), SCRIPT, LATE="1", EPOCHS="3")
+        if kills:
+            kill(folder, runner, 1, 8)
+        outcome = ended(runner, folder)
+        assert outcome.code == 0, outcome.output
+        return outcome
+
+    expected, outcome = weights(tmp_path / "undisturbed", kills=False), weights(tmp_path / "killed", kills=True)
+    assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
+    assert "go on without it" not in outcome.output
+    assert outcome.result["version"] == 3 * BATCHES
+
+
+def test_who_is_gone_without(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [1000.0]
+    monkeypatch.setattr("paceline.control.membership.time.monotonic", lambda: now[0])
+    membership = Membership(4, 600, replaced=True, grace=2.0)
+    for worker in range(4):
+        membership.connected(worker, 1)
+    for worker in (1, 2):
+        membership.disconnected(worker)
+    now[0] += 3
+    assert sorted(membership.overdue()) == [1, 2]
+    assert membership.go_on_without(3, 60) == [], "for a minute another is waited for"
+    now[0] += 60
+    assert membership.go_on_without(3, 60) == [(1, 1)], "three are left, and with two they would not go on"
+    assert membership.not_waited_for() == {1}
+    now[0] += 600
+    assert membership.not_replaced() == [2], "who is waited for too long ends the training"
+    membership.connected(1, 2)
+    assert membership.go_on_without(3, 60) == [(2, 1)]
+    membership.connected(2, 2)
+    assert membership.not_waited_for() == set()

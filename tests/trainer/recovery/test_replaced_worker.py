@@ -1,0 +1,341 @@
+"""A worker that is killed where all wait for each other: another goes on where it was, and the others wait for it."""
+
+import os
+import random
+import re
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.runs import Outcome, Reference, eventually, manifest
+from tests.support.seeds import chosen_seed
+from tests.trainer.checkpoint.test_checkpoints import SCRIPT, seen
+from tests.trainer.launcher.test_restarts import KEPT, ended, killed_when, process_of, started, steps_of
+
+SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
+STEPS = 21  # of each of the three workers
+SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+MODES = ("Synchronous", "AllReduce")
+
+
+def asked(mode: str, workers: int, every: int, **spec: Any) -> dict[str, Any]:
+    saves = {"everySteps": every}
+    return manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint=saves, **spec)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
+    return lambda mode: reference(asked(mode, 3, 1000), SCRIPT)
+
+
+@pytest.mark.slow
+@pytest.mark.scalable
+@pytest.mark.timeout(240 + 60 * SAMPLE)
+@pytest.mark.parametrize("mode", MODES)
+def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the_same(
+    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
+) -> None:
+    expected = undisturbed(mode)
+    seed = chosen_seed()
+    print(f"seed {seed}")
+    chance = random.Random(seed)
+    for number in range(SAMPLE):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        worker, step = chance.randrange(3), chance.randrange(1, STEPS - 3)  # it has not ended then
+        print(f"killed around step {step}: worker-{worker}")
+        runner = started(folder, asked(mode, 3, 1000), SLOW)
+        killed_when(runner, f"worker-{worker}", lambda: steps_of(folder, worker) >= step)  # noqa: B023
+        outcome = ended(runner, folder)
+        assert outcome.code == 0, outcome.output
+        assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
+        assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [(f"worker-{worker}", True)]
+        assert not (folder / "run/attempt-1").exists()
+        for other in {0, 1, 2} - {worker}:  # each step once: nothing was begun anew
+            assert seen(folder, other) == seen(expected.folder.parent, other)
+        assert dict.fromkeys(seen(folder, worker)) == dict.fromkeys(seen(expected.folder.parent, worker))
+        assert re.search(rf"worker-{worker} goes on where it was lost: after step \d+", outcome.output)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.sweep_except("Synchronous")
+def test_the_others_wait_for_another_longer_than_for_a_gradient(
+    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
+) -> None:
+    late = SLOW.replace("model, optimizer = pa", LATE + "model, optimizer = pa", 1)
+    runner = started(tmp_path, asked(mode, 3, 1000, gradients={"timeoutSeconds": 10}), late)
+    killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
+
+
+LATE = 'if os.environ["PACELINE_INCARNATION"] != "0": time.sleep(14)  # as if its image were pulled\n'
+WAITS = """
+import os, threading, time
+from paceline.control.collectives.rendezvous_store import RendezvousStore
+died, ordinal = os.environ["SEEN"] + "-died", os.environ["PACELINE_ORDINAL"]
+def dies():
+    open(died, "w").close()
+    os.kill(os.getpid(), 9)
+def waits():
+    if ordinal == "1" and "DIES" in os.environ and not os.path.exists(died): threading.Timer(0.5, dies).start()
+def meet(self, ask=RendezvousStore.meet):
+    waits()
+    ask(self)
+RendezvousStore.meet = meet
+while ordinal == "2" and "DIES" in os.environ and not os.path.exists(died): time.sleep(0.05)
+if "GATHERS" in os.environ: paceline.mean(1.0)
+"""
+COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer = paceline", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.scalable
+@pytest.mark.parametrize(
+    ("mode", "told"),
+    [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
+)
+@pytest.mark.sweep_except("AllReduce-told2")
+def test_one_that_is_killed_before_all_have_begun_is_replaced_alone(
+    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, told: dict[str, str]
+) -> None:
+    runner = started(tmp_path, asked(mode, 3, 1000), COME, **told)
+    if "DIES" not in told:
+        killed_when(runner, "worker-1", lambda: process_of(runner.pid, "worker-1") is not None)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
+
+
+JOINS = """
+import os, threading, time, torch, paceline
+from torch import nn
+from paceline.transport.frames import FrameKind
+from paceline.backends.parameter_server.client.shard_connection import ShardConnection
+ordinal, incarnation = os.environ["PACELINE_ORDINAL"], os.environ["PACELINE_INCARNATION"]
+joined = os.environ["SEEN"] + "-joined-"
+def happens():
+    open(joined + incarnation, "w").close()
+    if "DIES" in os.environ and incarnation == "0": os.kill(os.getpid(), 9)
+def asks(self, channel, commit, ask=ShardConnection._ask):
+    if ordinal == "0" and commit.header.kind is FrameKind.JOIN: threading.Timer(0.5, happens).start()
+    return ask(self, channel, commit)
+ShardConnection._ask = asks
+torch.manual_seed(int(ordinal))
+model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 1))
+while ordinal == "1" and not os.path.exists(joined + "1"): time.sleep(0.05)
+model, optimizer = paceline.distribute(model, torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1))
+for _ in range(5):
+    model(torch.randn(8, 4)).mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print("frozen", model[0].weight.sum().item())
+"""
+
+
+@pytest.mark.slow
+def test_what_is_not_trained_is_all_workers_though_the_first_was_lost_before_all_had_joined(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked("Asynchronous", 2, 1000), JOINS, DIES="1")
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-0", True)]
+    assert len(set(re.findall(r"frozen \S+", outcome.output))) == 1, outcome.output
+    assert outcome.result["weights_sha256"]
+
+
+WAITS_FOR_OTHERS = SCRIPT.replace(
+    "model, optimizer = paceline",
+    """
+import threading
+from paceline.transport.frames import FrameKind
+from paceline.backends.parameter_server.client.shard_connection import ShardConnection
+died, ordinal = os.environ["SEEN"] + "-died", os.environ["PACELINE_ORDINAL"]
+def dies():
+    open(died, "w").close()
+    os.kill(os.getpid(), 9)
+def asks(self, channel, commit, ask=ShardConnection._ask):
+    joins = ordinal == "1" and commit.header.kind is FrameKind.JOIN
+    if joins and not os.path.exists(died): threading.Timer(0.5, dies).start()
+    return ask(self, channel, commit)
+ShardConnection._ask = asks
+while ordinal == "2" and not os.path.exists(died): time.sleep(0.05)
+model, optimizer = paceline""",
+    1,
+)
+
+
+@pytest.mark.slow
+def test_one_that_is_killed_while_it_waits_for_others_to_join_is_replaced_alone(
+    tmp_path: Path, undisturbed: Callable[[str], Outcome]
+) -> None:
+    outcome = ended(started(tmp_path, asked("Synchronous", 3, 1000), WAITS_FOR_OTHERS), tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert outcome.result["weights_sha256"] == undisturbed("Synchronous").result["weights_sha256"]
+
+
+@pytest.mark.slow
+def test_an_interruption_before_all_have_joined_is_one(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked("Asynchronous", 2, 1000), JOINS)
+    eventually((tmp_path / "seen-joined-0").exists)
+    runner.send_signal(signal.SIGINT)
+    outcome = ended(runner, tmp_path)
+    assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
+    assert "Traceback" not in outcome.output
+
+
+BASE = (
+    KEPT
+    + """
+import os, time, torch, paceline
+from torch import nn
+torch.manual_seed(3)
+data = torch.utils.data.TensorDataset(torch.randn(96, 6), torch.randn(96, 1))
+def net(): return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.3), nn.Tanh(), nn.Linear(16, 1))
+def dies(place):
+    key = os.environ["SEEN"] + "-died"
+    if paceline.rank() == int(os.environ.get("VICTIM", "1")) and os.environ.get("DIES") == f"{place} {step}" and not os.path.exists(key):
+        time.sleep(1)
+        wait_until_kept()
+        open(key, "w").close()
+        os.kill(os.getpid(), 9)
+step = 0
+"""
+)
+LOOP = """
+loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size=8, shuffle=True))
+for epoch in range(3):
+    for x, y in loader:
+        step += 1
+        time.sleep(0.06)  # so that some places are kept
+        dies("drawn")
+        optimizer.zero_grad()
+        loss = nn.functional.mse_loss(model(x), y)
+        loss.backward()
+        dies("backward")
+        optimizer.step()
+        dies("stepped")
+        paceline.report(loss=loss.item())
+"""
+ADAM = "model = net(); optimizer = torch.optim.Adam(model.parameters(), lr=0.01)\n"
+DISTRIBUTE = "model, optimizer = paceline.distribute(model, optimizer)\n"
+SCRIPTS = {  # script, whether the worker is replaced alone
+    "plain": (BASE + ADAM + DISTRIBUTE + LOOP, True),
+    "weights that are loaded after distribute": (
+        BASE + ADAM + DISTRIBUTE + "model.load_state_dict({k: v * 0.5 for k, v in model.state_dict().items()})\n" + LOOP,
+        True,
+    ),
+    "its own scheduler and average": (
+        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)\n" + DISTRIBUTE
+        + "average = torch.optim.swa_utils.AveragedModel(model); paceline.state(scheduler=scheduler, average=average)\n"
+        + LOOP.replace('        dies("stepped")', '        dies("stepped"); scheduler.step(); average.update_parameters(model)'),
+        True,
+    ),
+    "two batches for a step": (
+        BASE + ADAM + DISTRIBUTE
+        + LOOP.replace("optimizer.zero_grad()", "optimizer.zero_grad() if step % 2 else None")
+        .replace("loss.backward()", "\n        with paceline.no_sync() if step % 2 else __import__('contextlib').nullcontext(): loss.backward()")
+        .replace("optimizer.step()", "optimizer.step() if step % 2 == 0 else None"),
+        True,
+    ),
+    "an optimizer that calls a closure": (
+        BASE + ADAM + DISTRIBUTE
+        + LOOP.replace("        loss.backward()\n", "").replace("optimizer.zero_grad()", "pass")
+        .replace("loss = nn", "closure = lambda: (optimizer.zero_grad(), nn").replace("model(x), y)", "model(x), y).backward())")
+        .replace("optimizer.step()", "optimizer.step(closure)").replace("paceline.report(loss=loss.item())", "pass"),
+        True,
+    ),
+    "two models by turns": (
+        BASE + "model, other = net(), net()\n"
+        "optimizer = torch.optim.Adam(model.parameters(), lr=0.01); second = torch.optim.SGD(other.parameters(), lr=0.05, momentum=0.9)\n"
+        + DISTRIBUTE + "other, second = paceline.distribute(other, second)\n"
+        + LOOP + "        second.zero_grad(); (other(x) - model(x).detach()).square().mean().backward(); second.step()\n",
+        True,
+    ),
+    "a gradient that is not finite": (
+        BASE + ADAM + DISTRIBUTE
+        + LOOP.replace("loss.backward()", "(loss * (float('nan') if step == 4 and paceline.rank() == 0 else 1)).backward()"),
+        True,
+    ),
+    "weights that are clipped after each step": (
+        BASE + ADAM + DISTRIBUTE + LOOP + "        for p in model.parameters(): p.data.clamp_(-0.2, 0.2)\n", True),
+    "an evaluation that is shared out, and a scheduler, in each epoch": (
+        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)\n" + DISTRIBUTE
+        + "paceline.state(scheduler=scheduler)\nlooked_at = paceline.shard(torch.utils.data.DataLoader(data, batch_size=24))\n"
+        + LOOP + "    scheduler.step()\n    for x, y in looked_at: model(x); time.sleep(0.1)\n",
+        True,
+    ),
+    "two loaders at once": (
+        BASE + ADAM + DISTRIBUTE
+        + "second = paceline.shard(torch.utils.data.DataLoader(torch.randn(96, 6), batch_size=8, shuffle=True))\n"
+        + LOOP.replace("for x, y in loader:", "for (x, y), z in zip(loader, second):").replace("model(x), y", "model(x + z), y"),
+        True,
+    ),
+    "a mean over all workers": (
+        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)\n" + DISTRIBUTE
+        + "paceline.state(scheduler=scheduler); paceline.all_gather(paceline.rank())\n" + LOOP
+        + "        if paceline.mean(loss.item()) > 1: scheduler.step()\n"
+        + "    model.eval(); accuracy = paceline.mean({'a': model(data[:8][0]).mean().item()}); model.train()\n",
+        True,
+    ),
+    "batches of its own": (
+        BASE + ADAM + """
+class Steps:
+    made = 0
+    def state_dict(self): return {"made": self.made}
+    def load_state_dict(self, held): self.made = held["made"]
+steps = Steps()
+""" + DISTRIBUTE + "paceline.state(steps=steps)\n"
+        + LOOP.replace("for epoch in range(3):", "while steps.made < 12:")
+        .replace("for x, y in loader:", "for x, y in [data[torch.randint(96, (8,)) + 0]]:")
+        .replace("step += 1", "steps.made += 1; step = steps.made"),
+        False,
+    ),
+}  # fmt: skip
+
+
+NOT_IN_A_RING = ("an optimizer that calls a closure",)
+PLACES = ("drawn 7", "backward 6", "stepped 8", "drawn 1")
+CASES = [(mode, script, place) for mode in MODES for script in SCRIPTS for place in PLACES]
+if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
+    CASES = [(mode, "plain", place) for number, mode in enumerate(MODES) for place in PLACES[number % 2 :: 2]]
+    CASES += [(MODES[0], s, PLACES[n % 4]) for n, s in enumerate(SCRIPTS) if n % 2]
+
+
+@pytest.mark.slow
+@pytest.mark.scalable
+@pytest.mark.parametrize(("mode", "script", "place"), CASES)
+@pytest.mark.sweep_except("AllReduce-plain-drawn 1", "Synchronous-two batches for a step-drawn 1")
+def test_scripts_whose_worker_is_killed(
+    tmp_path: Path, reference: Reference, mode: str, script: str, place: str
+) -> None:
+    text, alone = SCRIPTS[script]
+    victim = str(CASES.index((mode, script, place)) % 2)
+    if "not finite" in script:  # of worker 0, by a count of steps that begins anew with its process
+        victim = "1"
+    undisturbed = reference(asked(mode, 2, 3), text, DIES="", VICTIM=victim)
+    outcome = ended(started(tmp_path, asked(mode, 2, 3), text, DIES=place, VICTIM=victim), tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
+    restarts = [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
+    if script == "plain" and not place.endswith(
+        " 1"
+    ):  # the others waited for a process that was not there, and for nobody's sake
+        assert outcome.result["verdict"] is None
+        assert outcome.result["goodput"]["lost"]["restart"] > 0.5
+    waits = mode == "AllReduce" and script == "a mean over all workers"  # nobody can join who waits for a value
+    between_steps = (script == "two models by turns" or waits) and place.startswith("stepped")
+    if between_steps or (mode == "AllReduce" and script in NOT_IN_A_RING):
+        assert not restarts[-1][1]  # all, in the end
+        return
+    alone = alone and not (mode == "Synchronous" and "average" in script)
+    if mode == "Synchronous" and place == "drawn 1":  # it has done nothing: another begins as it would have
+        alone = True
+    assert restarts == [(f"worker-{victim}", alone)]

@@ -1,0 +1,727 @@
+"""Where a script goes on in its data: stopped after any step, it sees what it would have seen, and nothing else."""
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import cycle
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Sampler, Subset
+
+from paceline.recovery.resume import LAST, SCHEDULE, OwnState
+from paceline.telemetry.worker.step_metrics import LastStep
+from tests.support.seeds import is_sweep
+from tests.trainer.data.test_sampling import Nothing, Worker, no_counting_for_others, numbers  # noqa: F401 - a fixture
+
+WORLD_SIZE = 2
+KINDS: dict[str, Callable[["Script"], None]] = {}
+Kind = Callable[["Script"], None]
+
+
+def kind(script: Kind) -> Kind:
+    KINDS[script.__name__] = script
+    return script
+
+
+class Feeding(Nothing):
+    """The training that a loader feeds, with a state of its own."""
+
+    def __init__(self, own: OwnState) -> None:
+        super().__init__()
+        self.own = own
+
+    def asks(self, data_set: Any, it: Any) -> None:
+        self.own.data_sets.asked(data_set.number)
+        self.own.asks(data_set.number, it)
+
+    def leaves(self, it: Any) -> None:
+        self.own.leaves(it)
+
+    def first_epoch(self, data_set: Any, count: int) -> int:
+        first = super().first_epoch(data_set, count)
+        if first:
+            self.own.passes_epochs()
+        return first
+
+
+@dataclass
+class Counter:
+    """An object of a script's own."""
+
+    count: int = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"count": self.count}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.count = state["count"]
+
+
+class Script:
+    """A script on one worker, and what it sees; stopped after `most` steps, if it says so."""
+
+    def __init__(self, rank: int, said: dict[str, Any], state: bytes, ask: tuple[int, ...]) -> None:
+        torch.manual_seed(7)
+        self.worker = Worker(rank, WORLD_SIZE, said)
+        self.own = OwnState(self.worker.sets)
+        self.worker.training = Feeding(self.own)
+        self.worker.training.sets = self.worker.sets
+        self.optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 1, 0.5)
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]  # it is, on the servers
+        self.ask, self.states = ask, dict[int, bytes]()
+        self.seen, self.evaluated = list[Any](), list[list[int]]()
+        self.calls, self.are_clear = list[str](), True  # of paceline.mean, by the script's place
+        self.number, self.shared, self.given_state = 0, (0, 0), lambda: None
+        self.number = self.number_at_start = sum(self.own.begin([self], self._send, state))
+        self.own.settle()
+
+    def state(self, **objects: Any) -> None:
+        self.own.register(objects)
+
+    def shard(self, loader: Any) -> Any:
+        return self.worker.shard(loader)
+
+    def step(self, *batches: Any) -> None:
+        """Train with these batches, at this learning rate, with a random number, as of dropout."""
+        lr = self.optimizer.param_groups[0]["lr"]
+        self.seen.append((*(b[0].tolist() if isinstance(b, list) else b.tolist() for b in batches), lr, torch.rand(1)))
+        self.own.step_begins(0)
+        self.number += 1
+        self.own.step_ended(0, self.number if self.number in self.ask else 0)
+        self.worker.step()
+        self.mean()
+
+    def evaluate(self, loader: Any) -> None:
+        self.evaluated.append([int(x) for (batch,) in loader for x in batch])
+        self.mean()
+
+    def mean(self) -> None:
+        """Call it, as StoreClient.gather is."""
+        data, _ = self.worker.sets.place()
+        here = sum(call.partition("#")[0] == data for call in self.calls)
+        self.calls.append(f"{data}#{here}")
+        self.are_clear = self.are_clear and self.worker.sets.has_clear_place()
+
+    def _send(self, checkpoint: int, state: bytes) -> None:
+        self.states[checkpoint] = state
+
+
+class Augmented(Dataset[Any]):
+    """Samples that are changed at random as they are read."""
+
+    def __len__(self) -> int:
+        return 24
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return torch.tensor(index) + torch.rand(())
+
+
+class Read(IterableDataset[Any]):
+    """A stream in an order that is drawn."""
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return iter(torch.randperm(24))
+
+
+def shuffled(count: int = 24, size: int = 3) -> DataLoader[Any]:
+    return DataLoader(numbers(count), batch_size=size, shuffle=True)
+
+
+@kind
+def plain(script: Script) -> None:
+    loader, test = script.shard(shuffled()), script.shard(DataLoader(numbers(8), batch_size=2))
+    script.state(scheduler=script.scheduler)
+    for _ in range(3):
+        for (x,) in loader:
+            script.step(x)
+        script.scheduler.step()
+        script.evaluate(test)
+
+
+@kind
+def its_scheduler_is_its_own_affair(script: Script) -> None:
+    loader = script.shard(shuffled())
+    for epoch in range(3):
+        for group in script.optimizer.param_groups:
+            group["lr"] = 1 / (1 + epoch)
+        for (x,) in loader:
+            script.step(x)
+            for group in script.optimizer.param_groups:
+                group["lr"] *= 0.9
+
+
+@kind
+def two_batches_a_step(script: Script) -> None:
+    loader = script.shard(shuffled())
+    for _ in range(3):
+        for (x,), (y,) in zip(*[iter(loader)] * 2, strict=False):
+            script.step(x, y)
+
+
+@kind
+def it_ends_epochs_by_itself(script: Script) -> None:
+    loader, test, done = script.shard(shuffled()), script.shard(DataLoader(numbers(8))), Counter()
+    script.state(done=done)
+    for _ in range(3):
+        for (x,) in loader:
+            script.step(x)
+            done.count += 1
+            if done.count % 3 == 0:
+                break
+        script.evaluate(test)
+
+
+@kind
+def a_loader_for_each_epoch(script: Script) -> None:
+    held = numbers(24)
+    for _ in range(3):
+        for (x,) in script.shard(DataLoader(held, batch_size=3, shuffle=True)):
+            script.step(x)
+
+
+@kind
+def a_stream(script: Script) -> None:
+    loader = script.shard(DataLoader(Read(), batch_size=3))
+    for _ in range(3):
+        for x in loader:
+            script.step(x)
+
+
+@kind
+def augmented(script: Script) -> None:
+    loader = script.shard(DataLoader(Augmented(), batch_size=3, shuffle=True))
+    for _ in range(3):
+        for x in loader:
+            script.step(x)
+
+
+@kind
+def it_looks_first(script: Script) -> None:
+    loader = script.shard(shuffled())
+    first = iter(loader)  # as in torch's tutorials
+    script.evaluated.append(next(first)[0].tolist())
+    for _ in range(3):
+        for (x,) in loader:
+            script.step(x)
+        script.evaluated.append(next(iter(loader))[0].tolist())
+
+
+@kind
+def it_evaluates_on_what_it_trains_with(script: Script) -> None:
+    loader = script.shard(shuffled())
+    done = Counter()
+    script.state(done=done)
+    script.evaluate(loader)
+    for _ in range(3):
+        for (x,) in loader:
+            script.step(x)
+            done.count += 1
+            if done.count % 2:
+                script.evaluate(loader)
+        script.evaluate(loader)
+        script.evaluate(loader)
+
+
+@kind
+def it_asks_for_each_batch(script: Script) -> None:
+    def endless(loader: Any) -> Iterator[Any]:
+        while True:
+            yield from loader
+
+    source, done = endless(script.shard(shuffled())), Counter()
+    script.state(done=done)
+    while True:
+        (x,) = next(source)
+        if done.count == 10:
+            break
+        script.step(x)
+        done.count += 1
+
+
+@kind
+def a_second_data_set_is_begun_anew_whenever_it_ends(script: Script) -> None:
+    one, two = script.shard(shuffled()), script.shard(shuffled(8, 2))
+    others = iter(two)
+    for _ in range(3):
+        for (x,) in one:
+            try:
+                (y,) = next(others)
+            except StopIteration:
+                others = iter(two)
+                (y,) = next(others)
+            script.step(x, y)
+
+
+@kind
+def two_lists_together(script: Script) -> None:
+    inputs, targets = ([torch.tensor([10 * i + j]) for i in range(12)] for j in range(2))
+    for _ in range(3):
+        for x, y in zip(script.shard(inputs), script.shard(targets), strict=True):
+            assert y == x + 1
+            script.step(x, y)
+
+
+@kind
+def it_draws_an_order_for_each_epoch(script: Script) -> None:
+    held = numbers(48)
+    for _ in range(3):
+        drawn = Subset(held, torch.randperm(48)[:24].tolist())
+        for (x,) in script.shard(DataLoader(drawn, batch_size=3)):
+            script.step(x)
+
+
+@kind
+def a_data_set_for_each_round(script: Script) -> None:
+    for _ in range(6):
+        for _ in range(2):
+            held = numbers(8)
+            for (x,) in script.shard(DataLoader(held, batch_size=2, shuffle=True)):
+                script.step(x)
+        script.evaluate(script.shard(DataLoader(numbers(8))))
+
+
+@kind
+def an_epoch_for_each_step(script: Script) -> None:
+    loader, done = script.shard(shuffled()), Counter()
+    script.state(done=done)
+    for _ in range(9):
+        for (x,) in loader:
+            script.step(x)
+            break
+
+
+@kind
+def two_data_sets_together(script: Script) -> None:
+    one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
+    for _ in range(3):
+        for (x,), (y,) in zip(one, two, strict=False):
+            script.step(x, y)
+
+
+@kind
+def two_data_sets_together_that_are_left_early(script: Script) -> None:
+    one, two, done = script.shard(shuffled()), script.shard(shuffled(12, 2)), Counter()
+    script.state(done=done)
+    for _ in range(3):
+        for (x,), (y,) in zip(one, two, strict=False):
+            script.step(x, y)
+            done.count += 1
+            if done.count % 2 == 0:
+                break
+
+
+class Shuffles(Sampler[int]):
+    """Shuffles in each epoch what it has shuffled before."""
+
+    def __init__(self) -> None:
+        self.order = list(range(24))
+
+    def __iter__(self) -> Iterator[int]:
+        random.shuffle(self.order)
+        return iter(self.order)
+
+    def __len__(self) -> int:
+        return 24
+
+
+@kind
+def a_sampler_with_a_state(script: Script) -> None:
+    loader = script.shard(DataLoader(numbers(24), batch_size=3, sampler=Shuffles()))
+    for _ in range(3):
+        for (x,) in loader:
+            script.step(x)
+
+
+@kind
+def it_begins_where_it_goes_on(script: Script) -> None:
+    loader, test = script.shard(shuffled()), script.shard(DataLoader(numbers(8)))
+    script.state(scheduler=script.scheduler)
+    epochs = loader.epochs(3)
+    for _ in epochs:
+        for (x,) in loader:
+            script.step(x)
+        script.scheduler.step()
+        script.evaluate(test)
+    assert len(script.evaluated) == len(epochs) <= 3 - max(0, script.number_at_start - 1) // 4
+
+
+@kind
+def two_data_sets_in_turn_from_where_they_go_on(script: Script) -> None:
+    one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
+    for _ in one.epochs(3):
+        for (x,) in one:
+            script.step(x)
+        for (y,) in two:
+            script.step(y)
+
+
+@kind
+def accumulated_up_to_the_last_batch(script: Script) -> None:
+    loader = script.shard(shuffled(24, 4))  # three batches, of which two make a step
+    held = list[torch.Tensor]()
+    for _ in range(3):
+        for number, (x,) in enumerate(loader, start=1):
+            held.append(x)
+            if number % 2 == 0 or number == len(loader):
+                script.step(*held)
+                held.clear()
+
+
+@kind
+def two_loaders_of_one_data_set(script: Script) -> None:
+    held = numbers(24)
+    one, two = (script.shard(DataLoader(held, batch_size=3, shuffle=True)) for _ in range(2))
+    for _ in range(3):
+        for (x,), (y,) in zip(one, two, strict=False):
+            assert not torch.equal(x, y)
+            script.step(x, y)
+
+
+@kind
+def two_data_sets_in_turn(script: Script) -> None:
+    one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
+    for _ in range(2):
+        for (x,) in one:
+            script.step(x)
+        for (y,) in two:
+            script.step(y)
+
+
+@kind
+def it_divides_by_itself(script: Script) -> None:
+    held = numbers(24)
+    sampler = DistributedSampler(held, WORLD_SIZE, script.worker.rank)  # type: ignore[var-annotated]
+    loader = script.shard(DataLoader(held, batch_size=3, sampler=sampler))
+    for epoch in range(3):
+        loader.set_epoch(epoch)
+        for (x,) in loader:
+            script.step(x)
+
+
+@kind
+def a_batch_drawn_for_each_step(script: Script) -> None:
+    loader, done = script.shard(shuffled()), Counter()
+    script.state(done=done)
+    while done.count < 9:
+        (x,) = next(iter(loader))
+        done.count += 1
+        script.step(x)
+
+
+@kind
+def it_draws_by_itself(script: Script) -> None:
+    done = Counter()
+    script.state(done=done)
+    torch.rand(3) if not done.count else None
+    while done.count < 9:
+        x = torch.randint(100, (3,))
+        done.count += 1
+        script.step(x)
+
+
+@dataclass
+class Whole:
+    """A run that nobody stopped."""
+
+    said: dict[str, Any]
+    scripts: list[Script] = field(default_factory=list)
+
+    @property
+    def steps(self) -> int:
+        return self.scripts[0].number
+
+
+def whole(name: str) -> Whole:
+    run = Whole({})
+    for rank in range(WORLD_SIZE):
+        script = Script(rank, run.said, b"", tuple(range(1, 1000)))
+        KINDS[name](script)
+        script.own.leave()
+        run.scripts.append(script)
+    return run
+
+
+UNCLEAR = ("it_draws_by_itself", "a_batch_drawn_for_each_step")  # where a value is exchanged
+
+
+@pytest.mark.scalable
+@pytest.mark.parametrize("name", KINDS)
+def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> None:
+    run = whole(name)
+    assert run.steps >= 6
+    for stopped in range(1, run.steps + 1):
+        said = {key: value for key, value in run.said.items() if not key.startswith("agree/")}
+        for rank, before in enumerate(run.scripts):
+            if not is_sweep() and rank != stopped % len(run.scripts):
+                continue  # The workers take turns.
+            script = Script(rank, said, before.states[stopped], ())
+            KINDS[name](script)
+            assert script.seen == before.seen[stopped:], (rank, stopped)
+            for evaluated in script.evaluated:
+                assert sorted(evaluated) in map(sorted, before.evaluated), "whole, or not at all"
+            assert script.number == run.steps
+            assert before.are_clear == (name not in UNCLEAR)
+            if before.are_clear:
+                where = [before.calls.index(call) for call in script.calls]
+                assert where == sorted(set(where)), "each is known of its place"
+                since = len(script.seen)
+                assert not since or script.calls[-since:] == before.calls[-since:]
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_a_worker_that_had_ended_ends_at_once(name: str) -> None:
+    run = whole(name)
+    for rank, before in enumerate(run.scripts):
+        script = Script(rank, dict(run.said), before.states[LAST], ())
+        KINDS[name](script)
+        assert script.seen == []
+
+
+def test_a_script_that_counts_its_steps_makes_as_many_as_it_was_to() -> None:
+    def train(script: Script) -> None:
+        loader, step = script.shard(shuffled()), script.own.completed_steps()
+        while step < 10:
+            for (x,) in loader:
+                script.step(x)
+                step += 1
+                if step == 10:
+                    break
+        assert not script.own.is_short_of_its_place
+        script.own.leave()
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before)
+    for stopped in range(1, 11):
+        after = Script(0, said, before.states[stopped], ())
+        train(after)
+        assert after.seen == before.seen[stopped:], stopped
+
+
+def it_fetches_ahead(script: Script) -> None:
+    loader, computed = script.shard(shuffled()), [0.0]
+    script.own.last_gradient = lambda: computed[0] or None
+    for _ in range(3):
+        batches = iter(loader)
+        following = next(batches, None)
+        while following is not None:
+            (x,), following = following, next(batches, None)
+            computed[0] = time.perf_counter()
+            script.step(x)
+            computed[0] = 0.0
+
+
+def test_who_fetches_ahead_gets_the_batch_again_that_no_step_was_made_with() -> None:
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    it_fetches_ahead(before)
+    for stopped in range(3, before.number):  # it is known after three steps
+        script = Script(0, said, before.states[stopped], (stopped + 1,))
+        it_fetches_ahead(script)
+        assert script.seen == before.seen[stopped:], stopped
+        if stopped + 1 in script.states:
+            again = Script(0, said, script.states[stopped + 1], ())
+            it_fetches_ahead(again)
+            assert again.seen == before.seen[stopped + 1 :], stopped
+
+
+def test_goes_on_again_and_again() -> None:
+    run = whole("plain")
+    state, seen = b"", list[Any]()
+    for stopped in (3, 4, 9, 12):
+        script = Script(0, run.said, state, (stopped,))
+        KINDS["plain"](script)
+        seen += script.seen[: stopped - len(seen)]
+        state = script.states[stopped]
+    assert seen == run.scripts[0].seen
+
+
+def test_a_script_that_needs_a_batch_of_each_epoch_is_given_one_that_counts_nowhere() -> None:
+    def train(script: Script, rehearses: bool) -> list[int]:
+        within, training = [False], script.worker.training
+
+        @contextmanager
+        def rehearsal() -> Iterator[None]:
+            within[0] = True
+            yield
+            within[0] = False
+
+        training.rehearses, training.rehearsal = rehearses, rehearsal  # type: ignore[method-assign]
+        loader, last = script.shard(shuffled()), list[int]()
+        for _ in range(3):
+            for (x,) in loader:
+                if not within[0]:
+                    script.step(x)
+            last.append(int(x[0]))
+            del x
+        return last
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before, rehearses=False)
+    for stopped in range(1, before.number + 1):
+        if stopped > 4:
+            with pytest.raises(UnboundLocalError):
+                train(Script(0, said, before.states[stopped], ()), rehearses=False)
+        script = Script(0, said, before.states[stopped], ())
+        assert len(train(script, rehearses=True)) == 3
+        assert script.seen == before.seen[stopped:]
+
+
+def test_going_on_with_another_batch_size_each_sample_comes_once() -> None:
+    def train(script: Script, size: int) -> None:
+        loader = script.shard(shuffled(24, size))
+        for _ in range(2):
+            for (x,) in loader:
+                script.step(x)
+
+    def samples(scripts: list[Script]) -> list[float]:
+        return [sample for script in scripts for batch, *_ in script.seen for sample in batch]
+
+    said: dict[str, Any] = {}
+    before = [Script(rank, said, b"", (2,)) for rank in range(WORLD_SIZE)]
+    for script in before:
+        train(script, 2)
+    said = {}
+    after = [Script(rank, said, b.states[2], ()) for rank, b in enumerate(before)]
+    for script in after:
+        train(script, 4)
+        script.seen = script.seen[:-3]  # those of the second epoch
+    for script in before:
+        script.seen = script.seen[:2]
+    assert sorted(samples(before) + samples(after)) == list(range(24))
+
+
+@pytest.mark.sweep
+def test_a_data_set_for_each_of_many_rounds_takes_no_more_time_nor_room() -> None:
+    script = Script(0, {}, b"", (1500,))
+    for _ in range(1000):
+        for (x,) in script.shard(DataLoader(numbers(8), batch_size=2)):
+            script.step(x)
+        script.evaluate(script.shard(DataLoader(numbers(4))))
+    assert len(script.worker.sets._epochs) <= 4
+    assert len(script.states[1500]) < 50_000
+
+
+def test_a_step_with_each_of_two_data_sets_by_turns() -> None:
+    def train(script: Script) -> None:
+        one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
+        for _ in range(3):
+            for (x,) in one:
+                script.step(x)
+                (y,) = next(iter(two))
+                script.step(y)
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before)
+    for stopped in range(2, before.number + 1, 2):
+        script = Script(0, said, before.states[stopped], ())
+        train(script)
+        assert script.seen == before.seen[stopped:], stopped
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_what_is_cycled_beside_a_data_set_goes_on_and_nothing_is_left_out(is_first: bool) -> None:
+    def train(script: Script) -> None:
+        one, two = script.shard(shuffled()), script.shard(shuffled(8, 2))
+        for _ in range(3):
+            pairs = zip(cycle(two), one, strict=False) if is_first else zip(one, cycle(two), strict=False)
+            for (x,), (y,) in pairs:
+                script.step(x, y)
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before)
+    for stopped in range(1, before.number + 1):
+        if stopped % 4 == 2:
+            continue  # whether the second is cycled, or ends both, shows only when it is asked for more
+        script = Script(0, said, before.states[stopped], ())
+        train(script)
+        assert [it[:2] for it in script.seen] == [it[:2] for it in before.seen[stopped:]], stopped
+
+
+def test_a_batch_whose_gradient_was_stale_comes_again_also_after_going_on() -> None:
+    def train(script: Script) -> None:
+        script.worker.training.recomputes = True
+        for (x,) in script.shard(shuffled()):
+            accepted = len(script.seen) != 1
+            script.worker.training.last = LastStep(len(script.seen), 0, accepted, "" if accepted else "stale")
+            script.step(x)
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", (2,))
+    train(before)
+    assert before.seen[1][0] == before.seen[2][0]
+    after = Script(0, said, before.states[2], ())
+    train(after)
+    assert [batch for batch, *_ in after.seen[:1]] == [before.seen[1][0]]
+
+
+def test_a_script_that_cycles_one_epoch_goes_on_with_all_of_it() -> None:
+    def train(script: Script) -> None:
+        done = Counter()
+        script.state(done=done)
+        for (x,) in cycle(script.shard(shuffled())):
+            if done.count == 14:
+                break
+            done.count += 1
+            script.step(x)
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before)
+    for stopped in (1, 3, 4, 6, 9):
+        script = Script(0, said, before.states[stopped], ())
+        train(script)
+        assert len(script.seen) == 14 - stopped
+        assert len({str(x) for x, *_ in script.seen[:4]}) == 4, "all batches come, and then again"
+        if stopped <= 4:  # in the epoch itself
+            assert script.seen == before.seen[stopped:], stopped
+
+
+@pytest.mark.parametrize("in_each_step", [True, False])
+def test_a_schedule_that_begins_anew_is_said(in_each_step: bool, caplog: pytest.LogCaptureFixture) -> None:
+    def train(script: Script) -> None:
+        loader = script.shard(shuffled())
+        for _ in range(3):
+            for (x,) in loader:
+                script.step(x)
+                if in_each_step:
+                    script.scheduler.step()
+            if not in_each_step:  # so it is where it was when finished epochs have passed
+                script.scheduler.step()
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", (4, 6))
+    train(before)
+    for state in before.states[4], before.states[6]:
+        train(Script(0, said, state, ()))
+    assert caplog.text.count(SCHEDULE) == 2 * in_each_step
+
+
+@pytest.mark.parametrize("batches", [1, 2])  # for each step
+def test_first_steps_that_a_scaler_leaves_out_are_no_batches_fetched_ahead(batches: int) -> None:
+    def train(script: Script) -> None:
+        done, computed = Counter(), [0.0]
+        script.state(done=done)
+        script.own.last_gradient = lambda: computed[0] or None
+        for (x,) in script.shard(shuffled(72)):
+            done.count += 1
+            computed[0] = time.perf_counter()
+            if done.count > 2 and done.count % batches == 0:  # else infinite gradients, or some that are added up
+                script.step(x)
+                computed[0] = 0.0
+
+    said: dict[str, Any] = {}
+    before = Script(0, said, b"", tuple(range(1, 1000)))
+    train(before)
+    for stopped in range(1, before.number):
+        script = Script(0, said, before.states[stopped], ())
+        train(script)
+        assert script.seen == before.seen[stopped:], stopped

@@ -1,0 +1,99 @@
+"""What is another matter on a GPU: times, which the device tells without being waited for, random states, devices."""
+
+import time
+from collections import OrderedDict
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from paceline._torch.cuda_events import DeviceClock
+from paceline.backends.all_reduce.backend import _demand_reducible
+from paceline.checkpoint import random_states, script_states
+from paceline.launcher.run_processes import gpus, gpus_of
+from paceline_core.errors import UsageError
+
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
+
+
+@needs_gpu
+def test_events_tell_the_devices_time_and_nobody_waits() -> None:
+    device = torch.device("cuda", 0)
+    clock = DeviceClock.of(device)
+    a = torch.randn(4096, 4096, device=device, requires_grad=True)
+    for _ in range(3):
+        (a @ a).sum().backward()
+    torch.cuda.synchronize()
+    began = time.perf_counter()
+    clock.mark("forward")
+    out = a
+    for _ in range(20):
+        out = out @ a
+    clock.mark("backward")
+    out.sum().backward()
+    clock.mark("ready")
+    marks = clock.end_step()
+    handed_over = time.perf_counter() - began
+    torch.cuda.synchronize()
+    took = time.perf_counter() - began
+    times = clock.read(marks)
+    assert times is not None
+    assert sum(times) == pytest.approx(took, rel=0.1)
+    assert handed_over < 0.5 * took
+    assert set(clock.memory()) == {"allocated", "reserved", "peak"}
+
+
+@pytest.mark.parametrize("then", [1, 8])
+def test_another_number_of_gpus_goes_on_from_the_random_states_of_those_before(
+    monkeypatch: pytest.MonkeyPatch, then: int
+) -> None:
+    here = [torch.Generator() for _ in range(2)]
+
+    def set_all(states: list[torch.Tensor]) -> None:
+        for index, state in enumerate(states):
+            here[index].set_state(state)
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(here))
+    monkeypatch.setattr(torch.cuda, "set_rng_state_all", set_all)
+    held = random_states.random_states() | {"cuda": [torch.Generator().manual_seed(n).get_state() for n in range(then)]}
+    random_states.set_random_states(held)
+    assert here[0].initial_seed() == 0
+
+
+def test_on_a_cpu_nothing_is_recorded() -> None:
+    clock = DeviceClock.of(torch.device("cpu"))
+    clock.mark("forward")
+    assert clock.end_step() == {}
+    assert clock.read({}) is None
+    assert not clock.memory()
+
+
+def test_the_machines_gpus_are_divided_among_the_workers(tmp_path: Path) -> None:
+    for name in ("nvidia0", "nvidia3", "nvidiactl", "null"):
+        (tmp_path / name).touch()
+    assert gpus({}, tmp_path) == ["0", "1"], "CUDA counts those that there are"
+    assert gpus({"CUDA_VISIBLE_DEVICES": "4, 7"}, tmp_path) == ["4", "7"]
+    assert [gpus_of(worker, 2, ["4", "5", "6", "7"]) for worker in range(2)] == [["4", "5"], ["6", "7"]]
+    assert [gpus_of(worker, 3, ["4", "7"]) for worker in range(3)] == [["4"], ["7"], ["4"]]
+    assert gpus_of(0, 1, []) == ()
+
+
+def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
+    sparse = torch.nn.Embedding(3, 2, sparse=True)
+    with pytest.raises(UsageError, match=r"sparse=True: leave that out, or set allReduce\.backend to Gloo"):
+        _demand_reducible(sparse, [*sparse.parameters()], "nccl")
+    _demand_reducible(sparse, [*sparse.parameters()], "gloo")
+    spread = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1, device="meta"))
+    with pytest.raises(UsageError, match="parameters on cpu, meta: let each process train on one GPU"):
+        _demand_reducible(spread, [*spread.parameters()], "nccl")
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])  # the latter: a model's state dict, as of an average
+def test_what_the_script_gave_comes_back_on_its_device(kind: type[dict[str, Any]]) -> None:
+    held = kind(mean=torch.ones(2), all=[torch.ones(1), 3], new=torch.ones(1))
+    now = {"mean": torch.ones(2, device="meta"), "all": [torch.ones(1, device="meta"), 2]}
+    found = script_states.placed(held, now)
+    assert [found["mean"].device.type, found["all"][0].device.type, found["new"].device.type] == ["meta", "meta", "cpu"]
+    assert (found["all"][1], type(found)) == (3, kind)

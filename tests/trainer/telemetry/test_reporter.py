@@ -1,0 +1,63 @@
+"""What a worker tells of its steps is heard once, however long server 0 could not be reached."""
+
+import csv
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from paceline.checkpoint.storage import checkpoint_folder
+from paceline.telemetry.worker import reporter
+from paceline_core.timeouts import Timeouts
+from tests.support.inprocess import Served, Trainee
+from tests.support.runs import eventually
+
+SAVES = {"everySteps": 3}
+
+
+@pytest.mark.parametrize("kept", [reporter.MOST_UNTOLD, 4])
+def test_what_could_not_be_told_is_told_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kept: int
+) -> None:
+    monkeypatch.setattr(reporter, "MOST_UNTOLD", kept)
+    served = Served(tmp_path, checkpoint=SAVES)
+    trainee = Trainee(served.address, checkpoint=SAVES, timeouts=Timeouts(reconnect=0.0))
+    it = trainee.session.reporter
+    here, it._launch = it._launch, replace(it._launch, servers=("127.0.0.1:1",))
+    assert it._channel is not None
+    it._channel.end()
+    trainee.steps(range(3))
+    it.send_state(3, b"state")
+    eventually(lambda: "cannot reach ps-0" in caplog.text and not it._rows)
+    trainee.steps(range(3, 5))
+    eventually(lambda: not it._rows)
+    assert checkpoint_folder.complete(tmp_path / "checkpoints") == []
+    it._launch = here
+    eventually(lambda: len(checkpoint_folder.complete(tmp_path / "checkpoints")) == 1)
+    trainee.weights()
+    served.thread.join(30)
+    assert not served.thread.is_alive()
+    assert served.error is None
+    with (tmp_path / "steps.csv").open() as file:
+        steps = [int(row["step"]) for row in csv.DictReader(file)]
+    assert steps == [1, 2, 3, 4, 5][-len(steps) :]
+    assert (len(steps) == 5) == (kept > 4), "of too many the newest"
+
+
+@pytest.mark.parametrize("went_on", [0, 2])
+def test_a_script_that_counts_its_steps_anew_is_told(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, went_on: int
+) -> None:
+    """One that stops after so many makes them all once more: nobody would see why the training is longer."""
+    trainee = Trainee(Served(tmp_path).address)
+    it = trainee.session.reporter
+    it._total = 4
+    if went_on:
+        it.went_on(went_on)
+        trainee.session.number = went_on
+    told = []
+    for steps in (range(went_on, 4), range(4, 6)):
+        trainee.steps(steps)
+        told.append(caplog.text.count("counts its steps itself"))
+    trainee.weights()
+    assert told == [0, bool(went_on)]

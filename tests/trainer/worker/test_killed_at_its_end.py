@@ -1,0 +1,67 @@
+"""A worker that is killed after it told that its script had come to its end has lost nothing, and ends no run."""
+
+import pytest
+
+from tests.support.runs import Run
+
+TRAINS = """
+import torch, paceline
+model = torch.nn.Linear(3, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for step in range(5):
+    optimizer.zero_grad()
+    model(torch.ones(2, 3)).mean().backward()
+    optimizer.step()
+"""
+# What is registered first is called last: Paceline has told the end before.
+ENDS = """
+import atexit, os, signal
+def end():
+    if os.environ["PACELINE_ORDINAL"] == "1":
+        os.kill(os.getpid(), signal.HOW)
+atexit.register(end)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["SIGKILL", "SIGTERM"])
+@pytest.mark.parametrize("saves", [False, True], ids=["plain", "saves"])
+@pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
+@pytest.mark.sweep_except(
+    "Synchronous-plain-SIGKILL",
+    "Synchronous-saves-SIGTERM",
+    "Asynchronous-plain-SIGTERM",
+    "Asynchronous-saves-SIGKILL",
+    "AllReduce-plain-SIGTERM",
+    "AllReduce-saves-SIGKILL",
+)
+def test_who_is_killed_after_its_end_has_lost_nothing(run: Run, strategy: str, saves: bool, how: str) -> None:
+    more = {"checkpoint": {"everySteps": 2}} if saves else {}
+    outcome = run(ENDS.replace("HOW", how) + TRAINS, strategy=strategy, workers=2, **more)
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["restarts"] == []
+    if how == "SIGKILL" or not saves:  # a worker of a training that saves heeds the other itself
+        said = f"worker-1 was ended by signal {how}"
+        assert said in outcome.output
+        assert "after its script had come to its end: nothing is lost" in outcome.output
+
+
+LATER = f"""
+import multiprocessing, os, signal
+def train():
+    exec({TRAINS!r})
+if __name__ == "__main__":
+    process = multiprocessing.get_context("fork").Process(target=train)
+    process.start()
+    process.join()
+    if os.environ["PACELINE_ORDINAL"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+def test_who_is_killed_in_what_comes_after_the_training_has_failed(run: Run) -> None:
+    outcome = run(LATER, workers=2)
+    assert outcome.code == 1, outcome.output
+    assert outcome.result["error"]["replica"] == "worker-1"
+    assert "nothing is lost" not in outcome.output

@@ -1,0 +1,1 @@
+"""The ways in which workers exchange gradients or weights. Each implements `Backend`."""

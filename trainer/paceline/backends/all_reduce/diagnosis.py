@@ -1,0 +1,92 @@
+"""Find the worker that broke a ring. Workers only know that a collective failed, so the coordinator polls them all."""
+
+from collections.abc import Collection
+from typing import Any
+
+from paceline.control.membership import Membership
+from paceline.control.worker_lines import WorkerLines
+from paceline.transport.channel import Channel
+from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline_core import limits
+from paceline_core.errors import PeerLost, ProtocolError
+from paceline_core.launch import Launch
+
+ANSWER_SECONDS = 5.0  # A worker that takes longer to answer is considered hung.
+LATE_SECONDS = 1.0  # The wait for a worker to report its timeout. The others see its connections close first.
+
+
+class RingDiagnosis:
+    """The coordinator's diagnostic connections to all workers.
+
+    When the first worker reports a broken ring, the others are asked whether they are waiting too. A worker that
+    neither reports nor waits is the culprit. `verdict` names it once it is known.
+    """
+
+    def __init__(self, launch: Launch, membership: Membership) -> None:
+        self.verdict: str | None = None
+        self._membership = membership
+        self._world_size = launch.world_size
+        self._patience = launch.step_limit
+        self._lines = WorkerLines()
+        self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
+        self._asked = self._is_late = False  # `_is_late` means that a worker has timed out.
+        self._news = self._lines.news
+
+    def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
+        """Serve a worker's connection until it ends, recording its answers."""
+        with self._lines.kept(hello.worker, channel):
+            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            while True:
+                header = channel.header(idle=True)
+                self._answered(hello.worker, channel.json(header))
+
+    def broken(self, worker: int, step: int, too_late: bool) -> None:
+        """Handle a worker's report that the ring broke in `step`. Raises PeerLost if a culprit is found."""
+        with self._news:
+            self._answers[worker] = step
+            self._is_late = self._is_late or too_late
+            self._news.notify_all()
+            already_asked, self._asked = self._asked, True
+        if not already_asked:
+            self._lines.tell({})
+        with self._news:
+            self._news.wait_for(lambda: self._lines.workers <= self._answers.keys(), ANSWER_SECONDS)
+            self._news.wait_for(lambda: self._is_late or not self._hangs(step), LATE_SECONDS)
+            self.verdict = self.verdict or self._who_broke_it(step, self._is_late)
+        if self.verdict is not None:
+            raise PeerLost(self.verdict)
+
+    def tell_broken(self, workers: Collection[int], generation: int) -> None:
+        """Tell `workers` that this ring generation is broken. A lost worker's connections may close late or never."""
+        self._lines.tell({"broken": generation}, workers)
+
+    def _answered(self, worker: int, answer: dict[str, Any]) -> None:
+        try:
+            step = int(answer["step"])
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a WAITING that cannot be read: {error}") from error
+        with self._news:
+            self._answers.setdefault(worker, step)
+            self._news.notify_all()
+
+    def _culprits(self, step: int) -> list[int]:
+        """Return the workers that the others were waiting for in this step."""
+        here = set(range(self._world_size)) - self._membership.without
+        return [w for w in sorted(here) if self._answers.get(w, 0) < step]
+
+    def _hangs(self, step: int) -> bool:
+        """Return True if there are culprits and all of them are still connected."""
+        culprits = set(self._culprits(step))
+        return bool(culprits) and culprits <= self._lines.workers
+
+    def _who_broke_it(self, step: int, too_late: bool) -> str | None:
+        """Return a message that names the culprits, or None if all were waiting, which points to the network."""
+        culprits = self._culprits(step)
+        if not culprits:
+            return None
+        names = ", ".join(f"worker-{w}" for w in culprits)
+        if self._membership.left.issuperset(culprits):
+            return f"{names} left before step {step}: in a ring every worker must make the same number of steps"
+        if too_late:
+            return f"waited {limits.words(self._patience)} for {names}, which did not finish step {step}"
+        return f"{names} broke off in step {step}"

@@ -1,0 +1,243 @@
+"""One worker's part in the checkpoints of a ring: it goes on from one, asks when to save, and writes its share.
+
+What is saved is copied at the end of a step, since a script may change weights before it asks for the next batch, to
+evaluate others. Whether more optimizers will step with this batch is not known there: each step copies anew until the
+state of the script is taken (paceline/recovery/resume.py), and the last copies are written.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+import torch
+
+from paceline._torch.tensor_watcher import TensorChanges
+from paceline.backends.all_reduce import group_checkpoint
+from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
+from paceline.checkpoint import part_writer, state_values
+from paceline.checkpoint.late_changes import LateChanges
+from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import folder_probe, lookup
+from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.model.description import trained_parameters
+from paceline.model.signature import Signature
+from paceline.recovery.resume import MOST_CHANGED_BYTES, OwnState
+from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.reporter import Reporter
+from paceline_core.errors import UsageError
+from paceline_core.launch import Launch
+
+MOST_COPIES = 16  # for one checkpoint, where a script makes so many steps with a batch
+
+
+class RingCheckpointing:
+    """One worker's; `pairs` grows with each call of paceline.distribute().
+
+    Raises CheckpointDamaged, and UsageError for a checkpoint from which a ring cannot go on.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        store: RendezvousStore,
+        own_state: OwnState,
+        reporter: Reporter,
+        pairs: Sequence[RingOptimizer],
+        clock: PhaseClock,
+        joins: bool,
+    ) -> None:
+        self._launch, self._store, self._own_state, self._pairs, self._clock = launch, store, own_state, pairs, clock
+        self._signatures: list[Signature] = []
+        self._others: list[Collection[torch.Tensor]] = []  # of each pair, what those before it train
+        self._filled: dict[int, Filled] = {}  # each pair that went on from the checkpoint, by its number
+        root = lookup.root(launch)
+        if root is not None and not joins and store.check([folder_probe.KEY]):
+            folder_probe.check_shared(launch, store.get(folder_probe.KEY).decode())
+        self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
+        self._restored = None if joins else self._verified()
+        state = reporter.fetch_state()[0] if self._restored or joins else b""
+        self._send_state = reporter.send_state
+        own_state.untrained = lambda: [it for number in range(len(pairs)) for it in self._untrained(number)]
+        own_state.holds_untrained = False
+        self._numbers = numbers = own_state.begin(pairs, self._taken, state)
+        if self._restored is not None:
+            self._demand_common(self._restored, numbers)
+        self.ask_after = self.step + 1  # the next step after which to ask whether to save
+        self._last = False  # whether no step is to be made after the checkpoint
+        self.another_has_come: Callable[[], None] = lambda: None  # to join the ring
+        self._copies: list[Part | str] = []  # of each pair, while a checkpoint is due
+        self._late: list[LateChanges] = []  # of each pair, where this worker saves what is not trained
+        self._states: list[Watched] = []  # of each pair's optimizer
+        self._stepped = set[int]()  # pairs that have updated since
+
+    @property
+    def step(self) -> int:
+        """Steps that were made, of all pairs, where this process goes on."""
+        return self._restored.manifest.step if self._restored else sum(self._numbers)
+
+    def add(
+        self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, signature: Signature,
+        others: Collection[torch.Tensor],
+    ) -> int:  # fmt: skip
+        """Another pair: fill it, if there is something to go on from, and give the number of its last step.
+
+        `others` are the parameters that pairs before it train. Raises UsageError, ModelMismatch, CheckpointDamaged.
+        """
+        number = len(self._signatures)
+        self._own_state.demand_known(number)
+        self._signatures.append(signature)
+        self._others.append(others)
+        if self._writer is not None:
+            _demand_plain(optimizer)
+        if self._restored is None or self._restored.lacks(number):
+            return sum(self._numbers[number : number + 1])
+        group_checkpoint.restore(self._restored, number, model, optimizer, signature, others)
+        self._filled[number] = Filled(model, optimizer)
+        return self._restored.version(number)
+
+    def restore_again(self) -> None:
+        """The script is where it was: what it has done on its way there, as between epochs, it had done before."""
+        filled, self._filled = self._filled, {}
+        if self._restored is not None and any(it.has_changed() for it in filled.values()):
+            for number, it in filled.items():
+                signature, others = self._signatures[number], self._others[number]
+                group_checkpoint.restore(self._restored, number, it.model, it.optimizer, signature, others)
+                self._pairs[number].were_set_alike()
+
+    def added(self) -> None:
+        """The newest pair is ready for its first step: all have its weights from worker 0."""
+        if (it := self._filled.get(len(self._signatures) - 1)) is not None:
+            it.note()
+        self._own_state.settle()
+
+    def step_begins(self, pair: RingOptimizer) -> None:
+        """An optimizer is about to update."""
+        number = self._pairs.index(pair)
+        if not self._copies or (number in self._stepped and not self._steps_again(number)):
+            self._own_state.step_begins(number)
+
+    def _steps_again(self, number: int) -> bool:
+        """Whether it is with the batch of the step before: then the checkpoint waits for this one."""
+        return 0 < self._own_state.steps_with_batch(number) < MOST_COPIES
+
+    def step_ended(self, pair: RingOptimizer) -> None:
+        """An optimizer has updated: copy, if a checkpoint is due."""
+        number = self._pairs.index(pair)
+        step = sum(each.number for each in self._pairs)
+        if self._writer is not None and (self._copies or step >= self.ask_after):
+            self._clock.enter("checkpoint")
+            if self._copies or self._is_due(step):
+                self._copy()
+                self._stepped.add(number)
+            self._clock.enter("other")
+        self._own_state.step_ended(number, step if self._copies else 0, self._last)
+
+    def step_repeated(self, pair: RingOptimizer) -> None:
+        """A step was left out that had been made before: no checkpoint is made after it."""
+        self._own_state.step_ended(self._pairs.index(pair), 0)
+
+    def leave(self) -> None:
+        """The script has ended: write what is on its way."""
+        if self._writer is not None:
+            self._own_state.leave()
+            self._writer.close()
+
+    def _verified(self) -> Restored | None:
+        where = self._store.resumed_from() if self._launch.resume is not None else None
+        if where is None:
+            return None
+        found = Restored(lookup.place_of(where))
+        found.verify(reads=False)
+        found.warns = self._launch.ordinal == 0
+        return found
+
+    def _demand_common(self, restored: Restored, numbers: Sequence[int]) -> None:
+        """In a ring all make the same steps; where workers do not wait for each other, each makes its own."""
+        versions = restored.manifest.versions
+        if tuple(numbers) != versions:
+            raise UsageError(
+                f"the checkpoint {restored.place} has {sum(versions)} updates, of which worker-{self._launch.ordinal} "
+                f"took part in {sum(numbers)}: {self._launch.spec.topology} goes on where every worker took part in all"
+            )
+
+    def _is_due(self, step: int) -> bool:
+        asked = self._store.after(step)
+        self.ask_after, self._last = asked.ask_after, asked.last
+        if asked.meet:
+            self.another_has_come()
+        return asked.save
+
+    def _copy(self) -> None:
+        self._copies.clear()
+        for number in range(len(self._pairs)):
+            copied = partial(group_checkpoint.share, self._launch, self._pairs, self._signatures, number)
+            self._copies.append(part_writer.attempt(copied))
+        self._states = [Watched(partial(_state_tensors, pair.optimizer)) for pair in self._pairs]
+        if self._launch.ordinal == 0 and not any(isinstance(it, str) for it in self._copies):
+            self._late = [LateChanges(partial(self._untrained, number)) for number in range(len(self._pairs))]
+
+    def _untrained(self, number: int) -> list[torch.Tensor]:
+        return [*group_checkpoint.untrained(self._pairs[number].model, self._signatures[number]).values()]
+
+    def _taken(self, checkpoint: int, state: bytes | str) -> None:
+        """The script's state was taken, for a checkpoint of this step or for none: between two steps."""
+        if self._writer is not None and checkpoint:
+            for number, copied in enumerate(self._copies):
+                self._writer.write(checkpoint, self._with_late_changes(number, self._with_late_state(number, copied)))
+            self._copies, self._late, self._states, self._stepped = [], [], [], set()
+        self._send_state(checkpoint, state)
+
+    def _with_late_state(self, number: int, copied: Part | str) -> Part | str:
+        """The script may have loaded another state after the step, or cleared it."""
+        if isinstance(copied, str) or not self._states[number].has_changed():
+            return copied
+        pair, signature = self._pairs[number], self._signatures[number]
+        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, pair, signature))
+
+    def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
+        if isinstance(copied, str) or not self._late:
+            return copied
+        late, is_computed = self._late[number], self._own_state.last_gradient() is not None
+        renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number])
+        return part_writer.attempt(lambda: renewed(late.found(is_computed, MOST_CHANGED_BYTES)))
+
+
+class Watched:
+    """Tensors, and whether the script has written to them, or put others in their place."""
+
+    def __init__(self, tensors: Callable[[], list[torch.Tensor]]) -> None:
+        self._tensors, self._count, self._changes = tensors, len(tensors()), TensorChanges(tensors)
+
+    def note(self) -> None:
+        """As they are now nothing has changed."""
+        self._count = len(self._tensors())
+        self._changes.remember()
+
+    def has_changed(self) -> bool:
+        """Whether it has, since this was made."""
+        return len(self._tensors()) != self._count or bool(self._changes.found().all)
+
+
+class Filled(Watched):
+    """A model and its optimizer, as they were filled from a checkpoint."""
+
+    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        self.model, self.optimizer = model, optimizer
+        super().__init__(self._all)
+
+    def _all(self) -> list[torch.Tensor]:
+        own = [*self.model.parameters(), *self.model.buffers(), *trained_parameters(self.optimizer)]
+        return own + _state_tensors(self.optimizer)
+
+
+def _state_tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    values = [value for state in optimizer.state.values() for value in state.values()]
+    return [value for value in values if isinstance(value, torch.Tensor)]
+
+
+def _demand_plain(optimizer: torch.optim.Optimizer) -> None:
+    groups = [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
+    try:
+        state_values.encode(groups)
+    except TypeError as error:
+        raise UsageError(f"spec.checkpoint: the optimizer's param_groups{error}") from None

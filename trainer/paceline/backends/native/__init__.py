@@ -1,0 +1,1 @@
+"""Observe scripts that use torch.distributed themselves."""

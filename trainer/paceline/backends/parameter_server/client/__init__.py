@@ -1,0 +1,1 @@
+"""The worker's side: push gradients and pull parameters."""

@@ -1,0 +1,1 @@
+"""Replicate each shard on the next server, and save it if its server is lost."""

@@ -1,0 +1,104 @@
+"""The checkpoint that servers write when one is lost: their own shards, its replica and the workers' snapshots."""
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from paceline.backends.parameter_server.replication.agreement import demand_whole_rounds
+from paceline.checkpoint import part_writer, state_values, worker_states
+from paceline.checkpoint.commit import specification
+from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.part_writer import Part
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.recovery.snapshot_store import Places
+from paceline_core.errors import PeerLost
+from paceline_core.launch import Launch
+
+
+@dataclass(frozen=True)
+class WorkersKept:
+    """The worker state that the lowest surviving server has."""
+
+    places: Places
+    left: Mapping[int, bytes]  # The final states of finished workers.
+    firsts: Mapping[str, str]  # The first value that worker 0 sent under each name.
+    unrepeatable: bool  # Steps cannot be replayed.
+    restored: Restored | None  # The checkpoint that the training resumed from.
+
+
+def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[int, bytes]:
+    """Return each worker's state for a checkpoint of these versions. Raises PeerLost if a worker could not resume."""
+    if kept.unrepeatable:
+        raise PeerLost(
+            "workers cannot repeat the steps since their places were kept: the script gathers values of all "
+            "(paceline.mean and the like), or keeps averages of weights"
+        )
+    by_worker = {}
+    snapshot_steps = []
+    for worker in range(world_size):
+        if worker in kept.left:
+            by_worker[worker] = kept.left[worker]
+            continue
+        state = _place(kept, worker, sum(versions))
+        decoded = state_values.decode(state)
+        if decoded.get(worker_states.MOST_STEPS) != 1:
+            raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not asked for a second batch")
+        snapshot_steps.append(decoded["numbers"])
+        by_worker[worker] = worker_states.with_reached(state, versions)
+    demand_whole_rounds(versions, snapshot_steps)
+    return by_worker
+
+
+def _place(kept: WorkersKept, worker: int, updates: int) -> bytes:
+    """Return a worker's snapshot or, if it has sent none, the state that it resumed from."""
+    snapshot = kept.places.newest(worker, updates)
+    if snapshot is None and kept.restored is not None:
+        saved = kept.restored.worker_state(worker)
+        snapshot = saved if saved and worker_states.repeats(saved) else None
+    if not snapshot:
+        raise PeerLost(f"of worker-{worker} no place is kept from which it could go on")
+    return snapshot
+
+
+def write_parts(where: CheckpointPlace, parts: Sequence[tuple[int, Part]]) -> list[StoredFile]:
+    """Write (ordinal, part) pairs. Raises ValueError for non-finite weights, or a storage error."""
+    return [file for ordinal, part in parts for file in part_writer.write_part(part, where, ordinal)]
+
+
+def commit(
+    launch: Launch,
+    root: CheckpointPlace,
+    versions: Sequence[int],
+    kept: WorkersKept,
+    workers: Mapping[int, bytes],
+    files: Sequence[StoredFile],
+) -> Manifest:
+    """Write the workers' states, and then the manifest."""
+    step = sum(versions)
+    where = lookup.of_step(root, step)
+    state_files = [_write_state(where, worker, data) for worker, data in sorted(workers.items())]
+    manifest = Manifest(
+        step,
+        tuple(versions),
+        launch.training,
+        specification(launch),
+        time.time(),
+        launch.spec.server.replicas,
+        launch.world_size,
+        kept.firsts,
+        (*files, *state_files),
+    )
+    where.commit(manifest)
+    return manifest
+
+
+def _write_state(where: CheckpointPlace, worker: int, data: bytes) -> StoredFile:
+    return where.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
+
+
+def to_wire(files: Sequence[StoredFile]) -> dict[str, Any]:
+    """Encode the files that one server has written as JSON."""
+    return {"files": [asdict(file) for file in files]}

@@ -1,0 +1,112 @@
+"""The frames that a server sends to the holder of its replica: a REPLICA frame, then the data that it describes.
+
+The `what` in REPLICA's JSON is ALL (one optimizer group's whole shard), UPDATE (the update to its next version) or,
+from shard 0 only, PLACE (a worker's snapshot) or LEFT (a worker's final state). The holder replies READY once it has
+the data.
+
+The frames that REPLICA announces follow in this order: INITIAL (parameters, by bucket), STATE (the optimizer state),
+STATICS (untrained tensors), PUSH (the mean gradient, by bucket), KEPT or SNAPSHOT.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server.server.prepared_update import PreparedUpdate
+from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
+from paceline.transport.channel import Channel
+from paceline.transport.frames import FrameKind, Header
+from paceline_core.errors import ProtocolError
+
+ALL = "all"
+UPDATE = "update"
+PLACE = "place"
+LEFT = "left"
+
+
+def send_all(
+    channel: Channel, head: Header, pair: int, shard: Shard, untrained: UntrainedTensors, version: int
+) -> None:
+    """Send a whole shard, which is at `version`."""
+    value = {"what": ALL, "pair": pair, "version": version}
+    channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
+    for index, bucket in enumerate(shard.parameters):
+        channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (bucket.view,))
+    channel.send(replace(head, kind=FrameKind.STATE), (memoryview(shard.optimizer_state()),))
+    channel.send(replace(head, kind=FrameKind.STATICS), untrained_codec.encode(untrained.held()))
+
+
+def send_update(
+    channel: Channel, head: Header, pair: int, shard: Shard, update: PreparedUpdate, shared: Mapping[str, Any]
+) -> None:
+    """Send the update to a shard's next version, along with the state that all workers share."""
+    changes = update.changes
+    buckets = range(0 if update.skipped else len(shard.buckets))
+    value = {
+        "what": UPDATE,
+        "pair": pair,
+        "version": update.version,
+        "settings": update.settings,
+        "factor": update.factor,
+        "scale": update.scale,
+        "skipped": update.skipped,
+        "worker": changes.worker,
+        "changed": sorted(changes.changed),
+        "values": sorted(changes.values),
+        "state": changes.state is not None,
+        "without": [shard.without_gradient(index) for index in buckets],
+        "shared": shared,
+    }
+    channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
+    for index in sorted(changes.values):
+        channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (changes.values[index].view,))
+    if changes.state is not None:
+        channel.send(replace(head, kind=FrameKind.STATE), (memoryview(changes.state),))
+    channel.send(replace(head, kind=FrameKind.STATICS), untrained_codec.encode(changes.untrained))
+    for index in buckets:
+        channel.send(replace(head, kind=FrameKind.PUSH, bucket=index), (shard.mean(index, update.first),))
+
+
+def receive_bucket(channel: Channel, kind: FrameKind, index: int, into: memoryview) -> None:
+    """Receive one bucket. Raises ProtocolError for any other frame."""
+    header = _expect(channel, kind, len(into))
+    if header.bucket != index:
+        raise ProtocolError("bad_bucket", f"bucket {header.bucket} where {index} was expected")
+    channel.into(header, into)
+
+
+def receive_state(channel: Channel, shard: Shard) -> bytes:
+    """Receive an optimizer state. Raises ProtocolError."""
+    return _bytes(channel, FrameKind.STATE, optimizer_state.limit(shard.buckets))
+
+
+def receive_untrained(channel: Channel, shard: Shard) -> dict[int, bytes]:
+    """Receive the untrained tensors. Raises ProtocolError."""
+    infos = shard.signature.untrained
+    return untrained_codec.decode(_bytes(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
+
+
+def receive_payload(channel: Channel, kind: FrameKind, most: int) -> bytes:
+    """Receive a worker's state. Raises ProtocolError."""
+    return _bytes(channel, kind, most)
+
+
+def whole_numbers(values: Any, most: int) -> Sequence[int]:
+    """Return `values` as integers. Raises ValueError unless all are in range(most)."""
+    numbers = [int(value) for value in values]
+    if any(not 0 <= value < most for value in numbers):
+        raise ValueError(f"a number that is not less than {most}")
+    return numbers
+
+
+def _bytes(channel: Channel, kind: FrameKind, most: int) -> bytes:
+    return bytes(channel.bytes(_expect(channel, kind, most)))
+
+
+def _expect(channel: Channel, kind: FrameKind, most: int) -> Header:
+    header = channel.expect(kind)
+    if header.nbytes > most:
+        raise ProtocolError("too_large", f"{kind.name} of {header.nbytes} bytes, at most {most} expected")
+    return header

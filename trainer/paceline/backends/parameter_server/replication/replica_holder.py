@@ -1,0 +1,216 @@
+"""Hold the replica of the previous server's shard and, for shard 0, the rest of the state that a checkpoint needs.
+
+The replica lags by one update. It applies an update only when the next one arrives, because only then is it certain
+that every shard has applied it.
+"""
+
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from paceline.backends.parameter_server.replication import replica_frames
+from paceline.backends.parameter_server.server.prepared_update import Changes, PreparedUpdate
+from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
+from paceline.control.reports import STATE_BYTES
+from paceline.model import optimizers
+from paceline.model.tensor_bytes import Bytes
+from paceline.recovery.snapshot_store import Places
+from paceline.transport.channel import Channel
+from paceline.transport.frames import PLACE_LIMIT, UNREADABLE, FrameKind, Header
+from paceline_core.errors import ProtocolError
+
+# Builds the shard for an optimizer group and a server ordinal. Returns None while the group is unknown.
+NewShard = Callable[[int, int], Shard | None]
+
+
+@dataclass
+class Shared:
+    """The state from shard 0 that concerns all workers."""
+
+    firsts: Mapping[str, str]  # The first value that worker 0 sent under each name.
+    unrepeatable: bool = True  # Steps cannot be replayed, for example because workers made collective calls.
+
+
+@dataclass(frozen=True)
+class Held:
+    """A received update that the replica has not applied yet."""
+
+    update: PreparedUpdate
+    mean: list[Bytes]  # The mean gradient, by bucket.
+    without: list[list[int]]  # By bucket: the positions of slices without a gradient. Empty for a skipped update.
+
+
+class ShardCopy:
+    """The replica of one optimizer group's shard at `version`, with the pending update to the next version."""
+
+    def __init__(self, shard: Shard) -> None:
+        self.shard = shard
+        self.version = 0
+        self.untrained = UntrainedTensors(shard.signature.untrained)
+        self._prepared: list[Held] = []  # Oldest first. Briefly holds two.
+        self._spare: list[list[Bytes]] = []  # Reusable gradient buffers.
+
+    @property
+    def next_version(self) -> int:
+        """Return the version after the pending updates, or the current one if there are none."""
+        return self._prepared[-1].update.version if self._prepared else self.version
+
+    def memory(self) -> list[Bytes]:
+        """Return buffers to receive a gradient into."""
+        return self._spare.pop() if self._spare else [self.shard.memory(b.index) for b in self.shard.buckets]
+
+    def spare(self, mean: list[Bytes]) -> None:
+        """Release gradient buffers for reuse."""
+        self._spare.append(mean)
+
+    def hold(self, pending: Held) -> None:
+        """Queue the update to the next version."""
+        self._prepared.append(pending)
+
+    def settle(self, version: int) -> None:
+        """Apply the pending updates up to `version`."""
+        while self._prepared and self._prepared[0].update.version <= version:
+            pending = self._prepared.pop(0)
+            for index, without in enumerate(pending.without):
+                self.shard.take_mean(index, pending.mean[index], without)
+            pending.update.carry_out(self.shard, self.untrained)
+            self.version = pending.update.version
+            self.spare(pending.mean)
+
+
+class CopyHolder:
+    """The holder of the previous server's replica. It serves that server's connections."""
+
+    def __init__(self, ordinal: int, shards: int, workers: int, new_shard: NewShard) -> None:
+        self._workers = workers  # The world size.
+        self.of = (ordinal - 1) % shards  # The server whose replica this is.
+        self.copies: dict[int, ShardCopy] = {}
+        self.places = Places()
+        self.left = dict[int, bytes]()
+        self.shared = Shared({})
+        self._new_shard = new_shard
+        self._closed = False
+        self.lock = threading.Lock()  # Held while a replica changes.
+
+    def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
+        """Serve one connection until it ends."""
+        if hello.worker != self.of:
+            raise ProtocolError("bad_server", f"ps-{hello.worker} keeps its copy elsewhere")
+        channel.send_json(Header(FrameKind.READY, channel.training), {})
+        while True:
+            header = channel.header(idle=True)
+            if header.kind is not FrameKind.REPLICA:
+                raise ProtocolError("unexpected", f"{header.kind.name} where REPLICA was expected")
+            value = channel.json(header)
+            try:
+                self._take(channel, value)
+            except UNREADABLE as error:
+                raise ProtocolError("bad_payload", f"a REPLICA that cannot be read: {error}") from error
+
+    def close(self) -> None:
+        """Refuse further updates, so that the current state is the one that gets saved."""
+        with self.lock:
+            self._closed = True
+
+    def _take(self, channel: Channel, value: dict[str, Any]) -> None:
+        """Receive one message and acknowledge it. Work that can wait is done after the acknowledgement."""
+        match value["what"]:
+            case replica_frames.ALL:
+                self._take_all(channel, int(value["pair"]), int(value["version"]))
+            case replica_frames.UPDATE:
+                self._take_update(channel, value)
+            case replica_frames.PLACE | replica_frames.LEFT:
+                self._take_state(channel, value)
+            case other:
+                raise ProtocolError("bad_payload", f"a REPLICA of {other!r}")
+
+    def _ready(self, channel: Channel) -> None:
+        channel.send_json(Header(FrameKind.READY, channel.training), {})
+
+    def _demand_open(self) -> None:
+        if self._closed:
+            raise EOFError(f"ps-{self.of} was taken for lost: what it held is being saved")
+
+    def _take_all(self, channel: Channel, pair: int, version: int) -> None:
+        shard = self._new_shard(pair, self.of)
+        if shard is None:
+            raise ProtocolError("unexpected", f"a shard of model {pair + 1}, of which nothing is known")
+        copy = ShardCopy(shard)
+        for index, bucket in enumerate(shard.parameters):
+            replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
+        shard.load_optimizer_state(replica_frames.receive_state(channel, shard))
+        copy.untrained.take(0, replica_frames.receive_untrained(channel, shard))
+        copy.version = version
+        with self.lock:
+            self._demand_open()
+            self.copies[pair] = copy
+        self._ready(channel)
+
+    def _take_update(self, channel: Channel, value: dict[str, Any]) -> None:
+        copy = self.copies[int(value["pair"])]
+        version = int(value["version"])
+        again = int(value["version"]) == copy.next_version
+        if version != copy.next_version + (0 if again else 1):
+            raise ProtocolError("bad_version", f"version {version} after {copy.next_version}")
+        mean = copy.memory()
+        pending = _received(channel, copy.shard, value, mean)
+        sent_firsts = value["shared"]["firsts"]
+        firsts = None if sent_firsts is None else {str(name): str(text) for name, text in sent_firsts.items()}
+        with self.lock:
+            self._demand_open()
+            kept = self.shared.firsts if firsts is None else firsts
+            self.shared = Shared(kept, bool(value["shared"]["unrepeatable"]))
+            if again:
+                copy.spare(mean)
+            else:
+                copy.hold(pending)
+            self._ready(channel)
+            copy.settle(version - 1)
+
+    def _take_state(self, channel: Channel, value: dict[str, Any]) -> None:
+        worker = int(value["worker"])
+        if self.of != 0:
+            raise ProtocolError("unexpected", f"ps-{self.of} keeps no states of workers: ps-0 alone does")
+        if not 0 <= worker < self._workers:
+            raise ProtocolError("bad_worker", f"a state of worker-{worker}, of {self._workers} workers")
+        if value["what"] == replica_frames.LEFT:
+            self.left[worker] = replica_frames.receive_payload(channel, FrameKind.SNAPSHOT, STATE_BYTES)
+        else:
+            header = Header(
+                FrameKind.KEPT,
+                channel.training,
+                worker,
+                int(value["incarnation"]),
+                int(value["step"]),
+                bucket=int(value["optimizers"]),
+            )
+            self.places.hear(header, replica_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
+        self._ready(channel)
+
+
+def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: list[Bytes]) -> Held:
+    """Receive an update, reading its gradient into `mean`."""
+    signature = shard.signature
+    skipped = bool(value["skipped"])
+    settings = [dict(group) for group in value["settings"]]
+    if not optimizers.same_options(settings, signature.settings):
+        raise ProtocolError("bad_payload", "an update with other settings than the optimizer has")
+    changed = frozenset(replica_frames.whole_numbers(value["changed"], len(signature.parameters)))
+    values = {index: shard.memory(index) for index in replica_frames.whole_numbers(value["values"], len(shard.buckets))}
+    buckets = shard.buckets if not skipped else ()
+    without = [
+        list(replica_frames.whole_numbers(positions, len(bucket.slices)))
+        for positions, bucket in zip(value["without"], buckets, strict=True)
+    ]
+    for index, into in values.items():
+        replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, into.view)
+    state = replica_frames.receive_state(channel, shard) if value["state"] else None
+    untrained = replica_frames.receive_untrained(channel, shard)
+    for bucket in buckets:
+        replica_frames.receive_bucket(channel, FrameKind.PUSH, bucket.index, mean[bucket.index].view)
+    changes = Changes(int(value["worker"]), changed, values, state, untrained)
+    factor = float(value["factor"])
+    scale = float(value["scale"])
+    return Held(PreparedUpdate(int(value["version"]), settings, factor, scale, skipped, changes), mean, without)

@@ -1,0 +1,204 @@
+"""Send each update of this server's shard to its replica on the next server, before it is applied here."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from paceline.backends.parameter_server.replication import replica_frames
+from paceline.backends.parameter_server.server.executor import Executor
+from paceline.backends.parameter_server.server.gradient_norm import REPLICATED, Key
+from paceline.backends.parameter_server.server.prepared_update import Interrupted, PreparedUpdate
+from paceline.transport import endpoint
+from paceline.transport.channel import Channel
+from paceline.transport.frames import FrameKind, Header
+from paceline_core.errors import PeerLost, ProtocolError
+from paceline_core.launch import Launch
+
+RETRY_SECONDS = 0.1
+log = logging.getLogger("paceline")
+CLOSE_SECONDS = 1.0  # The wait for an interrupted exchange to end.
+Exchange = Callable[[Channel, Header], None]
+
+
+class CopyConnection:
+    """One connection to the next server, reopened when it breaks. `interrupt` ends every wait."""
+
+    def __init__(self, launch: Launch) -> None:
+        self._launch = launch
+        self._training = bytes.fromhex(launch.training_id)
+        self._next = (launch.ordinal + 1) % launch.spec.server.replicas
+        self._head = Header(FrameKind.REPLICA, self._training, worker=launch.ordinal)
+        self._channel: Channel | None = None
+        self._interrupted = threading.Event()
+        self._using = threading.Lock()  # Held during an exchange.
+
+    def exchange(self, send: Exchange) -> int:
+        """Call `send`, wait for the acknowledgement, and return the number of bytes sent.
+
+        Raises Interrupted, PeerLost, ProtocolError.
+        """
+        with self._using:
+            return self._persist(send, time.monotonic() + self._launch.step_limit)
+
+    def _persist(self, send: Exchange, limit: float) -> int:
+        while not self._interrupted.is_set():
+            try:
+                return self._once(send)
+            except (PeerLost, ProtocolError) as error:
+                self._drop()
+                cut = isinstance(error, PeerLost) or error.reason == "truncated"
+                if self._interrupted.is_set():
+                    break
+                if not cut or error.from_peer or time.monotonic() > limit:
+                    raise
+            self._interrupted.wait(RETRY_SECONDS)
+        raise Interrupted
+
+    def interrupt(self) -> None:
+        """Stop sending, because a server was lost."""
+        self._interrupted.set()
+        channel = self._channel
+        if channel is not None:
+            channel.end()
+        if self._using.acquire(timeout=CLOSE_SECONDS):
+            self._drop()
+            self._using.release()
+
+    def _once(self, send: Exchange) -> int:
+        if self._channel is None:
+            self._channel = self._open()
+            if self._interrupted.is_set():
+                raise Interrupted
+        before = self._channel.sent
+        send(self._channel, self._head)
+        self._channel.control(FrameKind.READY)
+        return self._channel.sent - before
+
+    def _open(self) -> Channel:
+        launch = self._launch
+        channel = endpoint.connect(
+            launch.servers[self._next], self._training, f"ps-{self._next}", launch.tls, 0.0, launch.step_limit
+        )
+        channel.introduce(
+            Header(FrameKind.HELLO, self._training, worker=launch.ordinal), {"role": "server", "channel": "replica"}
+        )
+        return channel
+
+    def _drop(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = None
+
+
+class CopySender:
+    """The sender of all optimizer groups' updates. `agree` blocks until every server has replicated an update.
+
+    `shared` returns the worker state to send with each update, and `sent` is called with the payload size in bytes.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        agree: Callable[[Key], object],
+        shared: Callable[[], Mapping[str, Any]],
+        sent: Callable[[int], None],
+    ) -> None:
+        self._launch = launch
+        self._agree = agree
+        self._shared = shared
+        self._sent = sent
+        self._connections: dict[int, CopyConnection] = {}
+        self._known_firsts: Mapping[str, str] | None = None  # The first values that the replica already has.
+        self._interrupted = False
+        self._lock = threading.Lock()
+
+    def replicate(self, pair: int, executor: Executor, update: PreparedUpdate) -> None:
+        """Replicate an update, and wait until every shard has done so. Raises Interrupted, PeerLost, ProtocolError."""
+        connection = self._of(pair)
+        if not executor.is_copied:
+            connection.exchange(
+                lambda channel, head: replica_frames.send_all(
+                    channel, head, pair, executor.shard, executor.untrained, executor.version
+                )
+            )
+            executor.is_copied = True
+        shared = dict(self._shared())
+        if (firsts := shared["firsts"]) == self._known_firsts:
+            shared["firsts"] = None  # Unchanged.
+        self._sent(
+            connection.exchange(
+                lambda channel, head: replica_frames.send_update(channel, head, pair, executor.shard, update, shared)
+            )
+        )
+        self._known_firsts = firsts
+        self._agree((pair, update.version, REPLICATED))
+
+    def interrupt(self) -> None:
+        """Stop sending because a server was lost, and raise Interrupted in waiting threads."""
+        with self._lock:
+            self._interrupted = True
+            connections = list(self._connections.values())
+        for connection in connections:
+            connection.interrupt()
+
+    def _of(self, pair: int) -> CopyConnection:
+        with self._lock:
+            if self._interrupted:
+                raise Interrupted
+            if pair not in self._connections:
+                self._connections[pair] = CopyConnection(self._launch)
+            return self._connections[pair]
+
+
+class PlaceSender:
+    """Shard 0's background sender of worker snapshots to the next server. Only each worker's newest is sent."""
+
+    def __init__(self, launch: Launch) -> None:
+        self._connection = CopyConnection(launch)
+        self._waiting: dict[tuple[str, int], tuple[Mapping[str, Any], bytes]] = {}
+        self._news = threading.Condition()
+        self._ended = False
+        threading.Thread(target=self._run, name="places", daemon=True).start()
+
+    def place(self, header: Header, data: bytes) -> None:
+        """Queue a worker's snapshot. Empty `data` means that no replacement can resume from its snapshots."""
+        value = {"incarnation": header.incarnation, "step": header.step, "optimizers": header.bucket}
+        self._put(replica_frames.PLACE, header.worker, value, data)
+
+    def left(self, worker: int, data: bytes) -> None:
+        """Queue the final state of a worker that has finished."""
+        self._put(replica_frames.LEFT, worker, {}, data)
+
+    def interrupt(self) -> None:
+        """Stop sending."""
+        with self._news:
+            self._ended = True
+            self._news.notify_all()
+        self._connection.interrupt()
+
+    def _put(self, what: str, worker: int, value: Mapping[str, Any], data: bytes) -> None:
+        with self._news:
+            self._waiting[what, worker] = {"what": what, "worker": worker, **value}, data
+            self._news.notify_all()
+
+    def _run(self) -> None:
+        try:
+            while True:
+                with self._news:
+                    self._news.wait_for(lambda: self._waiting or self._ended)
+                    if self._ended:
+                        return
+                    (what, _), (value, data) = self._waiting.popitem()
+                kind = FrameKind.KEPT if what == replica_frames.PLACE else FrameKind.SNAPSHOT
+                self._connection.exchange(lambda channel, head, k=kind, v=value, d=data: _send(channel, head, k, v, d))  # type: ignore[misc]
+        except (Interrupted, PeerLost, ProtocolError):
+            pass  # The executors' connections report a lost server.
+        except Exception as error:
+            log.warning("the next server is not told any more where workers are: %r", error)
+
+
+def _send(channel: Channel, head: Header, kind: FrameKind, value: Mapping[str, Any], data: bytes) -> None:
+    channel.send_json(head, value)
+    channel.send(Header(kind, head.training, worker=head.worker), (memoryview(data),))

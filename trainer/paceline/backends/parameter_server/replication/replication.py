@@ -1,0 +1,242 @@
+"""One server's part in replicating shards, and in saving a lost server's shard."""
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from paceline.backends.parameter_server.replication import emergency_checkpoint
+from paceline.backends.parameter_server.replication import survivors as meeting
+from paceline.backends.parameter_server.replication.agreement import Reached, Shards, agreed, from_wire, newest, to_wire
+from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkersKept
+from paceline.backends.parameter_server.replication.replica_holder import CopyHolder
+from paceline.backends.parameter_server.replication.replica_sender import CopySender, PlaceSender
+from paceline.backends.parameter_server.replication.survivors import RescueMeeting
+from paceline.backends.parameter_server.server.checkpointing import Checkpointing, copied
+from paceline.backends.parameter_server.server.executor import Executor
+from paceline.backends.parameter_server.server.gradient_norm import Key, Norms
+from paceline.backends.parameter_server.server.prepared_update import Interrupted
+from paceline.backends.parameter_server.server.shard import Shard
+from paceline.checkpoint.commit import stored
+from paceline.checkpoint.manifest import StoredFile
+from paceline.checkpoint.part_writer import Part
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.control.acceptor import Handler
+from paceline.transport.frames import UNREADABLE
+from paceline_core.errors import PeerLost
+from paceline_core.events import Save
+from paceline_core.launch import Launch
+
+MEET_SECONDS = 20.0  # The wait for the other survivors to arrive. Writing may take as long as the step timeout.
+NOTHING_LOST = {"step": None, "why": ""}  # The newest checkpoint already has every update.
+log = logging.getLogger("paceline")
+
+
+class Replication:
+    """The replication state of one server.
+
+    `executors` is keyed by optimizer group. Servers wait for each other through `norms` and `agree`. `kept` returns
+    shard 0's worker state, and `sent` is called with the size in bytes of each replicated update.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        executors: Mapping[int, Executor],
+        restored: Restored | None,
+        norms: Norms,
+        agree: Callable[[Key], object],
+        kept: Callable[[], WorkersKept],
+        sent: Callable[[int], None],
+    ) -> None:
+        self._launch = launch
+        self._executors = executors
+        self._restored = restored
+        self._norms = norms
+        self._patience = min(MEET_SECONDS, launch.end_limit or MEET_SECONDS)
+        self._kept = kept if launch.ordinal == 0 else self._kept_of_copy
+        self._holder = CopyHolder(launch.ordinal, launch.spec.server.replicas, launch.world_size, self._new_shard)
+        self._sender = CopySender(launch, agree, self._shared, sent)
+        self.places = PlaceSender(launch) if launch.ordinal == 0 else None
+        self._meeting = RescueMeeting(self._patience, launch.step_limit)
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return the handlers for other servers' connections."""
+        return {"replica": self._holder.serve, "rescue": self._meeting.serve}
+
+    def replicate(self, pair: int) -> Callable[..., None]:
+        """Return the function that sends this optimizer group's updates to the replica."""
+        return partial(self._sender.replicate, pair)
+
+    def close(self) -> None:
+        """End every wait for other servers."""
+        self._sender.interrupt()
+        self._norms.end(Interrupted())
+        if self.places is not None:
+            self.places.interrupt()
+
+    def rescue(self, lost: int, checkpointing: Checkpointing) -> int | None:
+        """Save a checkpoint with the other survivors. Returns its step, or None if none was needed or possible."""
+        began = time.monotonic()
+        try:
+            self._stop()
+            lowest = min({*range(self._launch.spec.server.replicas)} - {lost})
+            leads = self._launch.ordinal == lowest
+            step = self._lead(lost, checkpointing) if leads else self._follow(lost, lowest, checkpointing)
+        except Exception as error:  # The training resumes from the newest checkpoint, as without replication.
+            why = str(error) or type(error).__name__
+            self._meeting.end({"step": None, "why": why})
+            log.warning("what ps-%d held is lost, and the updates since the newest checkpoint: %s", lost, why)
+            return None
+        if step is not None:
+            log.warning("step %d is saved, with what ps-%d held (%.1f s)", step, lost, time.monotonic() - began)
+        return step
+
+    def _stop(self) -> None:
+        for executor in dict(self._executors).values():
+            executor.halt()
+        self.close()
+        self._holder.close()
+
+    def _lead(self, lost: int, checkpointing: Checkpointing) -> int | None:
+        launch = self._launch
+        root = self._root()
+        began = time.monotonic()
+        others = {*range(launch.spec.server.replicas)} - {lost, launch.ordinal}
+        arrived = self._meeting.all_came(others)
+        if any(report["lost"] != lost for report in arrived.values()):
+            raise PeerLost("more than one server was lost")
+        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in _told_shards(report))]
+        checkpointing.close()  # A checkpoint in progress may be for the same step.
+        if newest(shards) <= (self._restored.manifest.step if self._restored else 0):
+            self._meeting.end(NOTHING_LOST)
+            return None
+        versions = agreed(shards)
+        in_order = [versions[pair] for pair in sorted(versions)]
+        step = sum(in_order)
+        kept = self._kept()
+        if _is_whole(root, step):
+            self._meeting.end(NOTHING_LOST)
+            return None
+        workers = emergency_checkpoint.states(kept, launch.world_size, in_order)
+        lookup.of_step(root, step).begin()
+        self._meeting.order({"versions": in_order})
+        files = self._write(lost, in_order)
+        for report in self._meeting.all_written(others):
+            files += _told_files(report)
+        manifest = emergency_checkpoint.commit(launch, root, in_order, kept, workers, files)
+        checkpointing.saved(manifest, time.monotonic() - began)
+        self._meeting.end({"step": step})
+        return step
+
+    def _follow(self, lost: int, lowest: int, checkpointing: Checkpointing) -> int | None:
+        shards = [to_wire(shard) for shard in self._reached(lost)]
+
+        def write(orders: Mapping[str, Any]) -> dict[str, Any]:
+            if "versions" not in orders:
+                return {"files": []}
+            try:
+                checkpointing.close()
+                return emergency_checkpoint.to_wire(self._write(lost, [int(v) for v in orders["versions"]]))
+            except Exception as error:  # The leader receives the error and logs it.
+                return {"error": f"ps-{self._launch.ordinal}: {error}"}
+
+        report = {"lost": lost, "shards": shards}
+        limit = self._launch.step_limit
+        result = meeting.attend(self._launch, lowest, report, write, self._patience, limit)
+        if result.get("why"):
+            raise PeerLost(str(result["why"]))
+        return None if result["step"] is None else int(result["step"])
+
+    def _reached(self, lost: int) -> list[Shards]:
+        """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
+        if any(executor.unsound for executor in dict(self._executors).values()):
+            raise PeerLost("the script had changed parameters beside an update")
+        shards: list[Shards] = [
+            {p: e.ask(partial(_reached, e), self._patience) for p, e in dict(self._executors).items()}
+        ]
+        if self._holder.of == lost:
+            with self._holder.lock:
+                shards.append({p: Reached(c.version, c.next_version) for p, c in self._holder.copies.items()})
+        return shards
+
+    def _write(self, lost: int, versions: list[int]) -> list[StoredFile]:
+        """Advance this shard and, if held here, the lost shard's replica to these versions, and write them."""
+        parts: list[tuple[int, Part]] = []
+        for pair, version in enumerate(versions):
+            save = Save(sum(versions), len(versions), asks=False)
+            executor = self._executors[pair]
+            own = executor.ask(partial(_part, executor, pair, version, save), self._patience)
+            parts.append((self._launch.ordinal, own))
+            if self._holder.of == lost:
+                with self._holder.lock:
+                    copy = self._holder.copies[pair]
+                    copy.settle(version)
+                    _demand(copy.version, version)
+                    parts.append((lost, copied(copy.shard, copy.untrained, version, pair, save)))
+        return emergency_checkpoint.write_parts(lookup.of_step(self._root(), sum(versions)), parts)
+
+    def _root(self) -> CheckpointPlace:
+        root = lookup.root(self._launch)
+        if root is None:
+            raise PeerLost("the training saves no checkpoints")
+        return root
+
+    def _shared(self) -> dict[str, Any]:
+        """Return the shared worker state that is sent to shard 0's replica."""
+        if self._launch.ordinal:
+            return {"firsts": {}, "unrepeatable": False}
+        kept = self._kept()
+        return {"firsts": dict(kept.firsts), "unrepeatable": kept.unrepeatable}
+
+    def _kept_of_copy(self) -> WorkersKept:
+        shared = self._holder.shared
+        return WorkersKept(self._holder.places, self._holder.left, shared.firsts, shared.unrepeatable, self._restored)
+
+    def _new_shard(self, pair: int, ordinal: int) -> Shard | None:
+        executor = self._executors.get(pair)
+        spec = self._launch.spec
+        if executor is None:
+            return None
+        bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
+        signature = executor.shard.signature
+        return Shard(signature, ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
+
+
+def _reached(executor: Executor) -> Reached:
+    prepared = executor.prepared
+    return Reached(executor.version, executor.version if prepared is None else prepared.version)
+
+
+def _part(executor: Executor, pair: int, version: int, save: Save) -> Part:
+    executor.settle(version)
+    _demand(executor.version, version)
+    return copied(executor.shard, executor.untrained, version, pair, save)
+
+
+def _demand(version: int, wanted: int) -> None:
+    if version != wanted:
+        raise PeerLost(f"a shard is at version {version}, and {wanted} was agreed")
+
+
+def _is_whole(root: CheckpointPlace, step: int) -> bool:
+    return lookup.of_step(root, step).manifest() is not None
+
+
+def _told_shards(report: Mapping[str, Any]) -> list[Shards]:
+    try:
+        return [from_wire(shard) for shard in report["shards"]]
+    except UNREADABLE as error:
+        raise PeerLost(f"another server tells what cannot be read: {error}") from error
+
+
+def _told_files(report: Mapping[str, Any]) -> list[StoredFile]:
+    if "error" in report:
+        raise PeerLost(str(report["error"]))
+    try:
+        return [stored(file, int(str(file["name"]).partition(".")[0].removeprefix("ps-"))) for file in report["files"]]
+    except UNREADABLE as error:
+        raise PeerLost(f"another server tells what cannot be read: {error}") from error

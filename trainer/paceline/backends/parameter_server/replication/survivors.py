@@ -1,0 +1,118 @@
+"""The rendezvous of the surviving servers after one is lost. The lowest survivor leads it.
+
+Each server reports its shard's versions, receives the versions to advance to, writes its part of a checkpoint, reports
+the files, and is told when the checkpoint is complete.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from paceline.transport import endpoint
+from paceline.transport.channel import Channel
+from paceline.transport.frames import FrameKind, Header
+from paceline_core import limits
+from paceline_core.errors import PeerLost
+from paceline_core.launch import Launch
+
+Told = Mapping[str, Any]
+TOLD_SECONDS = 2.0  # The wait for the others to receive the result before this process exits.
+
+
+class RescueMeeting:
+    """The leader's side of the rescue rendezvous. `serve` runs in one thread per other survivor."""
+
+    def __init__(self, patience: float, to_write: float) -> None:
+        self._patience = patience
+        self._to_write = to_write
+        self._came: dict[int, Told] = {}
+        self._written: dict[int, Told] = {}
+        self._gone = set[int]()  # Servers that arrived and then got the result or were disconnected.
+        self._orders: Told | None = None
+        self._result: Told | None = None
+        self._news = threading.Condition()
+
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve one other survivor until it has the result."""
+        self._put(self._came, hello.worker, request)
+        try:
+            self._answer(channel, "orders", lambda: self._orders, self._patience)
+            channel.patience(self._to_write)
+            self._put(self._written, hello.worker, channel.control(FrameKind.SAVED))
+            self._answer(channel, "the end", lambda: self._result, self._to_write)
+        finally:
+            with self._news:
+                self._gone.add(hello.worker)
+                self._news.notify_all()
+
+    def all_came(self, others: set[int]) -> dict[int, Told]:
+        """Wait for the other survivors and return their initial reports. Raises PeerLost."""
+        description = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to meet"
+        self._wait(lambda: others <= self._came.keys() or None, description, self._patience)
+        return {ordinal: self._came[ordinal] for ordinal in others}
+
+    def order(self, orders: Told) -> None:
+        """Send the other survivors their instructions."""
+        with self._news:
+            self._orders = orders
+            self._news.notify_all()
+
+    def all_written(self, others: set[int]) -> list[Told]:
+        """Wait for the others' lists of written files and return them. Raises PeerLost as soon as one is gone."""
+
+        def written() -> bool | None:
+            if gone := (others & self._gone) - self._written.keys():
+                raise PeerLost(f"ps-{min(gone)} was lost too, before it had written what it held")
+            return others <= self._written.keys() or None
+
+        self._wait(written, "others to write what they hold", self._to_write)
+        return [self._written[ordinal] for ordinal in sorted(others)]
+
+    def end(self, result: Told) -> None:
+        """Publish the result, and wait briefly until the others have it."""
+        with self._news:
+            self._orders = self._orders or {}
+            self._result = result
+            self._news.notify_all()
+            self._news.wait_for(lambda: self._gone >= self._came.keys(), TOLD_SECONDS)
+
+    def _answer(self, channel: Channel, description: str, get_value: Callable[[], Told | None], seconds: float) -> None:
+        channel.send_json(Header(FrameKind.READY, channel.training), self._wait(get_value, description, seconds))
+
+    def _put(self, where: dict[int, Told], ordinal: int, report: Told) -> None:
+        with self._news:
+            where[ordinal] = report
+            self._news.notify_all()
+
+    def _wait(self, get_value: Callable[[], Any], description: str, seconds: float) -> Any:
+        with self._news:
+            if not self._news.wait_for(lambda: get_value() is not None, seconds):
+                raise PeerLost(f"waited {limits.words(seconds)} for {description}")
+            return get_value()
+
+
+def attend(
+    launch: Launch, lowest: int, report: Told, write: Callable[[Told], Told], patience: float, to_write: float
+) -> Told:
+    """Take part in the rescue that server `lowest` leads, and return its result. Raises PeerLost, ProtocolError."""
+    training = bytes.fromhex(launch.training_id)
+    limit = time.monotonic() + patience
+    hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)
+    while True:
+        left = max(0.0, limit - time.monotonic())
+        address = launch.servers[lowest]
+        peer = f"ps-{lowest}"
+        channel = endpoint.connect(address, training, peer, launch.tls, left, 2 * patience)
+        try:
+            orders = channel.introduce(hello, {"role": "server", "channel": "rescue", **report})
+            break
+        except PeerLost:
+            if time.monotonic() > limit:
+                raise
+    try:
+        channel.patience(to_write)
+        channel.send_json(Header(FrameKind.SAVED, training, worker=launch.ordinal), write(orders))
+        return channel.control(FrameKind.READY)
+    finally:
+        channel.close()

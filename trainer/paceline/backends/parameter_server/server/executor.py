@@ -1,0 +1,503 @@
+"""Execute the state machine's actions on one shard, in order, and publish the outcomes to the connections."""
+
+import logging
+import math
+import queue
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from paceline.backends.local_steps.merging import Merging
+from paceline.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
+from paceline.backends.parameter_server.server.sent_parameters import GivenParameters
+from paceline.backends.parameter_server.server.shard import Push, Shard
+from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
+from paceline.telemetry.process_trace import Update
+from paceline_core import finiteness, limits
+from paceline_core.errors import NotFinite, PeerLost, UsageError
+from paceline_core.events import Action, Admit, Apply, Postpone, Refresh, Reject, Reply, Save
+from paceline_core.finiteness import NONFINITE
+
+SHOWN = 3  # Changed tensors that an error message names.
+NORM_EPSILON = 1e-6  # The same value that torch.nn.utils.clip_grad_norm_ adds to the norm.
+T = TypeVar("T")
+log = logging.getLogger("paceline")
+
+
+@dataclass
+class ReplyProgress:
+    """The number of buckets that are ready to send, shared by the workers of one round."""
+
+    ready: int = 0
+
+
+@dataclass
+class Outcome:
+    """The result of a worker's push or join. The first `progress.ready` parameter buckets can already be sent."""
+
+    incarnation: int
+    step: int
+    accepted: bool
+    version: int
+    delay: int = 0
+    reason: str = ""
+    untrained: dict[int, bytes] = field(default_factory=dict)  # Changed since the worker's last reply.
+    lowest: int = 0  # The lowest participating rank.
+    reached: int = 0  # On a replacement's join: the last decided step of the lost worker.
+    save: int = 0  # The step of the checkpoint for which the worker must send its state.
+    last: bool = False  # The worker must make no further step after that checkpoint.
+    ignored: bool = False  # The script's changes were not applied, because this is not the lowest worker.
+    watched: frozenset[int] = frozenset()  # On a join: the parameters that scripts have changed between steps.
+    progress: ReplyProgress = field(default_factory=ReplyProgress)
+
+
+@dataclass(frozen=True)
+class UpdateRules:
+    """The update settings of one training, apart from the optimizer's own."""
+
+    reads_parameters: bool  # Replies are sent directly from the parameters, without a copy.
+    all_change_alike: bool  # Every worker's script makes the same changes between the same steps.
+    max_norm: float | None = None  # The clipping limit for the mean gradient.
+    checks_gradients: bool = True
+    # Maps the version and this shard's squared norm to the gradient's squared norm over all shards.
+    total_norm: Callable[[int, float], float] = lambda _, here: here
+    # Sends an update to this shard's replica, and returns once every shard has done so. If it raises Interrupted, the
+    # update is not applied.
+    replicate: Callable[["Executor", PreparedUpdate], None] | None = None
+    # Set with local steps, where a non-finite push is dropped without skipping the update.
+    merging: Merging | None = None
+
+
+class Executor:
+    """The thread that owns one shard's tensors. Connections hand it pushes and wait for the outcomes.
+
+    With `reads_parameters`, replies are sent directly from the parameters. That is safe because the next update needs
+    every worker, so it cannot start before all have their replies. Otherwise each reply is copied into the worker's own
+    buffer, so that a slow reader neither sees mixed versions nor blocks anyone.
+    """
+
+    def __init__(
+        self,
+        shard: Shard,
+        rules: UpdateRules,
+        observe: Callable[[Update], None],
+        save: Callable[["Executor", Save], None] = lambda *_: None,
+    ) -> None:
+        self.shard = shard
+        self.rules = rules
+        self._save = save
+        self._merging = rules.merging
+        if rules.merging:  # Model buffers have their own parameter group and are averaged without clipping.
+            shard.without_norm = frozenset(n for n, group in enumerate(shard.signature.groups) if group)
+        self._observe = observe
+        self.pushes: dict[int, Push] = {}  # Complete, but not yet applied.
+        self.outcomes: dict[int, Outcome] = {}  # The latest for each worker.
+        # By worker: its incarnation and the untrained tensors that it sent.
+        self.sent_untrained: dict[int, tuple[int, dict[int, bytes]]] = {}
+        # For each push whose reply is delayed: whether its update was skipped, whether its changes were ignored, and
+        # the untrained tensors that it touched.
+        self._held = dict[int, tuple[bool, bool, frozenset[int]]]()
+        self.final: dict[int, Push] = {}  # The changes that each script made after its last step.
+        self._watched = frozenset[int]()  # Parameters that scripts have changed between steps.
+        self._given = GivenParameters(shard)
+        self.untrained = UntrainedTensors(shard.signature.untrained)
+        self.version = self.lowest = 0
+        self._asks_last = False
+        self._asking = 0  # The step of the checkpoint that needs the workers' states.
+        self._asked = set[int]()  # Workers that were already asked for theirs.
+        self.failure: Exception | None = None
+        self.prepared: PreparedUpdate | None = None  # Prepared, but not yet applied.
+        self.is_copied = False  # The replica held the complete shard before the latest update.
+        self.unsound = False  # The shard changed outside an update, so shards may disagree until the next one.
+        self._halted = False
+        self._orders: queue.SimpleQueue[tuple[float, Sequence[Action]] | Callable[[], None] | None]
+        self._orders = queue.SimpleQueue()
+        self._news = threading.Condition()
+        self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
+        self._thread.start()
+
+    def order(self, actions: Sequence[Action]) -> None:
+        """Queue actions for execution in FIFO order."""
+        self._orders.put((time.monotonic(), actions))
+
+    def optimizer_state(self, timeout: float) -> bytes:
+        """Return the optimizer state after all queued actions have run. Raises TimeoutError."""
+        return self.ask(self._state, timeout)
+
+    def ask(self, function: Callable[[], T], timeout: float) -> T:
+        """Call `function` on the executor thread after all queued actions, and return its result.
+
+        Raises TimeoutError.
+        """
+        future: Future[T] = Future()
+
+        def answer() -> None:
+            try:
+                future.set_result(function())
+            except Exception as error:  # Re-raised in the caller's thread.
+                future.set_exception(error)
+
+        self._orders.put(answer)
+        return future.result(timeout)
+
+    def halt(self) -> None:
+        """Stop executing actions. Calls queued by `ask` still run."""
+        self._halted = True
+
+    def settle(self, version: int) -> None:
+        """Apply the prepared update if it produces `version`. Call this through `ask`, after `halt`."""
+        if self.prepared is not None and self.prepared.version == version:
+            self.prepared.carry_out(self.shard, self.untrained)
+            self.version, self.prepared = version, None
+
+    def fail(self, error: Exception) -> None:
+        """Raise `error` in every waiting thread."""
+        with self._news:
+            self.failure = self.failure or error
+            self._news.notify_all()
+
+    def stop(self) -> None:
+        """Drain the queue and stop, then apply the changes that the most up-to-date script made after its last step."""
+        self._orders.put(None)
+        self._thread.join()
+        if not self.final:
+            return
+        worker = max(self.final.copy(), key=lambda worker: (self.final[worker].version, -worker))
+        last = self.final[worker]
+        if last.version >= self.version - self._under_way():
+            self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)
+            self.untrained.take(worker, self._sent_by(worker))
+        elif last.certain:
+            log.warning("what worker-%d changed after its last step is not saved: others made more steps", worker)
+
+    def _under_way(self) -> int:
+        """Return how many updates may follow a worker that ends with the others: two each, in flight and last."""
+        return 0 if self.rules.reads_parameters else 2 * len(self.outcomes)
+
+    def outcome(self, worker: int, incarnation: int, step: int, timeout: float) -> Outcome | None:
+        """Wait for the outcome of a push. Returns None after `timeout` seconds."""
+
+        def is_decided() -> bool:
+            last = self.outcomes.get(worker)
+            return self.failure is not None or (
+                last is not None and (last.incarnation, last.step) == (incarnation, step)
+            )
+
+        with self._news:
+            decided = self._news.wait_for(is_decided, timeout)
+            if self.failure is not None:
+                raise self.failure
+            return self.outcomes[worker] if decided else None
+
+    def ready(self, outcome: Outcome, bucket: int) -> None:
+        """Wait until a bucket of the reply can be sent."""
+        if outcome.progress.ready > bucket:
+            return
+        with self._news:
+            self._news.wait_for(lambda: outcome.progress.ready > bucket or self.failure is not None)
+            if self.failure is not None:
+                raise self.failure
+
+    def reply_memory(self, worker: int, bucket: int) -> memoryview:
+        """Return the memory that holds one bucket of the worker's reply."""
+        buffers = self.shard.parameters if self.rules.reads_parameters else self.shard.gradients(worker)
+        return buffers[bucket].view
+
+    def _run(self) -> None:
+        try:
+            while (order := self._orders.get()) is not None:
+                if callable(order):
+                    order()
+                elif not self._halted:
+                    self._try_to_carry_out(*order)
+        except (UsageError, NotFinite) as error:
+            self.fail(error)
+        except Exception as error:
+            error.add_note("the update on the server failed")
+            self.fail(error)
+
+    def _try_to_carry_out(self, ordered: float, actions: Sequence[Action]) -> None:
+        try:
+            self._carry_out(ordered, actions)
+        except Interrupted:
+            self._halted = True
+
+    def _state(self) -> bytes:
+        try:
+            return self.shard.optimizer_state()
+        except (TypeError, ValueError) as error:  # Possible with a custom optimizer.
+            raise UsageError(f"the optimizer's state cannot be sent: {error}") from error
+
+    def _carry_out(self, ordered: float, actions: Sequence[Action]) -> None:
+        replies = [a for a in actions if isinstance(a, Reply)]
+        for save in (a for a in actions if isinstance(a, Save) and a.asks):
+            self._asking = save.step
+            self._asks_last = save.last
+            self._asked = set()
+        for action in actions:
+            match action:
+                case Save():
+                    self._save(self, action)
+                case Apply():
+                    # A worker that is held back gets its reply later.
+                    immediate = {r.worker: r for r in replies if r.version == action.version}
+                    self._apply(action, immediate, ordered)
+                case Reply() if not self._decided(action.worker, action.incarnation, action.step):
+                    skipped, ignored, touched = self._held.pop(action.worker, (False, False, frozenset[int]()))
+                    self._send_current(action.worker, _outcome(action, skipped, ignored), touched=touched)
+                case Admit():
+                    self.lowest = action.lowest
+                    self.is_copied = False
+                    self.pushes.pop(action.worker, None)  # Left over from its previous incarnation.
+                    # Only the first process to join sends untrained tensors.
+                    incarnation = action.incarnation if self.untrained.have_come else None
+                    self.untrained.take(action.worker, self._sent_by(action.worker, incarnation))
+                    joined = Outcome(
+                        action.incarnation, 0, True, action.version, reached=action.step, watched=self._watched
+                    )
+                    self._send_current(action.worker, joined, joined=True)
+                    # A replacement that resumes at the lost worker's step is already past the requested state.
+                    if not self.rules.reads_parameters:
+                        # The request may have been lost with the previous incarnation.
+                        self._asked.discard(action.worker)
+                case Refresh():
+                    refreshed = Outcome(action.incarnation, action.step, True, action.version, watched=self._watched)
+                    self._send_current(action.worker, refreshed, joined=True)
+                    if not self.rules.reads_parameters:  # As for Admit.
+                        self._asked.discard(action.worker)
+                case Postpone():
+                    self._postpone(action)
+                case Reject():
+                    self.lowest = action.lowest
+                    rejected = Outcome(
+                        action.incarnation, action.step, False, action.version, action.delay, action.reason
+                    )
+                    self._reject(action.worker, rejected)
+
+    def _apply(self, action: Apply, replies: dict[int, Reply], ordered: float) -> None:
+        began = time.monotonic()
+        progress = ReplyProgress()
+        pushes = {p.worker: self.pushes.pop(p.worker) for p in action.pushes}
+        counted = self._counted(pushes)
+        skipped = not counted
+        self.lowest = action.lowest
+        for pushed in action.pushes:
+            pushes[pushed.worker].version = pushed.version
+        untrained = {worker: self._sent_by(worker) for worker in pushes}
+        scale = None
+        if self.rules.replicate is not None:
+            scale = self._replicate(action, pushes, skipped, untrained)
+        ignored = self._take_changes(action.version, pushes, untrained)
+        answered = [p.worker for p in action.pushes if p.worker in replies]
+        self._held |= {w: (w not in counted, w in ignored, p.touched) for w, p in pushes.items() if w not in replies}
+        for worker in answered:
+            outcome = _outcome(replies[worker], worker not in counted, worker in ignored)
+            outcome.progress = progress
+            outcome.lowest = self.lowest
+            outcome.untrained = self.untrained.news(worker, touched=pushes[worker].touched)
+            self._publish(worker, outcome)
+        scale = self._update(action, counted, skipped, scale, lambda index: self._hand_out(answered, index, progress))
+        if self._merging and not skipped:
+            self._merging.updated(scale)
+        self.version, self.prepared, self.unsound = action.version, None, False
+        arrived = [(worker, push.step, push.arrived) for worker, push in pushes.items()]
+        self._observe(Update(action.version, began, time.monotonic(), began - ordered, arrived))
+
+    def _counted(self, pushes: dict[int, Push]) -> dict[int, Push]:
+        """Return the pushes to apply: none if one is non-finite, or with local steps only the finite ones."""
+        finite = {worker: push for worker, push in pushes.items() if push.applicable}
+        return finite if self._merging or len(finite) == len(pushes) else {}
+
+    def _replicate(
+        self, action: Apply, pushes: dict[int, Push], skipped: bool, untrained: Mapping[int, Mapping[int, bytes]]
+    ) -> float:
+        """Send the update to this shard's replica before it is applied here, and return the clipping factor.
+
+        Raises Interrupted.
+        """
+        assert self.rules.replicate is not None, "asked before"
+        scale = 1.0 if skipped else self._average_all(action.version, pushes)
+        lowest = pushes.get(self.lowest)
+        changes = Changes(self.lowest)
+        if lowest is not None:
+            newest = lowest.version == action.version - 1
+            changes = _changes(self.lowest, lowest, untrained[self.lowest], newest)
+        settings = self._settings(pushes)
+        self.prepared = PreparedUpdate(action.version, settings, action.factor, scale, skipped, changes, min(pushes))
+        self.rules.replicate(self, self.prepared)
+        return scale
+
+    @staticmethod
+    def _settings(pushes: dict[int, Push]) -> Sequence[Mapping[str, Any]]:
+        """Return the optimizer settings of the worker that is furthest ahead.
+
+        A worker that missed updates or restarted is behind in its schedule. Ties go to the lowest incarnation, because
+        a replacement restarts any scheduler that was not registered with paceline.state().
+        """
+        return max(pushes.items(), key=lambda item: (item[1].step, -item[1].incarnation, -item[0]))[1].settings
+
+    def _average_all(self, version: int, pushes: dict[int, Push]) -> float:
+        """Average every bucket, and return the factor that clips the gradient to the maximum norm."""
+        buckets = range(len(self.shard.buckets))
+        limit = self.rules.max_norm
+        for index in buckets:
+            self._average(index, pushes)
+        if limit is None:
+            return 1.0
+        here = sum((self.shard.squares(index) for index in buckets), 0.0)  # A shard may have no buckets.
+        scale = limit / (math.sqrt(self.rules.total_norm(version, here)) + NORM_EPSILON)
+        return 1.0 if scale > 1 else scale  # A NaN norm makes the gradients NaN too.
+
+    def _update(
+        self, action: Apply, pushes: dict[int, Push], skipped: bool, scale: float | None, updated: Callable[[int], None]
+    ) -> float:
+        """Update bucket by bucket, and return the clipping factor.
+
+        Clipping needs the norm of the whole gradient, so it takes two passes. If `scale` is given, the first
+        (averaging) pass is already done.
+        """
+        settings = () if skipped else self._settings(pushes)
+        if scale is None and self.rules.max_norm is not None and not skipped:
+            scale = self._average_all(action.version, pushes)
+        for index in range(len(self.shard.buckets)):
+            if not skipped:
+                if scale is None:
+                    self._average(index, pushes)
+                self.shard.step(index, settings, action.factor, 1.0 if scale is None else scale)
+            updated(index)
+        return 1.0 if scale is None else scale
+
+    def _average(self, index: int, pushes: dict[int, Push]) -> None:
+        """Average one bucket. Raises NotFinite if a worker sent a non-finite gradient without flagging it.
+
+        Workers check their own gradients, so this ends the training. Earlier buckets are then finite, and this bucket
+        and later ones are not updated.
+        """
+        if self._merging:
+            self._merging.average(index, pushes, self.version)
+        else:
+            self.shard.average(index, pushes)
+        if self.rules.checks_gradients and (odd := self.shard.not_finite(index, pushes)):
+            worker, parameter = odd
+            name = self.shard.signature.parameters[parameter].name
+            raise NotFinite(f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and it did not say so")
+
+    def _sent_by(self, worker: int, incarnation: int | None = None) -> dict[int, bytes]:
+        """Pop the untrained tensors that a worker sent. Returns none if they are not from the given `incarnation`."""
+        sender, tensors = self.sent_untrained.pop(worker, (0, {}))
+        return tensors if incarnation in (None, sender) else {}
+
+    def _take_changes(
+        self, version: int, pushes: dict[int, Push], untrained: Mapping[int, Mapping[int, bytes]]
+    ) -> set[int]:
+        """Apply the changes that the lowest worker's script made since its last reply, and return the ignored workers.
+
+        If every update takes the same step from each worker, all must make the same changes. A change that the lowest
+        worker did not make is then an error.
+        """
+        lowest = pushes.get(self.lowest)
+        ignored = set()
+        for worker, push in pushes.items():
+            if worker == self.lowest:
+                self._change(worker, push, untrained[worker], newest=push.version == version - 1)
+            elif self.rules.all_change_alike and lowest is not None:
+                self._refuse(worker, push, lowest, untrained[self.lowest])
+            elif push.certain or push.loaded:
+                ignored.add(worker)
+        return ignored
+
+    def _change(self, worker: int, push: Push, untrained: Mapping[int, bytes], newest: bool = False) -> None:
+        self._watched |= push.certain
+        if not newest:
+            self._given.keep_others(worker, push.values)
+        _changes(worker, push, untrained, newest).carry_out(self.shard, self.untrained)
+
+    def _refuse(self, worker: int, push: Push, first: Push, untrained: Mapping[int, bytes]) -> None:
+        signature = self.shard.signature
+        names = [signature.parameters[i].name for i in sorted(push.certain - first.changed)]
+        # `first.touched` is set if that worker was not yet the lowest when it pushed.
+        touched = push.touched - untrained.keys() - first.touched
+        frozen = [n for n in sorted(touched) if n < len(signature.frozen)]
+        names += [signature.frozen[n].name for n in frozen] if self.shard.ordinal == 0 else []
+        if push.loaded and not first.loaded:
+            names.append("its optimizer's state")
+        if names:
+            raise UsageError(
+                f"worker-{worker} changed {', '.join(names[:SHOWN])} between two steps, and the lowest worker did not: "
+                "what is common to all is changed on every worker alike (not only where rank() is "
+                f"{worker})"
+            )
+
+    def _postpone(self, action: Postpone) -> None:
+        push = self.pushes.pop(action.worker)
+        untrained = self._sent_by(action.worker)
+        if push.applicable:
+            assert self._merging is not None, "else nothing is postponed"
+            self._merging.postpone(action.worker, push)
+        if action.worker == self.lowest:
+            self._change(action.worker, push, untrained)
+        reply = Reply(action.worker, action.incarnation, action.step, action.version, action.delay)
+        self._send_current(action.worker, _outcome(reply, not push.applicable, ignored=False), touched=push.touched)
+
+    def _reject(self, worker: int, outcome: Outcome) -> None:
+        """Drop the gradient, but still apply any changes by the lowest worker's script."""
+        push = self.pushes.pop(worker, None)
+        untrained = self._sent_by(worker)
+        if push is not None and worker == self.lowest:
+            self._change(worker, push, untrained)
+            self.is_copied, self.unsound = False, True
+        self._send_current(worker, outcome, touched=push.touched if push is not None else ())
+
+    def _send_current(self, worker: int, outcome: Outcome, joined: bool = False, touched: Collection[int] = ()) -> None:
+        outcome.untrained = self.untrained.news(worker, joined, touched)
+        outcome.lowest = self.lowest
+        self._publish(worker, outcome)
+        for index in range(len(self.shard.buckets)):
+            self._hand_out([worker], index, outcome.progress)
+
+    def _hand_out(self, workers: Sequence[int], index: int, progress: ReplyProgress) -> None:
+        if not self.rules.reads_parameters:
+            for worker in workers:
+                self.shard.copy_for(worker, index)
+            if self.lowest in workers and not self._merging:
+                self._given.remember(self.lowest, index, self._watched)
+        self._advance(progress)
+
+    def _decided(self, worker: int, incarnation: int, step: int) -> bool:
+        last = self.outcomes.get(worker)
+        return last is not None and (last.incarnation, last.step) == (incarnation, step)
+
+    def _publish(self, worker: int, outcome: Outcome) -> None:
+        if worker not in self._asked:
+            self._asked.add(worker)
+            outcome.save = self._asking
+            outcome.last = self._asks_last
+        with self._news:
+            self.outcomes[worker] = outcome
+            self._news.notify_all()
+
+    def _advance(self, progress: ReplyProgress) -> None:
+        with self._news:
+            progress.ready += 1
+            self._news.notify_all()
+
+
+def _changes(worker: int, push: Push, untrained: Mapping[int, bytes], newest: bool) -> Changes:
+    """Return a push's changes. Uncertain ones are left out if others have updated the parameters since."""
+    state = push.state if push.loaded else None
+    return Changes(worker, push.changed if newest else push.certain, push.values, state, untrained)
+
+
+def _outcome(reply: Reply, skipped: bool, ignored: bool) -> Outcome:
+    """Build the outcome of a decided push. `skipped` means that a non-finite gradient prevented the update."""
+    reason = NONFINITE if skipped else ""
+    return Outcome(reply.incarnation, reply.step, not skipped, reply.version, reply.delay, reason, ignored=ignored)
+
+
+def waited_for(names: Sequence[int], seconds: float) -> PeerLost:
+    """Return the error for a wait that timed out."""
+    peers = ", ".join(f"worker-{n}" for n in names) or "another shard"
+    return PeerLost(f"waited {limits.words(seconds)} for {peers}, which sent nothing")

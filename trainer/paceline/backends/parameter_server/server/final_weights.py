@@ -1,0 +1,38 @@
+"""Check and write a shard's final weights."""
+
+from pathlib import Path
+
+import torch
+
+from paceline.backends.parameter_server.server.executor import Executor
+from paceline.backends.parameter_server.server.shard import Shard
+from paceline.model import weight_files, weights
+from paceline.telemetry import json_text
+
+
+def not_finite(executor: Executor) -> str | None:
+    """Return the name of this shard's first non-finite tensor, or None."""
+    shard = executor.shard
+    parameters = executor.shard.signature.parameters
+    trained = ((parameters[int(key.partition(":")[0])].name, piece) for key, piece in shard.state().items())
+    return weights.first_not_finite(trained, _untrained(executor, shard).items())
+
+
+def write(executor: Executor, pair: int, folder: Path) -> None:
+    """Write this shard's weights. Shard 0 adds the untrained tensors and the model signature. Raises OSError.
+
+    Shard 0 writes nothing if the training ended before all workers joined. Without its signature, no weights are
+    merged.
+    """
+    shard = executor.shard
+    if shard.ordinal == 0 and not executor.untrained.have_come:
+        return
+    if shard.ordinal == 0:
+        (folder / weight_files.signature_file(pair)).write_text(json_text.dumps(shard.signature.to_json()))
+    weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, pair))
+
+
+def _untrained(executor: Executor, shard: Shard) -> dict[str, torch.Tensor]:
+    if shard.ordinal != 0 or not executor.untrained.have_come:
+        return {}
+    return weights.untrained_tensors(shard.signature, executor.untrained.all())

@@ -1,0 +1,190 @@
+"""Shard 0's connections to the other shards (followers), which report complete pushes and execute its orders.
+
+Only shard 0 decides when the training is over, because a follower cannot tell a worker that left from a lost one.
+
+Each follower opens one connection per direction: `arrivals` to shard 0 and `orders` back. A broken connection is
+reopened, and undelivered frames are resent (paceline/transport/resumable_stream.py).
+"""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
+from paceline.backends.parameter_server.server.sequencer import event_from_wire, to_wire
+from paceline.checkpoint.storage import folder_probe
+from paceline.transport.channel import Channel, remote_error, wait_for_bytes
+from paceline.transport.frames import FrameKind, Header
+from paceline.transport.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
+from paceline_core.errors import PeerLost, ProtocolError
+from paceline_core.events import Action, Event, Joined, Pushed
+from paceline_core.timeouts import Timeouts
+
+BEGINS_AT = "begins_at"  # Key in READY. Every shard must resume from the checkpoint of the same step.
+Arrived = Callable[[int, int, Joined | Pushed], None]  # Takes the optimizer group, the shard and the event.
+
+
+class Follower:
+    """Shard 0's state for one follower. It survives reconnects."""
+
+    def __init__(self) -> None:
+        self.arrivals = ResumableReceiver()
+        self.orders = ResumableSender(0, lambda: self.arrivals.received)
+        self.ended = False  # The follower has acknowledged the end of the training.
+        self.told_to_end = False  # The follower got SIGTERM and is waiting for a checkpoint.
+        self._open: Counter[str] = Counter()
+        self._broken: dict[str, float] = {}  # When each missing connection broke.
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def connected(self, name: str) -> Iterator[None]:
+        """Count the named connection as open for the duration of the context."""
+        with self._lock:
+            self._open[name] += 1
+            self._broken.pop(name, None)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._open[name] -= 1
+                if not self._open[name]:
+                    self._broken[name] = time.monotonic()
+
+    def away_seconds(self) -> float:
+        """Return how long the follower has been missing one of its connections."""
+        with self._lock:
+            return time.monotonic() - min(self._broken.values(), default=time.monotonic())
+
+
+class FollowerConnections:
+    """Shard 0's side of the connections to all followers."""
+
+    def __init__(
+        self,
+        shards: int,
+        arrived: Arrived,
+        fail: Callable[[Exception], None],
+        norms: Norms,
+        saved: Callable[[int, dict[str, Any]], None] = lambda *_: None,
+        begins_at: int = 0,
+        probe: str | None = None,
+        retry_seconds: float = Timeouts.retry,
+    ) -> None:
+        self._retry_seconds = retry_seconds
+        self._probe = probe  # What followers must see in the checkpoint folder.
+        self._begins_at = begins_at  # The step of the checkpoint that the training resumes from.
+        self._arrived = arrived
+        self._fail = fail
+        self._norms = norms
+        self._saved = saved
+        self._followers = {ordinal: Follower() for ordinal in range(1, shards)}
+        self._over_since: float | None = None
+        self._let_end = False  # Terminating followers have been allowed to exit.
+        self._news = threading.Condition()  # Notified when a follower acknowledges the end.
+
+    def give(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
+        """Send an order to every follower. Must be called in decision order."""
+        if self._followers:
+            self._tell(FrameKind.ORDER, to_wire(pair, event, actions))
+
+    def give_norm(self, key: Key, squares: float) -> None:
+        """Send the squared norm of a whole gradient to every follower."""
+        self._tell(FrameKind.NORM, norm_to_wire(key, squares))
+
+    def end(self, seconds: float) -> bool:
+        """Announce the end of the training. Returns True once all followers acknowledge it, or retries time out."""
+        with self._news:
+            if self._over_since is None:
+                self._over_since = time.monotonic()
+                self._tell(FrameKind.END, {})
+            all_ended = self._news.wait_for(lambda: all(f.ended for f in self._followers.values()), seconds)
+            return all_ended or time.monotonic() > self._over_since + self._retry_seconds
+
+    def told_to_end(self) -> bool:
+        """Return True if a terminating follower is waiting for a checkpoint."""
+        return not self._let_end and any(f.told_to_end for f in self._followers.values())
+
+    def let_end(self) -> None:
+        """Tell every follower that it may exit on SIGTERM without waiting."""
+        if not self._let_end:
+            self._let_end = True
+            self._tell(FrameKind.ENDING, {})
+
+    def away(self, seconds: float) -> int | None:
+        """Return a follower that has been disconnected for more than `seconds`, unless the training is over."""
+        over = self._over_since is not None
+        gone = (
+            o
+            for o, f in self._followers.items()
+            if f.away_seconds() > seconds and not (f.told_to_end and self._let_end)
+        )
+        return None if over else next(gone, None)
+
+    def tell_lost(self, ordinal: int) -> None:
+        """Tell every follower that a server is lost, so that they save its shard."""
+        self._tell(FrameKind.RESCUE, {"lost": ordinal})
+
+    def lost(self) -> PeerLost | None:
+        """Return the error for a follower that disconnected and did not reconnect, if there is one."""
+        for ordinal, follower in self._followers.items():
+            ends = follower.told_to_end and self._let_end
+            if ends and follower.away_seconds() > 0:
+                return PeerLost(f"ps-{ordinal} was told to end, and has ended")
+            limit = self._retry_seconds
+            if self._over_since is None and follower.away_seconds() > limit:
+                return PeerLost(f"ps-{ordinal} was lost: its connection broke and it did not come back in {limit:g} s")
+        return None
+
+    def serve_orders(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve a follower's `orders` connection, on which it only receives."""
+        follower = self._followers[hello.worker]
+        ready = {BEGINS_AT: self._begins_at, folder_probe.KEY: self._probe}
+        channel.send_json(Header(FrameKind.READY, channel.training), ready)
+        with follower.connected("orders"):
+            follower.orders.resume(channel, request.get(RECEIVED))
+            wait_for_bytes(channel)
+
+    def serve_arrivals(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
+        """Serve a follower's `arrivals` connection."""
+        follower = self._followers[hello.worker]
+        with follower.connected("arrivals"):
+            with follower.arrivals.lock:
+                received = follower.arrivals.received
+            channel.send_json(Header(FrameKind.READY, channel.training), {RECEIVED: received})
+            try:
+                while True:
+                    header = channel.header(idle=True)
+                    value = channel.json(header)
+                    follower.orders.acknowledged(header.version)
+                    follower.arrivals.take(header, lambda h=header, v=value: self._hear(hello.worker, h.kind, v))  # type: ignore[misc]
+            except (PeerLost, EOFError, ProtocolError):
+                raise
+            except Exception as error:  # No other thread handles this shard's arrivals.
+                error.add_note(f"what arrived on ps-{hello.worker} could not be ordered")
+                self._fail(error)
+                raise
+
+    def _hear(self, ordinal: int, kind: FrameKind, value: dict[str, Any]) -> None:
+        match kind:
+            case FrameKind.NORM:
+                self._norms.add(ordinal, *norm_from_wire(value))
+            case FrameKind.ARRIVED:
+                pair, event = event_from_wire(value)
+                self._arrived(pair, ordinal, event)
+            case FrameKind.SAVED:
+                self._saved(ordinal, value)
+            case FrameKind.ENDING:
+                self._followers[ordinal].told_to_end = True
+            case FrameKind.ERROR:
+                self._fail(remote_error(value))
+            case FrameKind.END:
+                with self._news:
+                    self._followers[ordinal].ended = True
+                    self._news.notify_all()
+
+    def _tell(self, kind: FrameKind, value: dict[str, Any]) -> None:
+        for follower in self._followers.values():
+            follower.orders.send(kind, value)

@@ -1,0 +1,78 @@
+"""Compute the norm of a sharded gradient: each shard sends its part to shard 0, which broadcasts the sum.
+
+The same mechanism is the barrier before a replicated update (REPLICATED): a sum of zeros, which is known once every
+shard has sent the update to the next one.
+"""
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from paceline.transport.frames import UNREADABLE
+from paceline_core import limits
+from paceline_core.errors import PeerLost, ProtocolError
+
+# The kinds of sum.
+NORM = "norm"
+REPLICATED = "replicated"
+Key = tuple[int, int, str]  # Optimizer group, resulting version and kind of sum.
+
+
+class Norms:
+    """The partial squared norms that are being collected, and the finished sums."""
+
+    def __init__(self, shards: int, timeout: float) -> None:
+        self._shards = shards
+        self._timeout = timeout
+        self._parts: dict[Key, dict[int, float]] = {}
+        self._sums: dict[Key, float] = {}
+        self._end: Exception | None = None
+        self._news = threading.Condition()
+        self.give: Callable[[Key, float], None] = lambda *_: None  # On shard 0: sends a sum to the followers.
+
+    def add(self, shard: int, key: Key, squares: float) -> None:
+        """Add one shard's part, on shard 0. Once all are in, sum them in shard order and broadcast the result."""
+        with self._news:
+            parts = self._parts.setdefault(key, {})
+            parts[shard] = squares
+            if len(parts) < self._shards:
+                return
+            del self._parts[key]
+        total = sum(parts[k] for k in sorted(parts))
+        self.give(key, total)
+        self.known(key, total)
+
+    def known(self, key: Key, squares: float) -> None:
+        """Store a finished sum and wake its waiter."""
+        with self._news:
+            self._sums[key] = squares
+            self._news.notify_all()
+
+    def end(self, error: Exception) -> None:
+        """Raise `error` in every wait for a sum that is not known yet."""
+        with self._news:
+            self._end = error
+            self._news.notify_all()
+
+    def total(self, key: Key) -> float:
+        """Wait for the sum and return it. Raises PeerLost, or the error passed to `end`."""
+        with self._news:
+            if not self._news.wait_for(lambda: key in self._sums or self._end is not None, self._timeout):
+                raise PeerLost(f"waited {limits.words(self._timeout)} for another shard's part of the gradient's norm")
+            if key not in self._sums and self._end is not None:
+                raise self._end
+            return self._sums.pop(key)
+
+
+def norm_to_wire(key: Key, squares: float) -> dict[str, Any]:
+    """Encode a squared norm as JSON."""
+    # Hexadecimal text, because the value may be infinite or NaN.
+    return {"pair": key[0], "version": key[1], "of": key[2], "squares": squares.hex()}
+
+
+def norm_from_wire(value: dict[str, Any]) -> tuple[Key, float]:
+    """Decode a squared norm. Raises ProtocolError."""
+    try:
+        return (int(value["pair"]), int(value["version"]), str(value["of"])), float.fromhex(value["squares"])
+    except UNREADABLE as error:
+        raise ProtocolError("bad_payload", f"not a norm: {error}") from error

@@ -1,0 +1,33 @@
+"""Warn a worker, from shard 0, that the gradient it is computing will be too stale, so that it stops sending it."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from paceline.control.worker_lines import WorkerLines
+from paceline_core.events import Action, Admit, Apply, Refresh, Reject, Reply
+
+
+class LateGradients:
+    """A tracker of each worker's parameter version. Gradients staler than `greatest_delay` updates are rejected."""
+
+    def __init__(self, lines: WorkerLines, greatest_delay: int) -> None:
+        self._lines = lines
+        self._greatest_delay = greatest_delay
+        # By optimizer group and worker. A worker is removed once it has been warned.
+        self._versions = defaultdict[int, dict[int, int]](dict)
+
+    def follow(self, pair: int, actions: Sequence[Action]) -> None:
+        """Track the actions and warn workers that have become too stale. Must be called in decision order."""
+        versions = self._versions[pair]
+        newest = 0
+        for action in actions:
+            match action:
+                case Admit() | Refresh() | Reply() | Reject():
+                    versions[action.worker] = action.version
+                case Apply():
+                    newest = action.version
+        late = {worker for worker, version in versions.items() if newest - version > self._greatest_delay}
+        if late:
+            self._lines.tell({"pair": pair, "version": newest}, late)
+            for worker in late:
+                del versions[worker]

@@ -1,0 +1,192 @@
+"""A follower's two connections to shard 0. The other side is in followers.py."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from paceline.backends.parameter_server.server.followers import BEGINS_AT
+from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
+from paceline.backends.parameter_server.server.sequencer import event_to_wire, from_wire
+from paceline.checkpoint.storage import folder_probe
+from paceline.transport import endpoint
+from paceline.transport.channel import Channel, error_to_wire, remote_error, wait_for_bytes
+from paceline.transport.frames import FrameKind, Header
+from paceline.transport.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
+from paceline.transport.retries import Attempts, persist
+from paceline_core.errors import CheckpointDamaged, PeerLost, ProtocolError
+from paceline_core.events import Action, Event, Joined, Pushed
+from paceline_core.launch import Launch
+
+GONE_SECONDS = 1.0  # A terminating server stops waiting for a peer that has been disconnected this long.
+STABLE_SECONDS = 1.0  # A connection that lasted this long counts as a successful attempt.
+
+
+@dataclass
+class Reopened:
+    """A connection that is reopened when it breaks. `progress` returns the number of frames delivered."""
+
+    channel: Channel
+    open: Callable[[], Channel]
+    progress: Callable[[], int]
+    attempts: Attempts
+    since: float = field(default_factory=time.monotonic)
+    before: int = 0
+
+    def again(self, error: PeerLost | ProtocolError) -> None:
+        """Reconnect after `error`. Raises PeerLost or ProtocolError once retrying is pointless."""
+        self.channel.close()
+        if self.progress() > self.before or time.monotonic() > self.since + STABLE_SECONDS:
+            self.attempts.succeeded()
+        self.before = self.progress()
+        while True:
+            self.attempts.failed(error)
+            self.attempts.pause()
+            try:
+                self.channel, self.since = self.open(), time.monotonic()
+                return
+            except (PeerLost, ProtocolError) as failure:
+                error = failure
+
+
+class LeaderConnection:
+    """A follower's link to shard 0: it reports arrivals and receives orders."""
+
+    def __init__(
+        self,
+        launch: Launch,
+        follow: Callable[[int, Event, list[Action]], None],
+        norms: Norms,
+        begins_with: Callable[[int], int],
+    ) -> None:
+        self._launch = launch
+        self._follow = follow
+        self._norms = norms
+        self._begins_with = begins_with
+        self._answered = time.monotonic()  # While terminating: when the connection was last seen intact.
+        self.ends = self._asked_to_end = False  # `ends` means that this shard may exit on SIGTERM.
+        self.lost: int | None = None  # A server that shard 0 considers lost.
+        self._seen = time.monotonic()  # When the connection to shard 0 was last seen intact.
+        self.probe: str | None = None  # What this shard must see in the checkpoint folder.
+        self._received = ResumableReceiver()
+        self._sent = ResumableSender(launch.ordinal, lambda: self._received.received)
+        timeout = launch.start_limit
+        retry = launch.timeouts.retry
+        orders = persist(lambda: self._open_orders(timeout), retry)
+        self._orders = Reopened(orders, self._open_orders, lambda: self._received.received, Attempts(retry))
+        arrivals = persist(lambda: self._open_arrivals(timeout), retry)
+        self._arrivals = Reopened(arrivals, self._open_arrivals, lambda: self._sent.delivered, Attempts(retry))
+
+    def arrived(self, pair: int, event: Joined | Pushed) -> None:
+        """Tell shard 0 that a push is complete on this shard."""
+        self._sent.send(FrameKind.ARRIVED, event_to_wire(pair, event))
+
+    def tell_norm(self, key: Key, squares: float) -> None:
+        """Send shard 0 the squared norm of this shard's part of a gradient."""
+        self._sent.send(FrameKind.NORM, norm_to_wire(key, squares))
+
+    def tell_saved(self, value: dict[str, Any]) -> None:
+        """Tell shard 0 that this shard's part of a checkpoint is written."""
+        self._sent.send(FrameKind.SAVED, value)
+
+    def lets_end(self) -> bool:
+        """Return True if this terminating shard may exit. The first call asks shard 0 to save a checkpoint first."""
+        if not self.ends and not self._asked_to_end:
+            self._asked_to_end = True
+            self._answered = time.monotonic()
+            self._sent.send(FrameKind.ENDING, {})
+        if not self._arrivals.channel.is_broken():
+            self._answered = time.monotonic()
+        return self.ends or time.monotonic() > self._answered + GONE_SECONDS
+
+    def away_seconds(self) -> float:
+        """Return how long shard 0 has been disconnected, or 0 while it is connected. Must be polled regularly."""
+        now = time.monotonic()
+        if not self._arrivals.channel.is_broken():
+            self._seen = now
+        return now - self._seen
+
+    def tell_failure(self, error: Exception) -> None:
+        """Send shard 0 the error that ends this shard."""
+        self._sent.send(FrameKind.ERROR, error_to_wire(error))
+
+    def listen(self) -> None:
+        """Execute orders until shard 0 announces the end of the training. Raises PacelineError."""
+        while True:
+            wait_for_bytes(self._orders.channel, self._arrivals.channel)
+            if self._arrivals.channel.is_broken():  # Shard 0 sends nothing on this connection.
+                self._arrivals.again(PeerLost("ps-0 ended the connection for arrivals"))
+            elif (order := self._next_order()) is not None:
+                header, value = order
+                self._sent.acknowledged(header.version)
+                self._received.take(header, lambda h=header, v=value: self._carry_out(h.kind, v))  # type: ignore[misc]
+                if header.kind is FrameKind.END:
+                    self._sent.send(FrameKind.END, {})  # Acknowledge the end.
+                    return
+
+    def close(self) -> None:
+        """Close both connections."""
+        self._orders.channel.close()
+        self._arrivals.channel.close()
+
+    def _next_order(self) -> tuple[Header, dict[str, Any]] | None:
+        """Return the next frame from shard 0, or None if the connection broke and was reopened."""
+        channel = self._orders.channel
+        try:
+            header = channel.header()
+            value = channel.json(header)
+        except EOFError:
+            self._orders.again(PeerLost("ps-0 closed the connection"))
+        except (PeerLost, ProtocolError) as error:
+            self._orders.again(error)
+        else:
+            if header.kind is FrameKind.ERROR:
+                raise remote_error(value)
+            return header, value
+        return None
+
+    def _carry_out(self, kind: FrameKind, value: dict[str, Any]) -> None:
+        match kind:
+            case FrameKind.ORDER:
+                self._follow(*from_wire(value))
+            case FrameKind.NORM:
+                self._norms.known(*norm_from_wire(value))
+            case FrameKind.ENDING:
+                self.ends = True
+            case FrameKind.RESCUE:
+                self.lost = int(value["lost"])
+            case FrameKind.END:
+                pass  # `listen` returns on this frame.
+            case _:
+                raise ProtocolError("unexpected", f"{kind.name} from shard 0")
+
+    def _open_orders(self, timeout: float | None = None) -> Channel:
+        channel, ready = self._connect("orders", {RECEIVED: self._received.received}, timeout)
+        self.probe = ready.get(folder_probe.KEY)
+        step = int(ready.get(BEGINS_AT, 0))
+        if (here := self._begins_with(step)) != step:
+            channel.close()
+            raise CheckpointDamaged(
+                f"{self._launch.name} goes on from step {here} and ps-0 from step {step}: one of them cannot read the "
+                "newest checkpoint"
+            )
+        return channel
+
+    def _open_arrivals(self, timeout: float | None = None) -> Channel:
+        channel, ready = self._connect("arrivals", {}, timeout)
+        self._sent.resume(channel, ready.get(RECEIVED))
+        return channel
+
+    def _connect(self, name: str, more: dict[str, Any], timeout: float | None) -> tuple[Channel, dict[str, Any]]:
+        launch = self._launch
+        training = bytes.fromhex(self._launch.training_id)
+        channel = endpoint.connect(
+            launch.servers[0],
+            training,
+            "ps-0",
+            launch.tls,
+            launch.timeouts.retry if timeout is None else timeout,
+            launch.step_limit,
+        )
+        hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)
+        return channel, channel.introduce(hello, {"role": "server", "channel": name, **more})

@@ -1,0 +1,265 @@
+"""Sequence events on shard 0, which decides for all shards so that they act in the same order.
+
+A push reaches the state machine only after every shard has received it completely. It is therefore applied on all
+shards or on none, its staleness is the same everywhere, and a worker that dies while sending leaves no trace.
+"""
+
+import csv
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import fields
+from itertools import islice
+from pathlib import Path
+from typing import Any, BinaryIO, Protocol
+
+from paceline.files import bounded_reading
+from paceline.files.patient_log import PatientLog
+from paceline.recovery.legacy_replay import LEGACY_COLUMNS
+from paceline.terminal.text import printable
+from paceline_core.errors import ProtocolError, ReplayError, SpecError
+from paceline_core.events import (
+    Action,
+    Admit,
+    Apply,
+    Elapsed,
+    Event,
+    Gathered,
+    Gathers,
+    Joined,
+    Left,
+    Postpone,
+    Pushed,
+    Refresh,
+    Reject,
+    Repeat,
+    Reply,
+    RequestChanges,
+    Save,
+    Wanted,
+)
+from paceline_core.launch import Launch
+from paceline_core.replay import Entry, entries, follow
+from paceline_core.state_machine import start
+
+Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
+COLUMNS = list(Entry._fields)
+MESSAGES: Mapping[str, Any] = {
+    m.__name__: m
+    for m in (
+        Joined,
+        Left,
+        Gathers,
+        Gathered,
+        Pushed,
+        Wanted,
+        Elapsed,
+        Admit,
+        Refresh,
+        Apply,
+        Reply,
+        Reject,
+        Postpone,
+        RequestChanges,
+        Repeat,
+        Save,
+    )
+}
+# All message fields that are not listed here are integers.
+FLAGS = ("asks", "last", "partial", "late", "saves")
+FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}
+MOST_DIGITS = 19  # Enough for a 64-bit number.
+
+
+class Machine(Protocol):
+    """A live or replaying state machine."""
+
+    def advance(self, event: Event) -> "tuple[Machine, tuple[Action, ...]]":
+        """Return the state after the event, and the actions to execute."""
+
+    def waiting_for(self) -> tuple[int, ...]:
+        """Return the workers that the others are waiting for."""
+
+    def last_step(self, worker: int) -> int:
+        """Return a worker's last decided step."""
+
+    def local_steps(self, worker: int, step: int) -> int:
+        """Return the number of local steps for a worker's push, or 0 to use its configured number."""
+
+
+def arrivals_file(ordinal: int, pair: int = 0) -> str:
+    """Return the file name of a shard's arrival log. Optimizer groups are numbered from 0."""
+    return f"arrivals-ps-{ordinal}{f'.{pair}' if pair else ''}.csv"
+
+
+class ArrivalLog:
+    """A CSV log with one row per push in the order of handling, which is enough to replay the run.
+
+    The replay of a `legacy` run writes the legacy columns, so that it can be replayed in turn.
+    """
+
+    def __init__(self, folder: str | None, ordinal: int, pair: int = 0, legacy: bool = False) -> None:
+        self._columns = LEGACY_COLUMNS if legacy else COLUMNS
+        self._file = PatientLog(Path(folder, arrivals_file(ordinal, pair))) if folder else None
+        if self._file:
+            self._file.write_rows([self._columns])
+
+    def write(self, actions: Sequence[Action], event: Event) -> None:
+        """Log the actions of one event."""
+        if self._file:
+            self._file.write_rows([entry[: len(self._columns)] for entry in entries(actions, event)])
+
+    def close(self) -> None:
+        """Flush and close the log."""
+        if self._file:
+            self._file.close()
+
+
+def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
+    """Read an arrival log, or its first `most` entries. Raises ReplayError if it is missing or malformed."""
+    try:
+        file = bounded_reading.opened(path.parent, path.name)
+    except SpecError as error:
+        raise ReplayError(str(error)) from None
+    if file is None:
+        raise ReplayError(f"{path}: there is no such file")
+    with file:
+        try:
+            rows = csv.reader(_lines(file), strict=True)
+            header = next(rows, None)
+            if header not in (COLUMNS, LEGACY_COLUMNS):
+                raise ValueError(f"its first line is not {','.join(COLUMNS)}")
+            padding = ["0"] if header == LEGACY_COLUMNS else []  # A legacy run has no local steps.
+            return [_entry([*row, *padding]) for row in islice(rows, most)]
+        except (ValueError, csv.Error) as error:
+            raise ReplayError(f"{path} is not a log of arrivals: {error}") from error
+
+
+def _lines(file: BinaryIO) -> Iterator[str]:
+    for number, line in enumerate(bounded_reading.lines(file), start=1):
+        if line is None:
+            raise ValueError(f"line {number} does not end")
+        yield line
+
+
+def _entry(row: Sequence[str]) -> Entry:
+    if len(row) != len(COLUMNS) or any(len(number) > MOST_DIGITS for number in (*row[1:-2], row[-1])):
+        raise ValueError(f"{printable(','.join(row), 60)!r} is no line of it")
+    kind, *numbers, reason, local = row
+    version, worker, incarnation, step, delay = map(int, numbers)
+    return Entry(kind, version, worker, incarnation, step, delay, reason, int(local))
+
+
+class Sequencer:
+    """The sequencer of one optimizer group: it collects arrivals, runs the state machine and issues orders."""
+
+    def __init__(self, machine: Machine, shards: int, give: Callable[[Event, Sequence[Action]], None]) -> None:
+        self._machine = machine
+        self._shards = shards
+        self._give = give
+        self._seen: dict[Key, set[int]] = {}
+        self._lock = threading.Lock()
+        self.arrivals: dict[int, float] = {}  # When each worker's last push was complete (time.monotonic).
+
+    def arrived(self, shard: int, event: Joined | Pushed) -> None:
+        """Record that one shard has completely received a push or join, and decide once all have."""
+        key = (type(event).__name__, event.worker, event.incarnation, event.step)
+        with self._lock:
+            shards = self._seen.setdefault(key, set())
+            shards.add(shard)
+            if len(shards) == self._shards:
+                del self._seen[key]
+                self.arrivals[event.worker] = time.monotonic()
+                self._decide(event)
+
+    def left(self, worker: int, incarnation: int) -> None:
+        """Report that a worker has left or was lost."""
+        with self._lock:
+            self._decide(Left(worker, incarnation))
+
+    def tell(self, event: Gathers | Gathered | Wanted | Elapsed) -> None:
+        """Pass the state machine an event that need not arrive on any shard first."""
+        with self._lock:
+            self._decide(event)
+
+    def order(self, event: Event, actions: Sequence[Action]) -> None:
+        """Issue actions that do not come from the state machine, in sequence with those that do."""
+        with self._lock:
+            self._give(event, actions)
+
+    def waiting_for(self) -> tuple[int, ...]:
+        """Return the workers that the others are waiting for."""
+        with self._lock:
+            return self._machine.waiting_for()
+
+    def local_steps(self, worker: int, step: int) -> int:
+        """Return the number of local steps for a worker's push in a replay, or 0 in a live run."""
+        with self._lock:
+            return self._machine.local_steps(worker, step)
+
+    def last_step(self, worker: int) -> int:
+        """Return a worker's last decided step in this attempt."""
+        with self._lock:
+            return self._machine.last_step(worker)
+
+    def _decide(self, event: Event) -> None:
+        self._machine, actions = self._machine.advance(event)
+        self._give(event, actions)
+
+
+def machine(launch: Launch, pair: int, version: int) -> Machine:
+    """Return an optimizer group's state machine, starting at `version` or replaying a run. Raises ReplayError."""
+    knobs = launch.spec.knobs
+    if launch.replay:
+        recorded = Path(launch.replay).with_name(arrivals_file(0, pair))
+        return follow(read_arrivals(recorded), knobs, launch.world_size)
+    return start(knobs, launch.world_size, version)
+
+
+def to_wire(pair: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
+    """Encode an order as JSON."""
+    return {"pair": pair, "event": _pack(event), "actions": [_pack(a) for a in actions]}
+
+
+def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
+    """Decode an order. Raises ProtocolError."""
+    try:
+        return int(order["pair"]), _unpack(order["event"]), [_unpack(a) for a in order["actions"]]
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise ProtocolError("bad_payload", f"not an order: {error}") from error
+
+
+def event_to_wire(pair: int, event: Event) -> dict[str, Any]:
+    """Encode an event as JSON."""
+    return {"pair": pair, "event": _pack(event)}
+
+
+def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
+    """Decode a push or join event. Raises ProtocolError."""
+    try:
+        pair = int(value["pair"])
+        event = _unpack(value["event"])
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise ProtocolError("bad_payload", f"not an event: {error}") from error
+    if not isinstance(event, Joined | Pushed):
+        raise ProtocolError("bad_payload", "neither a push nor a join")
+    return pair, event
+
+
+def _pack(item: Event | Action) -> dict[str, Any]:
+    packed = {"type": type(item).__name__, **vars(item)}
+    if isinstance(item, Apply):
+        packed["pushes"] = [vars(push) for push in item.pushes]
+    return packed
+
+
+def _unpack(value: dict[str, Any]) -> Any:
+    kind = MESSAGES[value.pop("type")]
+    if kind is Apply:
+        value["pushes"] = tuple(_unpack({"type": Pushed.__name__, **p}) for p in value["pushes"])
+    message = kind(**value)
+    for field in fields(kind):
+        field_value = getattr(message, field.name)
+        if type(field_value) is not FIELDS.get(field.name, int):
+            raise ValueError(f"{field.name} of {kind.__name__} is {field_value!r}")
+    return message

@@ -1,0 +1,270 @@
+"""One shard's tensors: its parameter slices, their optimizer and a gradient buffer for each worker.
+
+Gradients are summed in worker order, divided by their count and applied with the user's optimizer class. This is done
+bucket by bucket, so that a bucket is still in the CPU cache for the next pass. Each parameter slice is a separate
+tensor, so every kernel sees what it would see in a single process.
+"""
+
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from paceline.backends.parameter_server import optimizer_state
+from paceline.model import optimizers
+from paceline.model.finite_gradients import HALVES, all_finite, first_not_finite
+from paceline.model.signature import Signature
+from paceline.model.tensor_bytes import Bytes
+from paceline_core.buckets import Bucket, Slice
+
+
+@dataclass
+class Push:
+    """The metadata of one push, from the worker's COMMIT. The gradients are in the worker's buffer."""
+
+    absent: frozenset[int] = frozenset()  # Parameters that received no gradient.
+    settings: Sequence[Mapping[str, Any]] = ()  # For each parameter group, including the learning rate.
+    step: int = 0
+    incarnation: int = 0  # The worker's incarnation.
+    unscale: float = 1.0  # Multiplies the gradients: 1 / the GradScaler's scale.
+    found_inf: bool = False  # A GradScaler found an infinite gradient, so the update is skipped.
+    not_finite: int | None = None  # The first parameter with a non-finite gradient. The update is skipped.
+    changed: frozenset[int] = frozenset()  # Parameters that the script may have changed since the last reply.
+    certain: frozenset[int] = frozenset()  # The subset of `changed` that it has certainly changed.
+    values: dict[int, Bytes] = field(default_factory=dict)  # The values of the changed parameters, by bucket.
+    loaded: bool = False  # The script has loaded an optimizer state.
+    state: bytes = b""  # The loaded optimizer state.
+    touched: frozenset[int] = frozenset()  # Untrained tensors that changed on a non-authoritative worker.
+    version: int = 0  # The parameter version that the worker had.
+    weight: float = 1.0  # The gradient's relative weight in the mean.
+    local: int = 0  # The number of local steps in this push.
+    partial: bool = False  # The push was requested before the worker had made all its local steps.
+    last: bool = False  # The script makes no more steps.
+    late: bool = False  # The gradient was not sent, because it could only be rejected.
+    arrived: float = field(default_factory=time.monotonic)
+
+    @property
+    def applicable(self) -> bool:
+        """Return True if the push can be used in an update."""
+        return not self.found_inf and self.not_finite is None
+
+
+class Shard:
+    """One parameter server's tensors for one optimizer group."""
+
+    def __init__(
+        self, signature: Signature, ordinal: int, shards: int, bucket_bytes: int, allowed: Sequence[str] = ()
+    ) -> None:
+        self.signature = signature
+        self.ordinal = ordinal
+        self._allowed = allowed
+        self.buckets = signature.plan(shards, bucket_bytes)[ordinal].buckets
+        self.parameters = [Bytes(b, signature.parameters) for b in self.buckets]
+        self.leaves = [[torch.nn.Parameter(s) for s in b.slices] for b in self.parameters]
+        self._make_optimizers()
+        self.without_norm = frozenset[int]()  # Parameters that gradients.maxNorm neither counts nor scales.
+        self._gradients: dict[int, list[Bytes]] = {}
+        self._lock = threading.Lock()
+
+    def gradients(self, worker: int) -> list[Bytes]:
+        """Return the worker's buffer, which holds first its incoming gradients and then its copy of the parameters."""
+        with self._lock:  # A worker's connections may call this concurrently.
+            if worker not in self._gradients:
+                self._gradients[worker] = [self.memory(b.index) for b in self.buckets]
+            return self._gradients[worker]
+
+    def memory(self, index: int) -> Bytes:
+        """Allocate memory for one bucket."""
+        return Bytes(self.buckets[index], self.signature.parameters)
+
+    def average(self, index: int, pushes: Mapping[int, Push]) -> None:
+        """Set one bucket's gradient to the mean of the workers' gradients.
+
+        As in a single process, a parameter without any gradient is left unchanged, and so is its optimizer state.
+        """
+        workers = sorted(pushes)
+        if self._average_whole(index, [pushes[w] for w in workers], [self.gradients(w)[index] for w in workers]):
+            return
+        for position, (cut, leaf) in enumerate(zip(self.buckets[index].slices, self.leaves[index], strict=True)):
+            parts = [
+                (self.gradients(w)[index].slices[position], pushes[w].unscale)
+                for w in workers
+                if cut.parameter not in pushes[w].absent
+            ]
+            leaf.grad = mean_of(parts, len(workers)) if parts else None
+
+    def _average_whole(self, index: int, pushes: Sequence[Push], buffers: Sequence[Bytes]) -> bool:
+        """Average a whole bucket at once, including its zero padding. Returns False if that is not possible.
+
+        Every worker must have an unscaled gradient for each slice, in a single dtype that needs no wider sum.
+        """
+        values = [bucket.values for bucket in buffers if bucket.values is not None]
+        if not values:
+            return False
+        total, *others = values
+        if total.dtype.itemsize < 4 or any(p.absent or p.unscale != 1.0 for p in pushes):
+            return False
+        for other in others:
+            total.add_(other)
+        if others:
+            total.div_(len(buffers))
+        for leaf, gradient in zip(self.leaves[index], buffers[0].slices, strict=True):
+            leaf.grad = gradient
+        return True
+
+    def not_finite(self, index: int, pushes: Mapping[int, Push]) -> tuple[int, int] | None:
+        """Return the worker and parameter that made a freshly averaged bucket non-finite, or None.
+
+        The mean has overwritten the first worker's buffer, so that worker is blamed if no other is at fault.
+        """
+        first = min(pushes)
+        whole = self.gradients(first)[index].values
+        if whole is not None and whole.dtype not in HALVES and not pushes[first].absent and all_finite([whole]):
+            return None  # Fast path: one check covers all slices.
+        position = first_not_finite([leaf.grad for leaf in self.leaves[index]])
+        if position is None:
+            return None
+        parameter = self.buckets[index].slices[position].parameter
+        first, *others = (w for w in sorted(pushes) if parameter not in pushes[w].absent)
+        culprit = first_not_finite([self.gradients(w)[index].slices[position] * pushes[w].unscale for w in others])
+        return first if culprit is None else others[culprit], parameter
+
+    def mean(self, index: int, worker: int) -> memoryview:
+        """Copy a freshly averaged bucket into the buffer of `worker`, whose gradient is already summed; return it."""
+        buffer = self.gradients(worker)[index]
+        for leaf, piece in zip(self.leaves[index], buffer.slices, strict=True):
+            if leaf.grad is not None and leaf.grad.data_ptr() != piece.data_ptr():
+                piece.copy_(leaf.grad)
+        return buffer.view
+
+    def without_gradient(self, index: int) -> list[int]:
+        """Return the positions of a bucket's slices for which no worker had a gradient."""
+        return [position for position, leaf in enumerate(self.leaves[index]) if leaf.grad is None]
+
+    def take_mean(self, index: int, mean: Bytes, without: Collection[int]) -> None:
+        """Set one bucket's gradient to `mean`, except for the slices at the positions in `without`."""
+        for position, (leaf, piece) in enumerate(zip(self.leaves[index], mean.slices, strict=True)):
+            leaf.grad = None if position in without else piece
+
+    def squares(self, index: int) -> float:
+        """Return the squared norm of one bucket's gradient."""
+        gradients = self._normed(index)
+        wide = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
+        return sum(float(torch.linalg.vector_norm(g, dtype=wide.get(g.dtype))) ** 2 for g in gradients)
+
+    def step(self, index: int, settings: Sequence[Mapping[str, Any]], factor: float, scale: float = 1.0) -> None:
+        """Update one bucket. `factor` multiplies the learning rate, and `scale` the gradient."""
+        optimizer = self.optimizers[index]
+        before = self._settings[index]
+        for group in optimizer.param_groups:
+            now = settings[group["index"]]
+            known = before[group["index"]]
+            group.update({key: value for key, value in now.items() if key not in known or value != known[key]})
+            group["lr"] = now["lr"] * factor
+        self._settings[index] = settings
+        if scale != 1.0 and (gradients := self._normed(index)):
+            torch._foreach_mul_(gradients, scale)
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=True)
+
+    def _normed(self, index: int) -> list[torch.Tensor]:
+        """Return the gradients of one bucket that are subject to clipping."""
+        pairs = zip(self.buckets[index].slices, self.leaves[index], strict=True)
+        return [leaf.grad for cut, leaf in pairs if leaf.grad is not None and cut.parameter not in self.without_norm]
+
+    def install(self, changed: frozenset[int], values: Mapping[int, Bytes]) -> None:
+        """Overwrite the `changed` parameters with a script's values."""
+        for index, bucket in values.items():
+            targets = self.parameters[index].slices
+            for cut, target, new in zip(self.buckets[index].slices, targets, bucket.slices, strict=True):
+                if cut.parameter in changed:
+                    target.copy_(new)
+
+    def holds(self, changed: frozenset[int]) -> set[int]:
+        """Return the buckets that contain slices of these parameters."""
+        return {b.index for b in self.buckets if any(c.parameter in changed for c in b.slices)} if changed else set()
+
+    def copy_for(self, worker: int, index: int) -> None:
+        """Copy one bucket of the current parameters into the worker's buffer."""
+        self.gradients(worker)[index].raw.copy_(self.parameters[index].raw)
+
+    def state(self) -> dict[str, torch.Tensor]:
+        """Return every parameter slice, keyed by `index:start`."""
+        return {
+            f"{cut.parameter}:{cut.start}": piece
+            for bucket, memory in zip(self.buckets, self.parameters, strict=True)
+            for cut, piece in zip(bucket.slices, memory.slices, strict=True)
+        }
+
+    def optimizer_state(self) -> bytes:
+        """Return the serialized optimizer state of all slices."""
+        return optimizer_state.pack(self.optimizer_states())
+
+    def optimizer_states(self) -> Iterator[tuple[Slice, Mapping[str, Any]]]:
+        """Yield each slice's optimizer state. The tensors are not copies: the next update changes them."""
+        for bucket, leaves in zip(self.buckets, self.leaves, strict=True):
+            for cut, leaf in zip(bucket.slices, leaves, strict=True):
+                state = self.optimizers[bucket.index].state.get(leaf, {})
+                yield cut, {**state, **self._counted(bucket, cut)}  # Even if the parameter has no state.
+
+    def load_optimizer_state(self, data: bytes) -> None:
+        """Load a serialized optimizer state. Slices that it omits get no state. Raises ProtocolError."""
+        self.load_optimizer_states(optimizer_state.unpack(data))
+
+    def load_optimizer_states(self, states: Mapping[tuple[int, int], dict[str, Any]]) -> None:
+        """Load each slice's optimizer state, keyed by (parameter, start)."""
+        self._make_optimizers()
+        for bucket, leaves in zip(self.buckets, self.leaves, strict=True):
+            for cut, leaf in zip(bucket.slices, leaves, strict=True):
+                if state := states.get((cut.parameter, cut.start)):
+                    own, counted = optimizer_state.split(state)
+                    self.optimizers[bucket.index].state[leaf] = own
+                    self._group(bucket, cut).update(counted)
+
+    def _group(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
+        number = self.signature.groups[cut.parameter]
+        return next(group for group in self.optimizers[bucket.index].param_groups if group["index"] == number)
+
+    def _counted(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
+        """Return a custom optimizer's own counters in a parameter group, such as steps. No worker sends them."""
+        if self.signature.optimizer in optimizers.OPTIMIZERS:
+            return {}
+        group = self._group(bucket, cut)
+        settings = self._settings[bucket.index][self.signature.groups[cut.parameter]]
+        numbers = {
+            key: value for key, value in group.items() if isinstance(value, int | float) and key not in ("index", "lr")
+        }
+        return {optimizer_state.OF_GROUP + key: value for key, value in numbers.items() if value != settings.get(key)}
+
+    def _make_optimizers(self) -> None:
+        self.optimizers = [self._optimizer(b, leaves) for b, leaves in zip(self.buckets, self.leaves, strict=True)]
+        self._settings: list[Sequence[Mapping[str, Any]]] = [self.signature.settings] * len(self.optimizers)
+
+    def _optimizer(self, bucket: Bucket, leaves: Sequence[torch.nn.Parameter]) -> torch.optim.Optimizer:
+        groups: dict[int, list[torch.nn.Parameter]] = {}
+        for cut, leaf in zip(bucket.slices, leaves, strict=True):
+            groups.setdefault(self.signature.groups[cut.parameter], []).append(leaf)
+        settings = self.signature.settings
+        return optimizers.build(
+            self.signature.optimizer,
+            [{**settings[i], "params": leaves, "index": i} for i, leaves in groups.items()],
+            self._allowed,
+        )
+
+
+def mean_of(parts: list[tuple[torch.Tensor, float]], count: int) -> torch.Tensor:
+    """Return the mean of (gradient, factor) parts in worker order. Half precision sums in float32 and rounds once."""
+    first, unscale = parts[0]
+    wide = first.dtype.itemsize < 4 and len(parts) > 1
+    total = first.float() if wide else first
+    if unscale != 1.0:
+        total.mul_(unscale)
+    for part, factor in parts[1:]:
+        summand = part.float() if wide else part
+        total.add_(summand if factor == 1.0 else summand * factor)
+    if count > 1:
+        total.div_(count)
+    return total.to(first.dtype) if wide else total

@@ -1,0 +1,405 @@
+"""The connections (lanes) over which workers send gradients and receive parameters."""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import TimeoutError as FutureTimeout
+from typing import Any
+
+import torch
+
+from paceline.backends.local_steps import change_codec
+from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
+from paceline.backends.parameter_server.server.incoming_push import IncomingPush
+from paceline.backends.parameter_server.server.shard import Push, Shard
+from paceline.control.membership import PRESENCE_SECONDS, Membership
+from paceline.model import optimizers
+from paceline.model.signature import Signature
+from paceline.model.tensor_bytes import Bytes, memory
+from paceline.telemetry import metrics
+from paceline.telemetry.metrics import Instruments
+from paceline.transport.channel import Channel
+from paceline.transport.connections import MOST_PAIRS
+from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline_core.buckets import Bucket
+from paceline_core.errors import PacelineError, PeerLost, ProtocolError
+from paceline_core.events import Joined, Pushed
+from paceline_core.knobs import Encoding
+from paceline_core.launch import Launch
+
+MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
+Arrived = Callable[[int, Joined | Pushed], None]  # Takes the optimizer group and the event.
+
+
+class WorkerConnections:
+    """All worker connections of one shard. `arrived` is called for each complete push.
+
+    Each optimizer group (one call of paceline.distribute) has its own connections and its own executor.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        membership: Membership,
+        instruments: Instruments,
+        arrived: Arrived,
+        waiting_for: Callable[[int], tuple[int, ...]],
+        new_executor: Callable[[int, Shard], Executor],
+        local_steps: Callable[[int, int, int], int] = lambda *_: 0,
+        stepped: Callable[[], float] = lambda: 0.0,
+        do_without: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self.stepped = stepped  # Returns when a worker last reported a step (time.monotonic).
+        # Lets an optimizer group continue without workers that have been silent for too long.
+        self.do_without = do_without
+        # Maps an optimizer group, a worker and a step to the number of local steps in that push.
+        self.local_steps = local_steps
+        self.launch = launch
+        self.membership = membership
+        self.metrics = instruments
+        self.arrived = arrived
+        self.waiting_for = waiting_for
+        self._new_executor = new_executor
+        self.count = launch.spec.gradients.connections
+        self.initialised: set[int] = set()  # Optimizer groups whose initial parameters have arrived.
+        self.executors: dict[int, Executor] = {}  # For each optimizer group that worker 0 has announced.
+        self._incoming: dict[tuple[int, int], IncomingPush] = {}
+        self._open: dict[tuple[int, int, int], Channel] = {}
+        self._lock = threading.Lock()
+        self._refusals: dict[int, tuple[int, PacelineError]] = {}  # By worker: the refused incarnation and its error.
+
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve one connection until the worker closes it."""
+        try:
+            signature = Signature.from_json(request["signature"])
+            number = int(request["lane"])
+            pair = int(request["pair"])
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
+        if not 0 <= number < self.count:
+            raise ProtocolError("bad_channel", f"lane {number} of {self.count}")
+        if not 0 <= pair < MOST_PAIRS:
+            raise ProtocolError("bad_channel", f"pair {pair}: a script may distribute {MOST_PAIRS} optimizers")
+        self.demand_wanted(hello.worker, hello.incarnation)
+        self.membership.connected(hello.worker, hello.incarnation)
+        try:
+            executor = self._prepare(pair, self.membership.agree(hello.worker, signature, channel, pair))
+            incoming = self._replace(pair, hello.worker, number, channel, len(executor.shard.buckets))
+            channel.patience(self.launch.step_limit)
+            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": pair in self.initialised})
+            WorkerConnection(self, pair, executor, channel, incoming, hello.worker, number).run()
+        finally:
+            self.membership.disconnected(hello.worker)
+
+    def refuse(self, worker: int, incarnation: int, error: PacelineError) -> None:
+        """Answer this process's pushes with `error` instead of their outcomes, which ends its connections."""
+        self._refusals[worker] = incarnation, error
+
+    def demand_wanted(self, worker: int, incarnation: int) -> None:
+        """Raise the stored error if this process has been refused."""
+        refused = self._refusals.get(worker)
+        if refused is not None and refused[0] == incarnation:
+            raise refused[1]
+
+    def _prepare(self, pair: int, signature: Signature) -> Executor:
+        with self._lock:
+            if pair not in self.executors:
+                self.executors[pair] = self._new_executor(pair, self._new_shard(signature))
+            return self.executors[pair]
+
+    def _new_shard(self, signature: Signature) -> Shard:
+        spec = self.launch.spec
+        bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
+        try:
+            return Shard(signature, self.launch.ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
+        except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
+            raise ProtocolError("bad_payload", f"a signature of which no shard can be made: {error}") from error
+
+    def _replace(self, pair: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
+        """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
+        with self._lock:
+            incoming = self._incoming.setdefault((pair, worker), IncomingPush(buckets, self.count))
+            before = self._open.get((pair, worker, number))
+            self._open[pair, worker, number] = channel
+        if before is not None:
+            before.close()
+        with incoming.connection_locks[number]:
+            incoming.begins_anew(number)
+            return incoming
+
+
+class WorkerConnection:
+    """One lane from a worker to a shard. It carries the buckets whose index modulo the lane count is `number`."""
+
+    def __init__(
+        self,
+        connections: WorkerConnections,
+        pair: int,
+        executor: Executor,
+        channel: Channel,
+        incoming: IncomingPush,
+        worker: int,
+        number: int,
+    ) -> None:
+        self.connections = connections
+        self.pair = pair
+        self.executor = executor
+        self.shard = executor.shard
+        self.channel = channel
+        self.incoming = incoming
+        self.worker = worker
+        self.number = number
+        self.buckets = range(number, len(self.shard.buckets), connections.count)
+        self.carries_state = number == 0
+        self.carries_untrained = connections.launch.ordinal == 0 and number == 0
+        self._counted = (0, 0)
+        local = connections.launch.spec.knobs.local
+        self._encoding = None if local is None or local.encoding is Encoding.FLOAT32 else local.encoding
+        self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
+
+    @property
+    def initialised(self) -> bool:
+        """Return True if the initial parameters have arrived."""
+        return self.pair in self.connections.initialised
+
+    def run(self) -> None:
+        """Handle frames until the worker closes the connection."""
+        while True:
+            header = self.channel.header(idle=True)
+            match header.kind:
+                case FrameKind.PUSH | FrameKind.INITIAL:
+                    self._receive(header)
+                case FrameKind.STATICS:
+                    self._receive_untrained(header)
+                case FrameKind.STATE:
+                    self._receive_state(header)
+                case FrameKind.JOIN:
+                    self._join(header)
+                case FrameKind.COMMIT:
+                    self._commit(header)
+                case FrameKind.ASK_STATE:
+                    self._tell_state(header)
+
+    def _receive(self, header: Header) -> None:
+        if header.bucket not in self.buckets:
+            raise ProtocolError("bad_bucket", f"bucket {header.bucket} is not one of this lane")
+        initial = header.kind is FrameKind.INITIAL
+        first = header.step == 0
+        if first and (not initial or self.worker != 0 or self.initialised):
+            raise ProtocolError("unexpected", "first parameters come once, from worker 0")
+        bucket = self.shard.buckets[header.bucket]
+        encoding = None if initial else self._encoding
+        if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
+            raise ProtocolError("bad_size", f"{header.nbytes} bytes for bucket {header.bucket}")
+        with self.incoming.connection_locks[self.number]:
+            if not self.incoming.wants((header.incarnation, header.step)):
+                self.channel.skip(header)
+                return
+            if initial and not first:
+                self.channel.into(header, self.incoming.changed_values(header.bucket, self.shard).view)
+                return
+            buffers = self.shard.parameters if initial else self.shard.gradients(self.worker)
+            if encoding is None:
+                self.channel.into(header, buffers[header.bucket].view)
+            else:
+                self._decode(header, bucket, encoding, buffers[header.bucket])
+            self.incoming.received(header.bucket)
+
+    def _sizes(self, bucket: Bucket, encoding: Encoding) -> list[int]:
+        """Return the wire size of each slice of a compressed bucket. Buffers (the second group) are not compressed."""
+        groups = self.shard.signature.groups
+        pieces = self.shard.parameters[bucket.index].slices
+        return [
+            piece.nbytes if groups[cut.parameter] else change_codec.nbytes(piece.numel(), encoding)
+            for cut, piece in zip(bucket.slices, pieces, strict=True)
+        ]
+
+    def _decode(self, header: Header, bucket: Bucket, encoding: Encoding, target: Bytes) -> None:
+        """Receive a compressed bucket and decode it into `target`."""
+        data = torch.empty(header.nbytes, dtype=torch.uint8, device="cpu")
+        self.channel.into(header, memory(data))
+        parts = data.split(self._sizes(bucket, encoding))
+        for cut, piece, part in zip(bucket.slices, target.slices, parts, strict=True):
+            if self.shard.signature.groups[cut.parameter]:
+                piece.view(torch.uint8).copy_(part)
+            else:
+                piece.copy_(change_codec.decode(part, piece.numel(), encoding))
+
+    def _receive_untrained(self, header: Header) -> None:
+        infos = self.shard.signature.untrained
+        if not self.carries_untrained:
+            raise ProtocolError("unexpected", "buffers come on the first lane of shard 0")
+        tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
+        with self.incoming.connection_locks[self.number]:
+            if self.incoming.wants((header.incarnation, header.step)):
+                self.executor.sent_untrained[self.worker] = header.incarnation, tensors
+
+    def _receive_state(self, header: Header) -> None:
+        if not self.carries_state:
+            raise ProtocolError("unexpected", "an optimizer's state comes on the first lane")
+        data = self._payload(header, optimizer_state.limit(self.shard.buckets))
+        with self.incoming.connection_locks[self.number]:
+            if self.incoming.wants((header.incarnation, header.step)):
+                self.incoming.state = bytes(data)
+
+    def _payload(self, header: Header, most: int) -> bytearray:
+        if header.nbytes > most:
+            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {most} expected")
+        data = bytearray(header.nbytes)
+        self.channel.into(header, memoryview(data))
+        return data
+
+    def _tell_state(self, header: Header) -> None:
+        self.channel.skip(header)
+        try:
+            data = self.executor.optimizer_state(self.connections.launch.step_limit)
+        except FutureTimeout:
+            raise PeerLost("the server is too busy to tell its optimizer's state") from None
+        self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(data),))
+
+    def _join(self, header: Header) -> None:
+        self.channel.json(header)
+        key = (header.incarnation, header.step)
+        first = self.worker == 0 and not self.initialised
+        if self.incoming.commit(key, self.number, needs_buckets=first):
+            if self.worker == 0:
+                self.connections.initialised.add(self.pair)
+            self.connections.arrived(self.pair, Joined(self.worker, header.incarnation, header.step))
+        self._reply(self._outcome(key, self.connections.launch.start_limit))
+
+    def _commit(self, header: Header) -> None:
+        push, final = self._read(header)
+        key = (header.incarnation, header.step)
+        if header.step == 0:
+            raise ProtocolError("bad_step", "steps are counted from 1")
+        if self.incoming.commit(key, self.number, needs_buckets=not (final or push.late)):
+            push.values = self.incoming.values
+            push.state = self.incoming.state
+            if not self.shard.holds(push.changed) <= push.values.keys():
+                raise ProtocolError("incomplete", "changed parameters without their values")
+            if final:
+                self.executor.final[self.worker] = push
+            else:
+                self.executor.pushes[self.worker] = push
+                position = header.incarnation, header.step, header.version
+                flags = push.partial, push.last, push.late
+                self.connections.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
+        if final:
+            self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
+            return
+        self._reply(self._outcome(key, self.connections.launch.step_limit))
+
+    def _read(self, header: Header) -> tuple[Push, bool]:
+        """Parse a COMMIT. Returns the push, and whether it holds only changes made after the script's last step."""
+        try:
+            value = self.channel.json(header)
+            push = Push(
+                absent=frozenset(int(i) for i in value["absent"]),
+                settings=[dict(s) for s in value["settings"]],
+                step=header.step,
+                incarnation=header.incarnation,
+                unscale=float(value.get("unscale", 1.0)),
+                found_inf=bool(value.get("found_inf", False)),
+                not_finite=None if value.get("not_finite") is None else int(value["not_finite"]),
+                changed=frozenset(int(i) for i in value.get("changed", ())),
+                certain=frozenset(int(i) for i in value.get("certain", ())),
+                loaded=bool(value.get("state", False)),
+                touched=frozenset(int(i) for i in value.get("touched", ())),
+                version=header.version,
+                weight=float(value.get("weight", 1.0)),
+                local=int(value.get("local", 0)),
+                partial=bool(value.get("partial", False)),
+                last=bool(value.get("last", False)),
+                late=bool(value.get("late", False)),
+            )
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a COMMIT without settings: {error}") from error
+        signature = self.shard.signature
+        if push.settings != self._settings:
+            if not optimizers.same_options(push.settings, signature.settings):
+                raise ProtocolError("bad_payload", "a COMMIT with other settings than the optimizer has")
+            self._settings = push.settings
+        if not (0 < push.unscale < math.inf):
+            raise ProtocolError("bad_payload", f"a COMMIT whose scale is {push.unscale}")
+        if not (0 < push.weight <= MOST_WEIGHT) or push.local < 0:
+            raise ProtocolError("bad_payload", f"a COMMIT of {push.local} steps whose weight is {push.weight}")
+        if push.late and not self.connections.launch.spec.knobs.rejects_late:
+            raise ProtocolError("bad_payload", "a COMMIT without its gradient, where none comes too late")
+        named = {push.not_finite} - {None}
+        if not push.absent | push.changed | push.certain | named <= set(range(len(signature.parameters))):
+            raise ProtocolError("bad_payload", "a COMMIT that names parameters that there are not")
+        return push, bool(value.get("final", False))
+
+    def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
+        """Wait for the outcome of a push or join.
+
+        The timeout is suspended while a lost worker's replacement is starting, and while other workers keep making
+        local steps. If updates do not need all workers, the first timeout drops the silent ones instead of failing. A
+        join always waits for all workers.
+
+        Shard 0 limits the wait for a replacement (Membership.not_replaced). If updates need all workers, followers
+        leave the timeout to shard 0 too, because only it knows of every loss.
+        """
+        knobs = self.connections.launch.spec.knobs
+        waits = knobs.replaced_where_it_was or knobs.local is not None
+        follows = self.connections.launch.ordinal > 0
+        timeout_here = timeout + (5 if follows else 0)
+        limit = time.monotonic() + timeout_here
+        patient = knobs.waits_for_all or not key[1]
+        while True:
+            if outcome := self.executor.outcome(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
+                return outcome
+            if self.channel.is_broken():
+                raise PeerLost(f"{self.channel.peer} is gone")
+            if waits and (follows or self._others_go_on(timeout)):
+                self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
+                limit = time.monotonic() + timeout_here
+            if time.monotonic() < limit:
+                continue
+            if patient:
+                raise waited_for(self.connections.waiting_for(self.pair), timeout)
+            patient = True
+            limit = time.monotonic() + timeout_here
+            self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
+            self.connections.do_without(self.pair)
+
+    def _others_go_on(self, timeout: float) -> bool:
+        if self.connections.launch.spec.knobs.local is not None:
+            return time.monotonic() < self.connections.stepped() + timeout
+        return self.connections.membership.awaits_another()
+
+    def _reply(self, outcome: Outcome) -> None:
+        self.connections.demand_wanted(self.worker, outcome.incarnation)
+        start = Header(
+            FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
+            self.channel.training,
+            self.worker,
+            outcome.incarnation,
+            outcome.step,
+            outcome.version,
+        )
+        answer = {"delay": outcome.delay, "reason": outcome.reason, "lowest": outcome.lowest}
+        more: dict[str, Any] = ({"ignored": True} if outcome.ignored else {}) | (
+            {"save": outcome.save} if outcome.save else {}
+        )
+        more |= {"watched": sorted(outcome.watched)} if outcome.watched else {}
+        more |= ({"last": True} if outcome.last else {}) | ({"reached": outcome.reached} if outcome.reached else {})
+        if local := self.connections.local_steps(self.pair, self.worker, outcome.step + 1):
+            more["local"] = local
+        self.channel.send_json(start, answer | more)
+        if self.carries_untrained:
+            untrained = untrained_codec.encode(outcome.untrained)
+            self.channel.send(Header(FrameKind.STATICS, self.channel.training), untrained, more=bool(self.buckets))
+        for bucket in self.buckets:
+            self.executor.ready(outcome, bucket)
+            header = Header(FrameKind.PARAMETERS, self.channel.training, bucket=bucket, version=outcome.version)
+            self.channel.send(header, (self.executor.reply_memory(self.worker, bucket),))
+        self._count()
+
+    def _count(self) -> None:
+        now = (self.channel.received, self.channel.sent)
+        for direction, total, before in zip(("received", "sent"), now, self._counted, strict=True):
+            self.connections.metrics.add(metrics.SERVER_BYTES, total - before, direction)
+        self._counted = now

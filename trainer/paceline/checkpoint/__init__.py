@@ -1,0 +1,1 @@
+"""The checkpoint format, and how checkpoints are scheduled, written, committed and restored."""

@@ -1,0 +1,315 @@
+"""Complete checkpoints on shard 0 or the coordinator: collect what has been written, then write the manifest.
+
+A checkpoint that is due while another is being written is skipped with a warning. One with a part that cannot be
+written is abandoned. This module does not need torch.
+"""
+
+import hashlib
+import logging
+import queue
+import re
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.pending import Unfinished
+from paceline.checkpoint.storage import folder_probe, lookup
+from paceline.checkpoint.storage.checkpoint_folder import reason
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.telemetry.server.checkpoint_record import CheckpointRecord
+from paceline.terminal.text import printable
+from paceline_core.errors import PacelineError, ProtocolError
+from paceline_core.launch import Launch
+
+SILENT_SECONDS = 30.0  # How long to wait for a worker's state if the others can continue without its steps.
+STATE_SECONDS = 1800.0  # The longest wait for a worker's state while the training keeps making steps.
+LAST = 0  # Used instead of a step to mark a worker's final state.
+REASON_LENGTH = 1000  # Maximum characters of the reason why a part could not be written.
+SHA256 = re.compile(r"[0-9a-f]{64}")
+log = logging.getLogger("paceline")
+
+
+class Completion:
+    """The thread that completes checkpoints of `parts` parts in `root`.
+
+    `away` returns the workers that are gone, and `store` the values that the workers share.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        root: CheckpointPlace,
+        keep: int,
+        parts: int,
+        away: Callable[[], set[int]],
+        store: Callable[[], dict[str, str]],
+        record: CheckpointRecord,
+    ) -> None:
+        self._record = record
+        self._launch = launch
+        self._root = root
+        self._keep = keep
+        self._count = parts
+        self._away = away
+        self._store = store
+        self._unfinished: Unfinished | None = None
+        self._gone = set[int]()  # Workers that are not waited for.
+        self._last_states: dict[int, bytes | memoryview] = {}  # For workers that have left.
+        # The latest checkpoint was abandoned because a worker was lost, so another is due at once.
+        self.is_owed = False
+        self._lock = threading.Lock()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="checkpoints", daemon=True)
+        self._thread.start()
+
+    @property
+    def busy(self) -> bool:
+        """Return True if a checkpoint is in progress."""
+        return self._unfinished is not None
+
+    def makes(self, step: int) -> bool:
+        """Return True if the checkpoint of this step, or an earlier one, is in progress."""
+        pending = self._unfinished
+        return pending is not None and pending.step <= step
+
+    def waits_for(self, workers: set[int]) -> bool:
+        """Return True if the checkpoint in progress still needs something from one of these workers."""
+        pending = self._unfinished
+        if pending is None:
+            return False
+        sent = set(pending.workers) & set(pending.parts) if self._launch.spec.ring else set(pending.workers)
+        return bool(workers - sent)
+
+    def begin(self, step: int) -> bool:
+        """Start a checkpoint after this step. Returns False if another is in progress."""
+        self._record.due()
+        with self._lock:
+            if self._unfinished is not None:
+                log.warning(
+                    "step %d is not saved: the checkpoint of step %d is still being written",
+                    step,
+                    self._unfinished.step,
+                )
+                self._jobs.put(self._demand_states)
+                return False
+            self._unfinished, self.is_owed = Unfinished(step, time.monotonic()), False
+        self._jobs.put(lambda: self._make_room(step))
+        return True
+
+    def hear_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
+        """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
+        try:
+            step = int(value["step"])
+            error = value.get("error")
+            if error is None:
+                files = [stored(file, ordinal) for file in value["files"]]
+                versions = tuple(int(version) for version in value["versions"])
+        except (KeyError, TypeError, ValueError, AttributeError) as problem:
+            raise ProtocolError("bad_payload", f"not the files of a part: {problem}") from problem
+        if error is not None:
+            why = printable(str(error), REASON_LENGTH)
+            self._jobs.put(lambda: self._give_up(step, f"{self._writer(ordinal)}: {why}"))
+        else:
+            self._jobs.put(lambda: self._part_written(step, ordinal, files, versions))
+
+    def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+        """Accept a worker's state for `step`, or its final state for LAST. A string is the reason why there is none."""
+        self._jobs.put(lambda: self._worker_told(worker, step, data))
+
+    def gone_without(self, worker: int, state: bytes) -> None:
+        """Save later checkpoints with `state` for a lost worker that the others continue without.
+
+        The state may be ahead of the checkpoint in progress, which does not include the worker's last step.
+        """
+        self._jobs.put(lambda: self._worker_gone(worker, state))
+
+    def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
+        """Handle a worker's replacement: use the snapshot for a state that it never sent, or abandon the checkpoint."""
+        self._jobs.put(lambda: self._worker_replaced(worker, place))
+
+    def look(self) -> None:
+        """Stop waiting for workers that are gone. Must be called regularly."""
+        away = self._away()  # Anything that they sent earlier is already in the queue.
+        self._jobs.put(lambda: self._not_waiting_for(away))
+
+    def take_places(self, place: Callable[[int], bytes | None]) -> None:
+        """Use the snapshots of workers that have made no step for a long time, for example during evaluation.
+
+        Only for strategies that do not wait for all workers. In the others, no update happens without them.
+        """
+        pending = self._unfinished
+        if pending is None or time.monotonic() - pending.began < SILENT_SECONDS:
+            return
+        for worker in set(range(self._launch.world_size)) - pending.workers.keys():
+            if data := place(worker):
+                self.hear_worker(worker, pending.step, data)
+
+    @property
+    def ended_with(self) -> dict[int, bytes]:
+        """Return the final states of the workers that have left. The result is complete only after `close`."""
+        return {worker: bytes(data) for worker, data in self._last_states.copy().items()}
+
+    def saved(self, manifest: Manifest, seconds: float) -> None:
+        """Record a checkpoint that was completed `seconds` after it started."""
+        self._record.saved(manifest, seconds)
+
+    def close(self) -> None:
+        """Finish the queued writes and stop the thread."""
+        self._jobs.put(None)
+        self._thread.join()
+        folder_probe.remove_probes(self._root)
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            try:
+                job()
+            except Exception as error:  # A failed save is reported and must not stop the training.
+                self._give_up(None, reason(error))
+
+    def _make_room(self, step: int) -> None:
+        folder_probe.remove_probes(self._root)  # Every writer checked the folder before the first update.
+        lookup.discard_unfinished(self._root, step)
+        lookup.of_step(self._root, step).begin()
+
+    def _writer(self, ordinal: int) -> str:
+        return f"worker-{ordinal}" if self._launch.spec.ring else f"ps-{ordinal}"
+
+    def _part_written(self, step: int, ordinal: int, files: list[StoredFile], versions: tuple[int, ...]) -> None:
+        pending = self._unfinished
+        if pending is None or not pending.takes(step):
+            return
+        if pending.versions not in (None, versions):
+            self._give_up(
+                step,
+                f"{self._writer(ordinal)} is at updates {list(versions)}, others at {list(pending.versions or ())}",
+            )
+            return
+        pending.versions = versions
+        pending.parts[ordinal] = files
+        pending.heard = time.monotonic()
+        self._finish_if_whole()
+
+    def _worker_told(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+        pending = self._unfinished
+        if isinstance(data, str):
+            self._give_up(None if step == LAST else step, f"the state of worker-{worker}: {data}")
+        elif step == LAST:
+            self._last_states[worker] = data
+        elif pending is not None and pending.takes(step) and worker not in pending.workers:
+            # A second state would be from the worker's replacement.
+            self._write_state(pending, worker, data)
+            self._finish_if_whole()
+
+    def _worker_gone(self, worker: int, state: bytes) -> None:
+        pending = self._unfinished
+        self._last_states[worker] = state
+        if pending is None or worker in pending.workers:
+            return
+        if self._launch.spec.knobs.waits_for_all:
+            self._lacks(pending, f"worker-{worker} was lost before it had sent all of it")
+        else:
+            self._finish_if_whole()
+
+    def _worker_replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
+        pending = self._unfinished
+        ended_with = self._last_states.pop(worker, None)
+        if pending is None or worker in pending.workers:
+            return
+        data = place(pending.step) if ended_with is None else ended_with
+        if data is None or (self._launch.spec.ring and worker not in pending.parts):
+            self._lacks(pending, f"worker-{worker} was lost before it had sent all of it")
+        else:
+            self._worker_told(worker, pending.step, data)
+
+    def _write_state(self, pending: Unfinished, worker: int, data: bytes | memoryview) -> None:
+        where = lookup.of_step(self._root, pending.step)
+        pending.workers[worker] = where.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
+        pending.heard = time.monotonic()
+
+    def _demand_states(self) -> None:
+        """Abandon a checkpoint whose worker states are overdue. Another is due, so all had steps to send them in."""
+        pending = self._unfinished
+        if (
+            pending is not None
+            and len(pending.parts) == self._count
+            and time.monotonic() > pending.heard + STATE_SECONDS
+        ):
+            missing = set(range(self._launch.world_size)) - pending.workers.keys()
+            self._lacks(pending, f"the state of worker-{min(missing)} has not come")
+
+    def _not_waiting_for(self, away: set[int]) -> None:
+        self._gone = away
+        pending = self._unfinished
+        if pending is not None and self._launch.spec.ring and (without := away - pending.parts.keys()):
+            self._lacks(pending, f"worker-{min(without)} has gone without writing its part")
+        self._finish_if_whole()
+
+    def _finish_if_whole(self) -> None:
+        pending = self._unfinished
+        if pending is None or len(pending.parts) < self._count:
+            return
+        missing = set(range(self._launch.world_size)) - pending.workers.keys()
+        gone = self._gone & self._last_states.keys() if self._launch.spec.knobs.minimum is not None else self._gone
+        if missing - gone:
+            return
+        for worker in sorted(missing & self._last_states.keys()):
+            self._write_state(pending, worker, self._last_states[worker])
+        manifest = self._manifest(pending)
+        lookup.of_step(self._root, pending.step).commit(manifest)
+        with self._lock:
+            self._unfinished = None
+        seconds = time.monotonic() - pending.began
+        self.saved(manifest, seconds)
+        log.info("step %d is saved (%.1f s)", pending.step, seconds)
+        try:
+            self._root.prune(self._keep, pending.step)
+        except (OSError, PacelineError) as error:
+            log.warning("older checkpoints cannot be removed: %s", reason(error))
+
+    def _manifest(self, pending: Unfinished) -> Manifest:
+        files: Sequence[StoredFile] = [f for _, files in sorted(pending.parts.items()) for f in files]
+        return Manifest(
+            pending.step,
+            pending.versions or (),
+            self._launch.training,
+            specification(self._launch),
+            time.time(),
+            self._count,
+            self._launch.world_size,
+            self._store(),
+            (*files, *pending.workers.values()),
+        )
+
+    def _lacks(self, pending: Unfinished, why: str) -> None:
+        self.is_owed = True
+        self._give_up(pending.step, why)
+
+    def _give_up(self, step: int | None, why: str) -> None:
+        with self._lock:
+            pending = self._unfinished
+            ended = pending is not None and (step is None or pending.takes(step))
+            self._unfinished = None if ended else pending
+        if pending is not None and ended:
+            lookup.of_step(self._root, pending.step).discard()
+        if ended or step is None:  # Report once, not for each process that failed to write its part.
+            self._record.failed(why)
+            log.warning("a checkpoint could not be saved, and the training goes on: %s", why)
+
+
+def specification(launch: Launch) -> str:
+    """Return the SHA-256 of the training's spec."""
+    text = launch.spec.model_dump_json(by_alias=True, exclude_defaults=True)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def stored(file: Mapping[str, Any], ordinal: int) -> StoredFile:
+    """Parse one file entry of a process's part. Raises ValueError if it is malformed or belongs to another part."""
+    name = str(file["name"])
+    nbytes = int(file["nbytes"])
+    sha256 = str(file["sha256"])
+    known = rf"ps-{ordinal}\.\d+\.(parameters|optimizer)\.safetensors" + (r"|pair-\d+\.json" if ordinal == 0 else "")
+    if not re.fullmatch(known, name) or nbytes < 0 or not SHA256.fullmatch(sha256):
+        raise ValueError(f"{name[:100]!r} is no file of part {ordinal}")
+    return StoredFile(name, nbytes, sha256)

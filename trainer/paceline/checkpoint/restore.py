@@ -1,0 +1,161 @@
+"""The checkpoint that a training resumes from, checked for intact files and a matching model.
+
+Shard 0 or the coordinator verifies every file before training starts. Other processes check the sizes, and verify only
+the files that they read. This module does not need torch; paceline/checkpoint/saved_tensors.py loads the tensors.
+"""
+
+import json
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from paceline.checkpoint import manifest as checkpoint_manifest
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.model.signature import Signature
+from paceline_core.errors import CheckpointDamaged, ModelMismatch
+from paceline_core.launch import NEWEST, Launch
+
+log = logging.getLogger("paceline")
+
+
+class Restored:
+    """A checkpoint opened for reading. Opening raises CheckpointDamaged if the manifest is missing or corrupt."""
+
+    def __init__(
+        self, place: CheckpointPlace, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
+    ) -> None:
+        manifest = manifest or place.manifest()
+        if manifest is None:
+            raise CheckpointDamaged(f"{place}: there is no {checkpoint_manifest.FILE} in it")
+        self.place = place
+        self.manifest = manifest
+        self.passed_over = passed_over
+        self._stored = {file.name: file for file in manifest.files}
+        self._known = set[str]()  # The files whose checksums have been verified.
+        self._root: CheckpointPlace | None = None  # The location of the training's other checkpoints.
+        self.warns = True  # Only one of the resuming processes logs warnings.
+        # The state for all workers if their number has changed and they were at different data positions.
+        self.common_state: bytes | None = None
+
+    @classmethod
+    def of(cls, launch: Launch) -> "Restored | None":
+        """Return the checkpoint to resume from, or None for a fresh start. Raises CheckpointDamaged."""
+        if launch.resume is None:
+            return None
+        reads = launch.ordinal == 0
+        if launch.resume != NEWEST:
+            restored = cls(lookup.place_of(launch.resume))
+            restored.verify(reads)
+        else:
+            root = lookup.root(launch)
+            newest = None if root is None else lookup.newest(root, reads)
+            if newest is None:
+                return None
+            restored = cls(*newest)
+            restored._root = root
+            restored._known = set(restored._stored) if reads else set()
+            for problem in restored.passed_over:
+                log.warning("a checkpoint is passed over: %s", problem)
+        restored.warns = launch.ordinal == 0
+        return restored
+
+    def verify(self, reads: bool = True) -> None:
+        """Verify every file's checksum or, without `reads`, only its size. Raises CheckpointDamaged."""
+        if problems := self.place.problems(self.manifest, reads):
+            raise CheckpointDamaged("; ".join(problems))
+        self._known = set(self._stored) if reads else set()
+
+    def follow(self, step: int) -> None:
+        """Switch to this step's checkpoint if it exists. Used when shard 0 skipped the one that looked newest here."""
+        location = None if self._root is None else lookup.of_step(self._root, step)
+        manifest = None if location is None else location.manifest()
+        if location is not None and manifest is not None:
+            self.place = location
+            self.manifest = manifest
+            self._stored = {file.name: file for file in manifest.files}
+            self._known = set()
+
+    def worker_state(self, worker: int) -> bytes:
+        """Return a worker's saved state, or b"" if it saved none. Raises CheckpointDamaged.
+
+        An added worker gets the last worker's state, because worker 0's script may do extra work, such as peeking at a
+        batch.
+        """
+        if self.common_state is not None:
+            return self.common_state
+        name = f"worker-{min(worker, max(0, self.manifest.workers - 1))}.state"
+        if name not in self._stored:
+            return b""
+        with self.local(name) as path:
+            try:
+                return path.read_bytes()
+            except OSError as error:
+                raise CheckpointDamaged(f"{self.inside(name)}: cannot be read: {error.strerror}") from error
+
+    def check_model(self, pair: int, signature: Signature) -> None:
+        """Raise ModelMismatch if the model or optimizer differs from the saved one. Can raise CheckpointDamaged.
+
+        The optimizer's settings may have different values, such as a learning rate that scales with the number of
+        workers. The checkpoint's values take precedence, as with torch's `load_state_dict`.
+        """
+        saved = self.signature(pair)
+        if difference := saved.difference(signature, ignore_values=True):
+            raise ModelMismatch(f"the checkpoint {self.place} is of another model: {difference}")
+        if self.warns and (difference := saved.difference(signature)):
+            log.warning("%s: those of the checkpoint count; to change them, set them in the loop", difference)
+
+    def lacks(self, pair: int) -> bool:
+        """Return True, and warn, if the checkpoint lacks this optimizer group. The group then starts fresh."""
+        is_new = pair >= len(self.manifest.versions)
+        if is_new and self.warns:
+            log.warning("the checkpoint %s has no optimizer %d: it begins as the script made it", self.place, pair + 1)
+        return is_new
+
+    def version(self, pair: int) -> int:
+        """Return an optimizer group's update count, or 0 if the checkpoint lacks the group."""
+        versions = self.manifest.versions
+        return versions[pair] if pair < len(versions) else 0
+
+    def files(self, pair: int, kind: str) -> list[str]:
+        """Return an optimizer group's file names, one per writing process. `kind` is `parameters` or `optimizer`."""
+        return [f"ps-{ordinal}.{pair}.{kind}.safetensors" for ordinal in range(self.manifest.shards)]
+
+    @contextmanager
+    def local(self, name: str, partly: bool = False) -> Iterator[Path]:
+        """Yield a local path to a verified file. Raises CheckpointDamaged.
+
+        With `partly`, verification is skipped, and the caller must call `demand_known` before it uses any data.
+        """
+        if name not in self._stored:
+            raise CheckpointDamaged(f"{self.inside(name)}: the manifest does not name it")
+        with self.place.local(self._stored[name]) as path:
+            if not partly:
+                self.demand_known(name, path)
+            yield path
+
+    def demand_known(self, name: str, path: Path) -> None:
+        """Verify a file's size and checksum unless it is already verified. Raises CheckpointDamaged."""
+        if name not in self._known:
+            nbytes = path.stat().st_size
+            where = self.inside(name)
+            checksum = partial(checkpoint_manifest.sha256, path)
+            if problem := checkpoint_manifest.difference(where, self._stored[name], nbytes, checksum):
+                raise CheckpointDamaged(problem)
+            self._known.add(name)
+
+    def inside(self, name: str) -> str:
+        """Return a file's path or URL, for messages."""
+        return str(self.place.inside(name))
+
+    def signature(self, pair: int) -> Signature:
+        """Return the saved signature of an optimizer group. Raises CheckpointDamaged."""
+        name = f"pair-{pair}.json"
+        with self.local(name) as path:
+            try:
+                return Signature.from_json(json.loads(path.read_text()))
+            except (OSError, ValueError) as error:
+                raise CheckpointDamaged(f"{self.inside(name)}: {error}") from error

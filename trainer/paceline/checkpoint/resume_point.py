@@ -1,0 +1,119 @@
+"""Find the checkpoint, if any, that a shard or coordinator resumes from."""
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import folder_probe, lookup
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.control.key_value_store import KeyValueStore
+from paceline.telemetry.server.checkpoint_record import CheckpointRecord
+from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable, UsageError
+from paceline_core.launch import NEWEST, Launch
+
+
+@dataclass(frozen=True)
+class Beginning:
+    """A server's starting state: the restored checkpoint, if any, and the seconds it took to read."""
+
+    restored: Restored | None
+    seconds: float
+    newest: Manifest | None = None  # For a replacement coordinator: the newest checkpoint saved so far.
+    probe: str | None = None  # What the other writers must see in the checkpoint folder.
+
+    @classmethod
+    def of(cls, launch: Launch) -> "Beginning":
+        """Find and verify the checkpoint to resume from. Call this before starting anything else.
+
+        Raises CheckpointDamaged, StoreUnreachable, or UsageError for an incompatible checkpoint or an unusable folder.
+        """
+        if launch.in_place:
+            return _in_place(launch)
+        place = lookup.root(launch)
+        began = time.monotonic()
+        if place is not None and launch.ordinal == 0:
+            if launch.resume is None:
+                _demand_own(place)
+            place.demand_usable()
+            with suppress(OSError):  # Saving will report the error.
+                lookup.discard_unfinished(place)
+        restored = Restored.of(launch)
+        if restored is not None and launch.ordinal == 0 and _are_others(restored, launch):
+            _give_to_others(restored, launch)
+        seconds = time.monotonic() - began
+        probe = folder_probe.publish(launch, resumes=restored is not None) if launch.ordinal == 0 else None
+        return cls(restored, seconds, probe=probe)
+
+    def tell(self, record: CheckpointRecord, store: KeyValueStore) -> None:
+        """Record the restored checkpoint, and restore worker 0's first values from it to the store."""
+        if self.restored is not None:
+            record.resumed(self.restored.manifest, self.seconds, len(self.restored.passed_over))
+            store.set_firsts(self.restored.manifest.store)
+
+
+def _in_place(launch: Launch) -> Beginning:
+    """Return a replacement coordinator's starting state.
+
+    Workers keep running and need no checkpoint, so read errors are ignored and unfinished checkpoints are kept.
+    """
+    place = lookup.root(launch)
+    newest = None
+    restored = None
+    with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
+        newest = None if place is None else lookup.newest(place.at_once(), reads=False)
+    with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
+        if launch.resume == NEWEST:
+            restored = None if newest is None else Restored(*newest)
+        elif launch.resume is not None:
+            restored = Restored(lookup.place_of(launch.resume).at_once())
+    return Beginning(restored, 0.0, None if newest is None else newest[1])
+
+
+def _are_others(restored: Restored, launch: Launch) -> bool:
+    """Return True if the world size or the number of processes per learner differs from the checkpoint's."""
+    workers = restored.manifest.workers
+    learner = launch.spec.knobs.learner
+    if workers != launch.world_size or learner == 1:
+        return workers != launch.world_size
+    from paceline.checkpoint import worker_states  # Imported late: it needs torch, and a coordinator does not.
+
+    return worker_states.learner(map(restored.worker_state, range(workers))) not in (learner, None)
+
+
+def _give_to_others(restored: Restored, launch: Launch) -> None:
+    """Prepare a checkpoint for a different number of workers, merging their states if they were not in lockstep.
+
+    Raises UsageError if a worker has steps to replay.
+    """
+    # Imported late: they need torch, and a coordinator does not.
+    from paceline.checkpoint import state_values, worker_states
+
+    states = list[bytes]()
+    together = launch.spec.knobs.waits_for_all
+    for worker in range(restored.manifest.workers):
+        states.append(restored.worker_state(worker))
+        state = state_values.decode(states[-1]) if states[-1] else {"numbers": restored.manifest.versions}
+        is_behind = together and tuple(state["numbers"]) != tuple(restored.manifest.versions)
+        if worker_states.REACHED in state or is_behind:
+            raise UsageError(
+                f"the checkpoint {restored.place} was saved with {restored.manifest.workers} workers, of which "
+                f"worker-{worker} has steps to make again, because a worker or a server was lost: go on with the same "
+                "replicas and processes of each until the next checkpoint"
+            )
+    if not together:
+        restored.common_state = worker_states.common(states)
+
+
+def _demand_own(place: CheckpointPlace) -> None:
+    """Raise UsageError if a fresh training would mix its checkpoints with another run's, or remove them."""
+    try:
+        existing = place.complete()
+    except OSError:
+        return  # It cannot be written either, and saving will report why.
+    if existing:
+        raise UsageError(
+            f"spec.checkpoint: {place} has checkpoints of another run: set spec.checkpoint.resume to Auto to go on "
+            "from them, or choose another folder or another name for the training"
+        )

@@ -1,0 +1,1 @@
+"""Checkpoint storage locations: folders and object stores."""

@@ -1,0 +1,199 @@
+"""Checkpoints in an object store. Files are written to a temporary folder and uploaded; the manifest comes last.
+
+The commit is a conditional put of the manifest, which succeeds only if there is none. A crash before it leaves objects
+that are not a checkpoint, and a later save removes them. Objects are downloaded to a temporary folder and verified
+against the manifest as they arrive.
+"""
+
+import hashlib
+import math
+import os
+import re
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from paceline.checkpoint import manifest as checkpoint_manifest
+from paceline.checkpoint.manifest import FILE, Manifest, StoredFile
+from paceline.checkpoint.storage.checkpoint_folder import NAME, step_of
+from paceline.checkpoint.storage.object_store import PATIENCE_SECONDS, ObjectStore
+from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
+
+URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
+
+
+@dataclass(frozen=True)
+class ObjectFolder:
+    """A key prefix in an object store that implements `CheckpointPlace`.
+
+    Failed operations raise StoreRefused, or StoreUnreachable after retrying for `patience` seconds.
+    """
+
+    url: str  # Without a trailing slash.
+    patience: float = PATIENCE_SECONDS
+
+    def __str__(self) -> str:
+        return self.url
+
+    @property
+    def name(self) -> str:
+        """Return the last component of the URL."""
+        return self.url.rpartition("/")[2]
+
+    @property
+    def absolute(self) -> str:
+        """Return the URL."""
+        return self.url
+
+    def inside(self, name: str) -> "ObjectFolder":
+        """Return the child location with this name."""
+        return ObjectFolder(f"{self.url}/{name}", self.patience)
+
+    def at_once(self) -> "ObjectFolder":
+        """Return the same location, set to fail instead of waiting for an unreachable store."""
+        return replace(self, patience=0.0)
+
+    def demand_usable(self) -> None:
+        """Check the permissions by listing objects, then writing and deleting one."""
+        bucket = self._bucket()
+        key = self._key(f".paceline-{os.getpid()}-{os.urandom(4).hex()}")
+        bucket.sizes(self._key())
+        bucket.create(key, b"Paceline tries whether it may write here.\n")
+        bucket.remove([key])
+
+    def complete(self) -> Sequence["ObjectFolder"]:
+        """Return the complete checkpoints, newest first, without verifying them."""
+        return [self.inside(name) for name, keys in self._steps() if self._key(name, FILE) in keys]
+
+    def unfinished(self) -> Sequence["ObjectFolder"]:
+        """Return the step folders without a manifest, which are being written or were abandoned."""
+        return [self.inside(name) for name, keys in self._steps() if self._key(name, FILE) not in keys]
+
+    def prune(self, keep: int, newest: float = math.inf) -> None:
+        """Remove all but the newest `keep` checkpoints, and older unfinished ones. Ignore steps after `newest`."""
+        steps = self._steps()
+        bucket = self._bucket()
+        checkpoints = [name for name, keys in steps if self._key(name, FILE) in keys and step_of(name) <= newest]
+        for name, keys in steps:
+            if checkpoints and name not in checkpoints[:keep] and step_of(name) < step_of(checkpoints[0]):
+                manifest = self._key(name, FILE)
+                # Remove the manifest first, so that a partly removed checkpoint never looks complete.
+                bucket.remove([key for key in keys if key == manifest])
+                bucket.remove([key for key in keys if key != manifest])
+
+    def begin(self) -> None:
+        """Start a save by removing the manifest that an earlier attempt may have left."""
+        self._bucket().remove([self._key(FILE)])
+
+    def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
+        """Upload one file, which `fill` must create at the path that it receives. Local errors raise OSError."""
+        with _temporary(name) as path:
+            fill(path)
+            stored = StoredFile(name, path.stat().st_size, checkpoint_manifest.sha256(path))
+            self._bucket().send(self._key(name), path)
+        return stored
+
+    def commit(self, contents: Manifest) -> None:
+        """Write the manifest, after checking that every file that it lists exists with the right size."""
+        bucket = self._bucket()
+        key = self._key(FILE)
+        data = contents.to_text().encode()
+        sizes = bucket.sizes(self._key())
+        for file in contents.files:
+            if sizes.get(self._key(file.name)) != file.nbytes:
+                raise StoreRefused(f"{self}/{file.name}: is not there any more as it was written: {ALONE}")
+        # An identical existing manifest means that our put succeeded and only its response was lost.
+        if not bucket.create(key, data) and bucket.read(key, len(data)) != data:
+            raise StoreRefused(f"{self}: another process has completed this checkpoint: {ALONE}")
+
+    def discard(self) -> None:
+        """Remove this checkpoint if it is unfinished. Errors are ignored, because a later save removes the rest."""
+        try:
+            keys = list(self._bucket(patience=0).sizes(self._key()))
+            if self._key(FILE) not in keys:
+                self._bucket(patience=0).remove(keys)
+        except (StoreRefused, StoreUnreachable):
+            pass
+
+    def manifest(self) -> Manifest | None:
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
+        where = f"{self}/{FILE}"
+        try:
+            data = self._bucket().read(self._key(FILE), checkpoint_manifest.MOST_BYTES)
+        except ValueError as error:
+            raise CheckpointDamaged(f"{where}: {error}") from error
+        except FileNotFoundError:
+            return None
+        return None if data is None else checkpoint_manifest.parsed(data, where)
+
+    def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
+        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        consume = len if reads else None
+        return [problem for file in contents.files if (problem := self._difference(file, consume)) is not None]
+
+    @contextmanager
+    def local(self, file: StoredFile) -> Iterator[Path]:
+        """Download a file and yield its temporary path. Raises CheckpointDamaged or OSError."""
+        with _temporary(file.name) as path:
+            with path.open("wb") as target:
+                problem = self._difference(file, target.write)
+            if problem is not None:
+                raise CheckpointDamaged(problem)
+            yield path
+
+    def _difference(self, file: StoredFile, consume: Callable[[bytes], object] | None) -> str | None:
+        """Stream a file to `consume` and describe any mismatch. Without `consume`, check only the size."""
+        bucket = self._bucket()
+        key = self._key(file.name)
+        where = f"{self}/{file.name}"
+        digest = hashlib.sha256()
+        size = bucket.size(key)
+        try:
+            if size == file.nbytes and consume is not None:
+                for piece in bucket.pieces(key, size):
+                    digest.update(piece)
+                    consume(piece)
+        except FileNotFoundError:  # The object was removed during the download.
+            size = None
+        return (
+            f"{where}: is missing"
+            if size is None
+            else checkpoint_manifest.difference(where, file, size, digest.hexdigest if consume else lambda: file.sha256)
+        )
+
+    def _steps(self) -> list[tuple[str, list[str]]]:
+        """Return the name and object keys of each step folder, newest first."""
+        keys_by_name: dict[str, list[str]] = {}
+        for key in self._bucket().sizes(self._key()):
+            name = key.removeprefix(self._key()).lstrip("/").partition("/")[0]
+            if NAME.fullmatch(name):
+                keys_by_name.setdefault(name, []).append(key)
+        return sorted(keys_by_name.items(), key=lambda item: step_of(item[0]), reverse=True)
+
+    def _bucket(self, patience: float | None = None) -> ObjectStore:
+        return ObjectStore(_parts(self.url)[0], self.patience if patience is None else patience)
+
+    def _key(self, *names: str) -> str:
+        return "/".join((*filter(None, [_parts(self.url)[1]]), *names))
+
+
+ALONE = "let only one training of a name save to one place"
+
+
+def _parts(url: str) -> tuple[str, str]:
+    """Split a URL into the bucket's URL and the key prefix."""
+    match = URL.fullmatch(url)
+    if match is None:
+        raise StoreRefused(
+            f"{url}: is no place of checkpoints: write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
+        )
+    return match[1], match[2] or ""
+
+
+@contextmanager
+def _temporary(name: str) -> Iterator[Path]:
+    """Yield a path under TMPDIR for a file that is removed afterwards."""
+    with tempfile.TemporaryDirectory(prefix="paceline-checkpoint-") as folder:
+        yield Path(folder, name)

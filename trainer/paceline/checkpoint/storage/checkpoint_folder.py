@@ -1,0 +1,202 @@
+"""Checkpoints in a folder. Each file is written under a temporary name, synced and renamed; the manifest comes last.
+
+A crash at any point leaves all complete checkpoints intact. It may leave a folder without a manifest, which is not a
+checkpoint. Every writer must see the same folder: the manifest is written only once all files that it lists are
+visible.
+"""
+
+import errno
+import math
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from paceline.checkpoint import manifest
+from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.storage import visibility
+from paceline.files import private_writing
+
+FOLDER = "checkpoints"  # The default location, inside the run folder.
+NAME = re.compile(r"step-(\d{9,})")
+
+
+@dataclass(frozen=True)
+class Folder:
+    """A folder that implements `CheckpointPlace`. Failed operations raise OSError."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    @property
+    def name(self) -> str:
+        """Return the folder's name."""
+        return self.path.name
+
+    @property
+    def absolute(self) -> str:
+        """Return the absolute path."""
+        return str(self.path.resolve())
+
+    def inside(self, name: str) -> "Folder":
+        """Return the subfolder with this name."""
+        return Folder(self.path / name)
+
+    def at_once(self) -> "Folder":
+        """Return this folder unchanged, because folder operations are not retried."""
+        return self
+
+    def demand_usable(self) -> None:
+        """Do nothing: the writers check a folder together, in paceline/checkpoint/storage/folder_probe.py."""
+
+    def complete(self) -> Sequence["Folder"]:
+        """Return the complete checkpoints, newest first, without verifying them."""
+        return [Folder(path) for path in complete(self.path)]
+
+    def unfinished(self) -> Sequence["Folder"]:
+        """Return the step folders without a manifest, which are being written or were abandoned."""
+        return [Folder(path) for path in _in(self.path) if NAME.fullmatch(path.name) and not _may_be_whole(path)]
+
+    def prune(self, keep: int, newest: float = math.inf) -> None:
+        """Remove all but the newest `keep` checkpoints, and older unfinished ones. Ignore steps after `newest`."""
+        prune(self.path, keep, newest)
+
+    def begin(self) -> None:
+        """Start a save by removing the manifest that an earlier attempt may have left."""
+        (self.path / manifest.FILE).unlink(missing_ok=True)
+
+    def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
+        """Write one file durably. `fill` must create the file at the path that it receives."""
+        return write(self.path, name, fill)
+
+    def commit(self, contents: Manifest) -> None:
+        """Write the manifest once all files that it lists are visible."""
+        commit(self.path, contents)
+
+    def discard(self) -> None:
+        """Remove this checkpoint if it is unfinished, ignoring errors."""
+        with suppress(OSError):
+            if not (self.path / manifest.FILE).exists():
+                shutil.rmtree(self.path, ignore_errors=True)
+
+    def manifest(self) -> Manifest | None:
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
+        return manifest.read(self.path)
+
+    def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
+        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        return manifest.problems(self.path, contents, reads)
+
+    @contextmanager
+    def local(self, file: StoredFile) -> Iterator[Path]:
+        """Yield the path of a file, for reading."""
+        yield self.path / file.name
+
+
+def of_step(root: Path, step: int) -> Path:
+    """Return the path of a step's checkpoint, which may not exist yet."""
+    return root / f"step-{step:09d}"
+
+
+def step_of(name: str) -> int:
+    """Return the step number in a checkpoint's name."""
+    return int(name.partition("-")[2])
+
+
+def write(folder: Path, name: str, fill: Callable[[Path], object]) -> StoredFile:
+    """Write one file durably. `fill` must create the file at the path that it receives. Raises OSError."""
+    folder.mkdir(mode=private_writing.FOLDER, parents=True, exist_ok=True)
+    temporary = folder / f".{name}.tmp"
+    try:
+        fill(temporary)
+        private_writing.set_mode(temporary)
+        _make_durable(temporary)
+        stored = StoredFile(name, temporary.stat().st_size, manifest.sha256(temporary))
+        os.replace(temporary, folder / name)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    return stored
+
+
+def commit(folder: Path, contents: Manifest) -> None:
+    """Write the manifest once every file that it lists is visible here with the right size. Raises OSError."""
+    problems = visibility.wait_until_visible(folder, lambda: manifest.problems(folder, contents, reads=False))
+    if problems:
+        others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
+        raise OSError(f"{problems[0]}{others} after {visibility.TIMEOUT_SECONDS:g} s. {visibility.SHARE_THE_FOLDER}")
+    _make_durable(folder)  # Sync the directory entries of the files before the manifest refers to them.
+    write(folder, manifest.FILE, lambda path: path.write_text(contents.to_text()))
+    _make_durable(folder)
+    _make_durable(folder.parent)
+
+
+def complete(root: Path) -> list[Path]:
+    """Return the complete checkpoints in a folder, newest first, without verifying them."""
+    paths = sorted((p for p in _in(root) if NAME.fullmatch(p.name)), key=lambda path: step_of(path.name), reverse=True)
+    return [path for path in paths if _may_be_whole(path)]
+
+
+def reason(error: Exception) -> str:
+    """Describe a write error, including the file name if it is known."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error) or type(error).__name__
+
+
+def prune(root: Path, keep: int, newest: float = math.inf) -> None:
+    """Prune as `CheckpointPlace.prune` describes. Raises OSError if a checkpoint could not be removed."""
+    checkpoints = [path for path in complete(root) if step_of(path.name) <= newest]
+    failure = None
+    for path in _in(root):
+        if (
+            NAME.fullmatch(path.name)
+            and path not in checkpoints[:keep]
+            and checkpoints
+            and step_of(path.name) < step_of(checkpoints[0].name)
+        ):
+            try:
+                _remove(path)
+            except OSError as error:
+                failure = error
+    if failure is not None:
+        raise failure
+
+
+def _may_be_whole(path: Path) -> bool:
+    """Return True if the manifest exists or is inaccessible, so that unreadable checkpoints get reported."""
+    try:
+        return (path / manifest.FILE).exists()
+    except OSError:
+        return True
+
+
+def _remove(path: Path) -> None:
+    """Remove a checkpoint, manifest first, so that a partly removed one never looks complete."""
+    (path / manifest.FILE).unlink(missing_ok=True)
+    _make_durable(path)
+    shutil.rmtree(path)
+
+
+def _in(root: Path) -> list[Path]:
+    try:
+        return [path for path in root.iterdir() if path.is_dir() and not path.is_symlink()]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _make_durable(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        # Some network file systems cannot sync a folder; their server makes a rename durable.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP) or not path.is_dir():
+            raise
+    finally:
+        os.close(descriptor)

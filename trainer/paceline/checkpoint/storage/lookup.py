@@ -1,0 +1,62 @@
+"""Resolve a checkpoint storage location, and find the newest intact checkpoint in it."""
+
+import math
+from pathlib import Path
+
+from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline_core.checkpoint_policy import is_in_object_store
+from paceline_core.errors import CheckpointDamaged
+from paceline_core.launch import Launch
+
+
+def place_of(text: str) -> CheckpointPlace:
+    """Return the storage location for a folder path or an object store URL."""
+    if not is_in_object_store(text):
+        return Folder(Path(text))
+    # Imported late, so that only object store users load the library.
+    from paceline.checkpoint.storage.bucket import ObjectFolder
+
+    return ObjectFolder(text.rstrip("/"))
+
+
+def root(launch: Launch) -> CheckpointPlace | None:
+    """Return the storage location of a training's checkpoints, or None if it saves none."""
+    policy = launch.spec.checkpoint
+    if policy is None or (policy.to is None and launch.output is None):
+        return None
+    return place_of(policy.to).inside(launch.training) if policy.to else Folder(Path(str(launch.output), FOLDER))
+
+
+def of_step(root: CheckpointPlace, step: int) -> CheckpointPlace:
+    """Return the location of a step's checkpoint, which may not exist yet."""
+    return root.inside(f"step-{step:09d}")
+
+
+def discard_unfinished(root: CheckpointPlace, before: float = math.inf) -> None:
+    """Remove what killed or abandoned saves left behind, for steps earlier than `before`."""
+    for location in root.unfinished():
+        if step_of(location.name) < before:
+            location.discard()
+
+
+def newest(root: CheckpointPlace, reads: bool = True) -> tuple[CheckpointPlace, Manifest, list[str]] | None:
+    """Return the newest intact checkpoint, its manifest and the problems of newer ones; None without checkpoints.
+
+    Without `reads`, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.
+    """
+    skipped: list[str] = []
+    for location in root.complete():
+        try:
+            manifest = location.manifest()
+            if manifest is None:
+                continue
+            if not (problems := location.problems(manifest, reads)):
+                return location, manifest, skipped
+            skipped += problems
+        except CheckpointDamaged as error:
+            skipped.append(str(error))
+    if skipped:
+        raise CheckpointDamaged("; ".join(skipped))
+    return None

@@ -1,0 +1,180 @@
+"""An object store client with retries, timeouts and readable errors.
+
+Credentials come from the environment or the machine's own account, never from a manifest. The library renews them.
+"""
+
+import logging
+import os
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.store import from_url
+
+from paceline.checkpoint.storage import store_errors
+from paceline_core.errors import StoreRefused, StoreUnreachable
+
+PATIENCE_SECONDS = 120.0  # How long to retry a store that is unreachable or temporarily unavailable.
+MOST_RENEWED = 3  # The most retry periods per operation; see LASTED_SECONDS.
+LASTED_SECONDS = 120.0  # An attempt that ran this long made progress, so its failure starts a new retry period.
+PAUSE_SECONDS = 3.0
+REQUEST_SECONDS = 60.0  # Timeout of one request, which carries at most one chunk.
+LIBRARY_SECONDS = 10.0  # How long the library retries a request itself before it reports the error.
+TICK_SECONDS = 0.2
+PIECE = 8 << 20  # Bytes per request.
+PIECES_AT_ONCE = 4  # Chunks in memory during an upload or download.
+MOST_PIECES = 9_000  # Per file. S3 allows 10,000.
+ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT")
+ENDPOINT = re.compile(r"https?://[\w.:\[\]-]+(/[^\s?#]*)?")
+log = logging.getLogger("paceline")
+T = TypeVar("T")
+
+
+class ObjectStore:
+    """A thread-safe client for one bucket, such as `s3://NAME`. Keys are paths in the bucket.
+
+    Every method can raise StoreRefused, or StoreUnreachable after retrying for `patience` seconds.
+    """
+
+    def __init__(self, url: str, patience: float = PATIENCE_SECONDS) -> None:
+        self._url = url
+        self._patience = patience
+        self._scheme = url.partition(":")[0]
+        self._store: Any = _opened(url)
+
+    def send(self, key: str, path: Path) -> None:
+        """Upload a file atomically."""
+        piece = max(PIECE, -(-path.stat().st_size // MOST_PIECES))
+        self._do(
+            key,
+            lambda: obstore.put(self._store, key, path, chunk_size=piece, max_concurrency=PIECES_AT_ONCE),
+        )
+
+    def create(self, key: str, data: bytes) -> bool:
+        """Create an object unless it exists. Return False if it exists."""
+        try:
+            self._do(key, lambda: obstore.put(self._store, key, data, mode="create", use_multipart=False))
+        except AlreadyExistsError:
+            return False
+        return True
+
+    def read(self, key: str, most: int) -> bytes | None:
+        """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""
+        size = self.size(key)
+        if size is not None and size > most:
+            raise ValueError(f"has {size} bytes, more than {most}")
+        return None if size is None else b"".join(self.pieces(key, size))
+
+    def size(self, key: str) -> int | None:
+        """Return an object's size in bytes, or None if it does not exist."""
+        try:
+            return int(self._do(key, lambda: obstore.head(self._store, key))["size"])
+        except FileNotFoundError:
+            return None
+
+    def pieces(self, key: str, size: int) -> Iterator[bytes]:
+        """Yield an object's bytes in chunks, prefetching the next ones. Raises FileNotFoundError if it is gone."""
+        pending: deque[Future[bytes]] = deque()
+        for start in range(0, size, PIECE):
+            pending.append(_begun(partial(self._piece, key, start, min(start + PIECE, size))))
+            if len(pending) == PIECES_AT_ONCE:
+                yield _answer(pending.popleft())
+        while pending:
+            yield _answer(pending.popleft())
+
+    def _piece(self, key: str, start: int, end: int) -> bytes:
+        return bytes(self._do(key, lambda: obstore.get_range(self._store, key, start=start, end=end)))
+
+    def sizes(self, prefix: str) -> Mapping[str, int]:
+        """Return the size in bytes of every object under a prefix, by key."""
+        listed = self._do(prefix, lambda: obstore.list(self._store, prefix=prefix).collect())
+        return {str(entry["path"]): int(entry["size"]) for entry in listed}
+
+    def remove(self, keys: list[str]) -> None:
+        """Remove objects, ignoring those that are already gone."""
+        try:
+            if keys:
+                self._do(keys[0], lambda: obstore.delete(self._store, keys))
+        # GCS and Azure raise this for a missing object. Other keys may have been skipped, so remove each separately.
+        except FileNotFoundError:
+            for key in keys if len(keys) > 1 else ():
+                self.remove([key])
+
+    def _do(self, key: str, request: Callable[[], T]) -> T:
+        """Run a request with retries. FileNotFoundError and AlreadyExistsError are passed on to the caller."""
+        where = f"{self._url}/{key}"
+        deadline = 0.0
+        renewed = 0
+        while True:
+            began = time.monotonic()
+            try:
+                return _interruptible(request)
+            except AlreadyExistsError:
+                raise
+            except (BaseError, FileNotFoundError) as error:
+                if (reason := store_errors.refused(error, self._scheme)) is not None:
+                    raise StoreRefused(f"{where}: {reason}") from error
+                if isinstance(error, FileNotFoundError):
+                    raise
+                if not deadline or (time.monotonic() - began > LASTED_SECONDS and renewed < MOST_RENEWED):
+                    deadline = time.monotonic() + self._patience
+                    renewed = renewed + 1
+                remaining = deadline - time.monotonic()
+                reason = store_errors.failed(error)
+                if remaining <= 0:
+                    raise StoreUnreachable(f"{where}: the store {reason}") from error
+                log.warning("%s: the store %s; it is tried again for up to %.0f s", where, reason, remaining)
+                time.sleep(min(PAUSE_SECONDS, remaining))
+
+
+def _interruptible(request: Callable[[], T]) -> T:
+    """Run a request, in another thread if this is the main one, because the library ignores Ctrl-C while it waits."""
+    return _answer(_begun(request)) if threading.current_thread() is threading.main_thread() else request()
+
+
+def _begun(request: Callable[[], T]) -> "Future[T]":
+    """Start a request in a daemon thread, which does not keep the process from exiting."""
+    future: Future[T] = Future()
+
+    def answer() -> None:
+        try:
+            future.set_result(request())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=answer, name="object-store", daemon=True).start()
+    return future
+
+
+def _answer(future: "Future[T]") -> T:
+    while not wait([future], TICK_SECONDS).done:
+        pass  # Poll, because a signal that arrives just before a wait does not interrupt it.
+    return future.result()
+
+
+@cache
+def _opened(url: str) -> Any:
+    endpoints = {name: value for name in ENDPOINTS if (value := os.environ.get(name))}
+    for name, value in endpoints.items():
+        if not ENDPOINT.fullmatch(value):
+            raise StoreRefused(f"{url}: {name} is {value!r}: write https://HOST:PORT, or http://HOST:PORT")
+    plain = any(value.startswith("http://") for value in endpoints.values())
+    try:
+        return from_url(
+            url,
+            client_options={"timeout": timedelta(seconds=REQUEST_SECONDS), "allow_http": plain},
+            retry_config={"retry_timeout": timedelta(seconds=LIBRARY_SECONDS)},
+        )
+    except (BaseError, ValueError) as error:
+        scheme = url.partition(":")[0]
+        reason = str(error).splitlines()[0]
+        raise StoreRefused(f"{url}: {reason}: set {store_errors.ENVIRONMENT[scheme]}") from error

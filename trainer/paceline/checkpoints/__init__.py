@@ -1,1 +1,0 @@
-"""Checkpoints: the state that a training resumes from, committed atomically and verified before use."""

@@ -1,0 +1,162 @@
+"""`paceline checkpoint`: list, verify and inspect checkpoints, and export their weights."""
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+
+from paceline.checkpoint.manifest import FILE, Manifest
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
+
+
+@contextmanager
+def told_as_problems() -> Iterator[None]:
+    """Convert object store errors to SpecError, since they concern a location that the user specified."""
+    try:
+        yield
+    except (StoreRefused, StoreUnreachable) as error:
+        raise SpecError([str(error)]) from None
+
+
+def checkpoint_of(location: CheckpointPlace) -> CheckpointPlace:
+    """Resolve a location to a checkpoint: the location itself, or the newest intact checkpoint in it.
+
+    Like the commands in this module, it raises SpecError, StoreRefused or StoreUnreachable.
+    """
+    manifest = _manifest(location)
+    if manifest is not None:
+        if problems := location.problems(manifest):
+            raise SpecError(problems)
+        return location
+    root = root_of(location)
+    try:
+        newest = lookup.newest(root)
+    except CheckpointDamaged as error:
+        raise SpecError([f"{root}: no checkpoint is as it was written: {error}"]) from None
+    if newest is None:
+        raise _none_in(location)
+    checkpoint, _, skipped = newest
+    for problem in skipped:
+        print(f"passed over: {problem}", file=sys.stderr)
+    return checkpoint
+
+
+def root_of(location: CheckpointPlace) -> CheckpointPlace:
+    """Return a run folder's checkpoint folder, or the location itself if it is not a run folder."""
+    is_run = isinstance(location, Folder) and (location.path / FOLDER).is_dir()
+    return location.inside(FOLDER) if is_run else location
+
+
+def _none_in(location: CheckpointPlace) -> SpecError:
+    if isinstance(location, Folder) and not location.path.exists():
+        return SpecError([f"{location}: there is no such folder"])
+    return SpecError([f"{location}: there is no checkpoint (spec.checkpoint says when to save one)"])
+
+
+def show_all(location: CheckpointPlace) -> int:
+    """Print one line per checkpoint, newest first. Return 1 if any is unreadable, else 0. Raises SpecError."""
+    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
+    bad = 0
+    if not paths:
+        raise _none_in(location)
+    for path in paths:
+        try:
+            manifest = _read(path)
+        except SpecError as error:
+            print(error)
+            bad += 1
+            continue
+        size = sum(f.nbytes for f in manifest.files) / 1e6
+        print(
+            f"{path}  step {manifest.step}  {datetime.fromtimestamp(manifest.saved):%Y-%m-%d %H:%M:%S}  {size:.1f} MB"
+        )
+    return 1 if bad else 0
+
+
+def verify(location: CheckpointPlace) -> int:
+    """Verify every file of every checkpoint. Return 1 if any is corrupt, else 0. Raises SpecError."""
+    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
+    if not paths:
+        raise _none_in(location)
+    bad = 0
+    for path in paths:
+        problems = _problems(path)
+        for problem in problems:
+            print(problem)
+        bad += bool(problems)
+        if not problems:
+            print(f"{path}: as it was written")
+    return 1 if bad else 0
+
+
+def show(location: CheckpointPlace) -> int:
+    """Print a checkpoint's location and manifest. Raises SpecError."""
+    path = checkpoint_of(location)
+    print(path)
+    print(_read(path).to_text(), end="")
+    return 0
+
+
+def export(location: CheckpointPlace, to: Path) -> int:
+    """Write the weights of a checkpoint's first model as one safetensors file. Raises SpecError."""
+    from paceline.checkpoint.restore import Restored
+    from paceline.files import private_writing
+    from paceline.model import weights
+
+    if to.exists() and not private_writing.is_plain_file(to):
+        raise SpecError([f"{to}: is a folder or a device; name a file"])
+    path = checkpoint_of(location)
+    manifest = _read(path)
+    try:
+        tensors = weights.of_checkpoint(Restored(path, manifest))
+    except CheckpointDamaged as error:  # The checkpoint changed after it was verified.
+        raise SpecError([str(error)]) from None
+    try:
+        weights.save(tensors, to)
+        private_writing.set_mode(to, private_writing.USUAL & ~_umask())
+    except OSError as error:
+        raise SpecError([f"{to}: cannot be written: {error.strerror}"]) from None
+    print(f"{to}: {len(tensors)} tensors of step {manifest.step}")
+    return 0
+
+
+def _umask() -> int:
+    import os
+
+    mask = os.umask(0)
+    os.umask(mask)
+    return mask
+
+
+def _read(location: CheckpointPlace) -> Manifest:
+    manifest = _manifest(location)
+    if manifest is None:
+        raise SpecError([f"{location}: is not a checkpoint (there is no {FILE} in it)"])
+    return manifest
+
+
+def _manifest(location: CheckpointPlace) -> Manifest | None:
+    try:
+        return location.manifest()
+    except CheckpointDamaged as error:
+        raise SpecError([str(error)]) from None
+
+
+def _is_checkpoint(location: CheckpointPlace) -> bool:
+    """Return True if the location has a manifest, even a corrupt one."""
+    try:
+        return location.manifest() is not None
+    except CheckpointDamaged:
+        return True
+
+
+def _problems(location: CheckpointPlace) -> Sequence[str]:
+    try:
+        manifest = location.manifest()
+    except CheckpointDamaged as error:
+        return [str(error)]
+    return location.problems(manifest) if manifest else [f"{location}: has no manifest"]

@@ -1,0 +1,309 @@
+"""The `paceline` command. Exit codes: 0 succeeded, 1 training failed, 2 bad input, 130 interrupted."""
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from paceline import __version__, manifest
+from paceline.files import private_writing
+from paceline.terminal import slow_work, standard_streams
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+from paceline_core.timeouts import Timeouts
+
+if TYPE_CHECKING:
+    from paceline.telemetry.sources.run_folders import Run
+
+FAILED = 1
+BAD_INPUT = 2
+INTERRUPTED = 130
+ELSEWHERE = "choose another place with --run-dir"
+LONGEST = 2000  # Characters printed per message.
+EXAMPLES = """examples:
+  paceline run training.yaml     train on this machine, and print where to watch it
+  paceline top digits -n team    how a training in the cluster is now, and who makes whom wait
+  paceline report                the newest run in ./runs as one page
+"""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit code."""
+    try:
+        with standard_streams.ready():
+            return _command(arguments)
+    except standard_streams.OutputLost as error:
+        if not error.closed:
+            standard_streams.say(str(error))
+        return FAILED
+
+
+def _command(arguments: Sequence[str] | None) -> int:
+    parser = _parser()
+    if "_ARGCOMPLETE" in os.environ:  # The shell requests completions; `autocomplete` prints them and exits.
+        import argcomplete
+
+        argcomplete.autocomplete(parser)
+    if not (sys.argv[1:] if arguments is None else arguments):
+        parser.print_help()
+        return 0
+    options = parser.parse_args(arguments)
+    try:
+        code: int = options.command(options)
+    except SpecError as error:
+        for problem in error.problems:
+            standard_streams.say(printable(problem, LONGEST))
+        return BAD_INPUT
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except BrokenPipeError:  # The reader, such as `head`, closed the pipe.
+        return FAILED
+    return code
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="paceline",
+        description="Train one PyTorch model on many machines.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--version", action="version", version=f"paceline {__version__}")
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    validate = commands.add_parser("validate", help="check manifests")
+    validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="in YAML; - is standard input")
+    validate.set_defaults(command=_validate)
+    run = commands.add_parser("run", help="run a training on this machine")
+    run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining, in YAML; - is standard input")
+    run.add_argument("--replay", type=Path, metavar="RUN", help="folder of a run to reproduce exactly")
+    run.add_argument(
+        "--resume", metavar="RUN", help="go on from the newest checkpoint of a run, or from one: a folder, or its URL"
+    )
+    run.add_argument(
+        "--slow",
+        action="append",
+        default=[],
+        metavar="WORKER=AMOUNT",
+        help="make a worker slow: worker-2=30ms adds to each step, worker-2=10x multiplies its computing; "
+        "worker-2=data:30ms and send:30ms slow down its data and its sending",
+    )
+    run.add_argument(
+        "--kill",
+        action="append",
+        default=[],
+        metavar="NAME@TIME[+TIME]",
+        help="kill a process on purpose: worker-1@45s+15s ends it 45 s after the first update, and starts another 15 s "
+        "later",
+    )
+    run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON lines")
+    run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
+    run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
+    run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
+    run.set_defaults(command=_run)
+    _add_views(commands)
+    return parser
+
+
+def _given(name: str) -> Path:
+    """Return the path for a file argument; `-` means standard input."""
+    return Path("/dev/stdin" if name == "-" else name)
+
+
+def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    selector = argparse.ArgumentParser(add_help=False)
+    selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
+    selector.add_argument("-n", "--namespace", help="namespace of the training (default: that of kubectl's context)")
+    top = commands.add_parser("top", parents=[selector], help="how a training is now, and who makes whom wait")
+    top.add_argument("--once", action="store_true", help="print it once, as when the output is not a terminal")
+    top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
+    top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON once")
+    top.add_argument("--web", action="store_true", help="print where a browser shows it")
+    top.set_defaults(command=_top)
+    trace = commands.add_parser("trace", parents=[selector], help="what every process did when, for Perfetto")
+    trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="where to write it; .gz compresses")
+    trace.set_defaults(command=_trace)
+    report = commands.add_parser("report", help="a run as one HTML page, or several beside each other")
+    report.add_argument("runs", nargs="*", metavar="RUN", help="a run folder (default: the newest in ./runs)")
+    report.add_argument(
+        "-o",
+        "--output",
+        type=Path,
+        metavar="FILE",
+        help="the page (default: RUN/report.html; for several runs comparison.html in the first)",
+    )
+    report.set_defaults(command=_report)
+    explain = commands.add_parser("explain", help="what other strategies would bring a run")
+    explain.add_argument("training", nargs="?", metavar="RUN", help="a run folder (default: the newest in ./runs)")
+    explain.set_defaults(command=_explain)
+    checkpoint = commands.add_parser("checkpoint", help="what a run has saved").add_subparsers(
+        required=True, metavar="WHAT"
+    )
+    for name, help_text in (
+        ("list", "every checkpoint of a run"),
+        ("verify", "read each file, and compare it with what was written"),
+        ("show", "what is in one"),
+        ("export", "its weights as one safetensors file"),
+    ):
+        subcommand = checkpoint.add_parser(name, help=help_text)
+        subcommand.add_argument(
+            "run", metavar="RUN", help="a run folder, a folder of checkpoints or a checkpoint, or one's URL"
+        )
+        if name == "export":
+            subcommand.add_argument("to", type=Path, metavar="FILE")
+        subcommand.set_defaults(command=_checkpoint, what=name)
+    completion = commands.add_parser("completion", help="the script with which a shell completes these commands")
+    completion.add_argument("shell", choices=("bash", "zsh", "fish"))
+    completion.set_defaults(command=_completion)
+
+
+def _validate(options: argparse.Namespace) -> int:
+    problems = []
+    for file in options.files:
+        try:
+            for training in manifest.every(manifest.text(file), file):
+                print(printable(f"{file}: {training.metadata.name} is valid", LONGEST))
+        except SpecError as error:
+            problems += error.problems
+    if problems:
+        raise SpecError(problems)
+    return 0
+
+
+def _run(options: argparse.Namespace) -> int:
+    from paceline.checkpoint.storage.lookup import place_of
+    from paceline.cli.checkpoint_command import checkpoint_of, told_as_problems
+    from paceline.launcher.output.background_output import in_background
+    from paceline.launcher.output.display import JsonDisplay, TextDisplay
+    from paceline.launcher.planned_kills import PlannedKill
+    from paceline.launcher.preflight import Request, earlier_checkpoints, parse_slow
+    from paceline.launcher.run import run
+
+    text = manifest.text(options.file)  # Read only once, because it may be a pipe.
+    training = manifest.one(text, options.file)
+    slow = parse_slow(options.slow)
+    kills = tuple(map(PlannedKill.parse, options.kill))
+    with told_as_problems(), slow_work.told("reading the checkpoints that are there", standard_streams.say):
+        location = place_of(options.resume) if options.resume else None
+        if location is None and options.replay is None:
+            location = earlier_checkpoints(training)
+        resume = location and checkpoint_of(location)
+    try:
+        timeouts = Timeouts.from_environment(os.environ)
+    except ValueError as error:
+        raise SpecError([str(error)]) from None
+    folder = options.run_dir or new_folder(training.metadata.name)
+    request = Request(
+        options.file,
+        text,
+        training,
+        folder,
+        options.replay,
+        resume,
+        slow,
+        kills,
+        options.port,
+        options.metrics_port,
+        timeouts=timeouts,
+    )
+    try:
+        on_lost = lambda error: standard_streams.say(f"{error}; everything is in {printable(str(folder))}")  # noqa: E731
+        with told_as_problems(), in_background(on_lost):
+            return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
+    except SpecError:
+        if options.run_dir is None:
+            with suppress(OSError):
+                folder.rmdir()  # It was created for this run and is still empty.
+        raise
+
+
+def _top(options: argparse.Namespace) -> int:
+    from paceline.cli.top import Options, top
+    from paceline.cli.web import web
+    from paceline.telemetry.sources.selection import find
+
+    if options.web and (options.once or options.output != "text"):
+        raise SpecError(["--web prints an address: leave out --once and --output"])
+    source = find(options.training, options.namespace, going_on_first=True)
+    if options.web:
+        web(source)
+        return 0
+    top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))
+    return 0
+
+
+def _trace(options: argparse.Namespace) -> int:
+    from paceline.cli.trace_command import trace
+    from paceline.telemetry.sources.selection import find
+
+    trace(find(options.training, options.namespace), options.output)
+    return 0
+
+
+def _report(options: argparse.Namespace) -> int:
+    from paceline.cli.comparison_command import compare
+    from paceline.cli.report_command import report
+
+    if len(options.runs) > 1:
+        compare([_run_of(name) for name in options.runs], options.output)
+    else:
+        report(_run_of(*options.runs), options.output)
+    return 0
+
+
+def _explain(options: argparse.Namespace) -> int:
+    from paceline.cli.explain_command import explain
+
+    for line in explain(_run_of(options.training)):
+        print(printable(line, LONGEST))
+    return 0
+
+
+def _run_of(name: str | None = None) -> "Run":
+    """Return the named run, or the newest one. Raises SpecError."""
+    from paceline.telemetry.sources import run_folders
+
+    run = run_folders.newest() if name is None else run_folders.at(name)
+    if run is None:
+        raise SpecError([f"{name}: is not the folder of a run (there is no {run_folders.MANIFEST} in it)"])
+    return run
+
+
+def _checkpoint(options: argparse.Namespace) -> int:
+    from paceline.checkpoint.storage.lookup import place_of
+    from paceline.cli import checkpoint_command as those
+
+    with those.told_as_problems():
+        location = place_of(options.run)
+        if options.what == "export":
+            return those.export(location, options.to)
+        return {"list": those.show_all, "verify": those.verify, "show": those.show}[options.what](location)
+
+
+def _completion(options: argparse.Namespace) -> int:
+    import argcomplete
+
+    print(argcomplete.shellcode(["paceline"], shell=options.shell))
+    return 0
+
+
+def new_folder(name: str) -> Path:
+    """Create a unique run folder, even if other runs start at the same time. Raises SpecError."""
+    first = Path("runs", f"{name}-{datetime.now():%Y%m%d-%H%M%S}")
+    folder = first
+    number = 1
+    while True:
+        try:
+            first.parent.mkdir(exist_ok=True)
+            folder.mkdir(mode=private_writing.FOLDER)
+            return folder
+        except FileExistsError as error:
+            if not first.parent.is_dir():
+                raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
+            number += 1
+            folder = first.with_name(f"{first.name}-{number}")
+        except OSError as error:
+            raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None

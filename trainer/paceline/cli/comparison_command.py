@@ -1,0 +1,68 @@
+"""`paceline report A B`: compare runs side by side on one HTML page."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+
+from paceline import __version__
+from paceline.cli import report_command
+from paceline.manifest.nodes import BadYaml
+from paceline.telemetry.report import comparison, formatting, rendering
+from paceline.telemetry.report.comparison import ComparedRun
+from paceline.telemetry.report.manifest_differences import differences
+from paceline.telemetry.sources.run_files import RunResult
+from paceline.telemetry.sources.run_folders import Run
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+
+PAGE = "comparison.html"
+
+
+def compare(runs: Sequence[Run], output: Path | None) -> None:
+    """Write the comparison page and print its path. Raises SpecError."""
+    if len(runs) > comparison.MOST:
+        raise SpecError([f"{len(runs)} runs are more than a page can show: name {comparison.MOST} at most"])
+    report_command.write(page(runs), runs[0].folder / PAGE, output)
+
+
+def page(runs: Sequence[Run]) -> str:
+    """Render the comparison page as HTML. Raises SpecError."""
+    compared = [_read(run, chr(ord("A") + number)) for number, run in enumerate(runs)]
+    try:
+        different = differences([run.written() for run in runs])
+    except BadYaml as error:
+        raise SpecError([f"the manifests cannot be compared: {error}"]) from None
+    sections = [
+        comparison.figures(compared),
+        comparison.losses(compared),
+        comparison.phases(compared),
+        comparison.manifests(compared, different),
+    ]
+    return rendering.render(
+        rendering.COMPARISON,
+        name=comparison.title(compared),
+        kind="",
+        phase="compared",
+        tone="plain",
+        headline=comparison.headline(compared),
+        tiles=(),
+        sections=[section for section in sections if section is not None],
+        made=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z}",
+        version=__version__,
+    )
+
+
+def _read(run: Run, letter: str) -> ComparedRun:
+    snapshot = run.snapshot()
+    result = run.result() or RunResult()
+    training = report_command.training_of(run)
+    return ComparedRun(
+        letter,
+        printable(run.folder.resolve().name),
+        snapshot.phase,
+        formatting.size(training.spec) if training else "",
+        result.duration_seconds,
+        result.weights_sha256,
+        result.resumed_from is None and not result.begun_anew,
+        report_command.facts_of(snapshot, result, training, run),
+    )

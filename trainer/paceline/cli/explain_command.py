@@ -1,0 +1,37 @@
+"""`paceline explain`: estimate each strategy's throughput from a run's measured step times."""
+
+from collections.abc import Iterator
+
+from paceline.telemetry.report import formatting, steps_csv
+from paceline.telemetry.sources.run_folders import Run
+from paceline_core import advice
+from paceline_core.errors import SpecError
+from paceline_core.simulation import StepTimes
+
+
+def explain(run: Run) -> Iterator[str]:
+    """Yield the lines of the comparison table and a recommendation. Raises SpecError if there are too few steps."""
+    times = measured(run)
+    spec = run.training().spec
+    estimates = advice.compared(times, spec.mode, spec.knobs)
+    current = estimates[spec.mode]
+    width = max(map(len, estimates))
+    yield f"{run.name}: {spec.mode}, {len(times.own)} workers"
+    yield f"{'strategy':{width}}  batches a second  of {spec.mode}"
+    for name, estimate in estimates.items():
+        yield f"{name:{width}}  {estimate.batches:16.1f}  {estimate.batches / current.batches:.2f}"
+    yield formatting.advised(advice.best(estimates, spec.mode), spec.mode)
+    yield formatting.ONLY_BATCHES
+
+
+def measured(run: Run) -> StepTimes:
+    """Return the durations of each worker's most recent steps. Raises SpecError."""
+    times = advice.step_times(steps_csv.read(run.folder, None, rounds=False).latest)
+    if times is None:
+        raise SpecError(
+            [
+                f"{run.name}: each worker must have made {advice.FEWEST_STEPS} steps before anything can be said, and "
+                f"there may be {advice.MOST_WORKERS} of them"
+            ]
+        )
+    return times

@@ -1,0 +1,227 @@
+"""`paceline report`: render a run as one HTML page that needs neither a network nor JavaScript."""
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from paceline import __version__
+from paceline.files import bounded_reading, private_writing
+from paceline.manifest.redaction import redacted
+from paceline.telemetry.report import formatting, machine, rendering, sections, steps_csv
+from paceline.telemetry.report.sections import Facts, Section
+from paceline.telemetry.sources.run_files import RestartAnswer, RunFailure, RunResult
+from paceline.telemetry.sources.run_folders import Run
+from paceline.telemetry.sources.training_source import Snapshot
+from paceline.terminal import standard_streams
+from paceline.terminal.text import printable, printable_lines
+from paceline_core import modes
+from paceline_core.errors import SpecError
+from paceline_core.spec import DistributedTraining
+
+PAGE = "report.html"
+MANIFEST_LINES = 5000
+LOG_LINES = 40
+TONES = {"Succeeded": "good", "Failed": "bad", "Interrupted": "plain", "Unknown": "bad"}
+
+
+def report(run: Run, output: Path | None) -> None:
+    """Write the report and print its path. Raises SpecError."""
+    text, unreadable = page(run)
+    if unreadable > 1:  # One partial line is normal for a killed run.
+        standard_streams.say(printable(f"{run.folder / steps_csv.FILE}: {unreadable:,} lines cannot be read"))
+    write(text, run.folder / PAGE, output)
+
+
+def write(text: str, place: Path, output: Path | None) -> None:
+    """Write a page to `output`, or by default to `place`, and print its path. Raises SpecError."""
+    path = output or place
+    data = text.encode()
+    try:
+        if output is None:
+            private_writing.replace(path, data)
+        else:
+            private_writing.write_asked(output, data)
+    except BrokenPipeError:
+        raise  # The reader closed the pipe, which is not a write error.
+    except OSError as error:
+        raise SpecError([f"{path}: cannot be written: {error.strerror}"]) from None
+    print(printable(f"{path}: {len(data) / 1e3:.0f} kB; open it in a browser"))
+
+
+def page(run: Run) -> tuple[str, int]:
+    """Return the report's HTML and the number of unreadable lines in steps.csv."""
+    snapshot = run.snapshot()
+    result = run.result() or RunResult()
+    training = training_of(run)
+    facts = facts_of(snapshot, result, training, run)
+    text = rendering.render(
+        rendering.REPORT,
+        name=result.training or (training.metadata.name if training else run.folder.name),
+        kind=formatting.size(training.spec) if training else "",
+        phase=snapshot.phase,
+        tone=_tone(snapshot, facts),
+        headline=_headline(snapshot, facts, result),
+        tiles=_tiles(facts),
+        failure=_failure(run, result.error),
+        sections=[*_sections(snapshot, facts), *_machine(run, facts)],
+        environment=_environment(run, result, training),
+        manifest=_manifest(run),
+        bins=formatting.duration(facts.steps.curves.width),
+        points=facts.steps.curves.most,
+        unreadable=facts.steps.unreadable,
+        made=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z}",
+        version=__version__,
+    )
+    return text, facts.steps.unreadable
+
+
+def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTraining | None, run: Run) -> Facts:
+    """Collect the data for a run's report. Raises SpecError."""
+    status = snapshot.status
+    strategy = status.strategy if status else result.strategy or _strategy(training)
+    size = training.spec.world_size if training else len(status.workers) if status else None
+    steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
+    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
+
+
+def _strategy(training: DistributedTraining | None) -> str:
+    return training.spec.mode if training else "unknown"
+
+
+def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
+    if not facts.steps.workers:
+        return [sections.without_steps(facts, snapshot.phase), sections.time_spent(facts.goodput)]
+    candidates = [
+        sections.waiting(facts),
+        sections.time_spent(facts.goodput),
+        sections.loss(facts),
+        sections.latency(facts),
+        sections.phases(facts),
+        sections.staleness(facts),
+        sections.rejections(facts),
+        sections.strategies(facts),
+        sections.workers(facts),
+    ]
+    return [section for section in candidates if section is not None]
+
+
+def _machine(run: Run, facts: Facts) -> list[Section]:
+    steps = facts.steps
+    section = machine.section(run.folder, steps.began, steps.seconds) if steps.began and steps.seconds > 0 else None
+    return [] if section is None else [section]
+
+
+def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
+    """Summarize the run in a few sentences."""
+    seconds = result.duration_seconds
+    after = "" if seconds is None else f" after {formatting.duration(seconds)}"
+    sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
+    if restarts := result.begun_anew:
+        sentences.append(_since_anew(restarts))
+    if facts.status and facts.status.overall_verdict:
+        sentences.append(formatting.waiting(facts.status.overall_verdict, past=True))
+    elif not facts.waits_for_all and facts.status:
+        sentences += [f"{w.name} was {' and '.join(w.verdicts)}" for w in facts.status.workers if w.verdicts]
+        sentences.append(formatting.nobody(facts.strategy, len(facts.status.workers), 0, past=True))
+    elif facts.steps.rounds:
+        sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
+    if facts.status:
+        sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
+        sentences += [quarantine.message for quarantine in facts.status.quarantined]
+    return [formatting.sentence(text) for text in sentences]
+
+
+def _since_anew(restarts: Sequence[RestartAnswer]) -> str:
+    """Explain that the page shows only the steps since the last full restart."""
+    since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
+    times = formatting.counted(len(restarts), "time")
+    shown = f"what is told of steps is since then, from {since}; attempt-{len(restarts)} has those before"
+    return f"everything was started again {times}: {shown}"
+
+
+def _tone(snapshot: Snapshot, facts: Facts) -> str:
+    tone = TONES.get(snapshot.phase, "plain")
+    status = facts.status
+    has_non_finite = status is not None and bool(
+        status.loss_not_finite or status.weights_not_finite or status.quarantined
+    )
+    return "warn" if tone == "good" and (facts.named is not None or has_non_finite) else tone
+
+
+def _tiles(facts: Facts) -> list[tuple[str, str]]:
+    """Return the headline figures as (label, value)."""
+    status = facts.status
+    if status is None:
+        return [("steps", str(sum(worker.steps for worker in facts.steps.workers.values())))]
+    tiles = [("updates", f"{status.version:,}")]
+    if facts.steps.seconds > 0:
+        updates = max(0, status.version - facts.steps.before)
+        tiles.append(("updates a second", f"{updates / facts.steps.seconds:.1f}"))
+    losses = [w.loss for w in status.workers if w.loss is not None]
+    if losses:
+        tiles.append(("loss", f"{sum(losses) / len(losses):.4g}"))
+    reported = status.workers[0].reported
+    tiles += [(name, formatting.figure(value)) for name, value in reported.items() if name != "loss"][:4]
+    if facts.goodput and facts.goodput.seconds > 0:
+        tiles.append(("goodput", f"{facts.goodput.productive / facts.goodput.seconds:.0%}"))
+    if any(w.rejected for w in status.workers):
+        tiles.append(("rejected", f"{sum(w.rejected for w in status.workers):,}"))
+    return tiles
+
+
+def _failure(run: Run, error: RunFailure | None) -> Mapping[str, Any] | None:
+    """Return the failure's details, with the log tail of the replica that failed first."""
+    if error is None:
+        return None
+    return {
+        "replica": error.replica,
+        "message": error.message,
+        "traceback": error.traceback,
+        "victims": ", ".join(error.victims),
+        "log": _tail(run.folder, f"logs/{Path(error.replica).name}.log"),
+        "lines": LOG_LINES,
+    }
+
+
+def _tail(folder: Path, name: str) -> str:
+    try:
+        return printable_lines(bounded_reading.end(folder, name), LOG_LINES)
+    except SpecError as error:
+        return str(error)
+
+
+def _environment(run: Run, result: RunResult, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
+    machine = result.machine
+    values = {
+        "run folder": printable(run.name),
+        "started": result.started,
+        "transport": training.spec.security.transport if training else None,
+        "CPUs": _whole(machine.get("cpus")),
+        "Python": machine.get("python"),
+        "torch": machine.get("torch"),
+        "Paceline": __version__,
+        "reproduces": result.replay_of,
+        "went on from": result.resumed_from,
+        "weights (SHA-256)": result.weights_sha256,
+    }
+    return [(name, str(value)) for name, value in values.items() if value]
+
+
+def _whole(value: Any) -> str | None:
+    return f"{value:g}" if isinstance(value, float) else value
+
+
+def training_of(run: Run) -> DistributedTraining | None:
+    """Return the run's parsed manifest, or None if this version cannot read it."""
+    try:
+        return run.training()
+    except SpecError:
+        return None
+
+
+def _manifest(run: Run) -> str:
+    try:
+        return printable_lines(redacted(run.written()), MANIFEST_LINES)
+    except SpecError as error:
+        return str(error)

@@ -1,0 +1,137 @@
+"""`paceline top`: show one training as a live table."""
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from pydantic import TypeAdapter
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.text import Text
+
+from paceline.telemetry import json_text
+from paceline.telemetry.report import formatting
+from paceline.telemetry.report.status_answer import MOST_ROWS, Status, selection
+from paceline.telemetry.sources.training_source import Snapshot, TrainingSource
+from paceline.terminal.standard_console import standard_console
+from paceline.terminal.text import printable
+from paceline.terminal.worker_table import legend, table
+from paceline_core.errors import SpecError
+
+LONGEST = 2000  # Maximum characters in a message.
+LOST_SECONDS = 15.0  # Give up after this long without a response.
+AROUND = 13  # Terminal lines reserved for everything but the table's rows.
+FEWEST_ROWS = 4
+COLOURS = {"Succeeded": "green", "Failed": "red", "Unknown": "red"}
+
+
+@dataclass(frozen=True)
+class Options:
+    """The display options of `paceline top`."""
+
+    once: bool = False
+    output: Literal["text", "json"] = "text"
+    by_lag: bool = True
+
+
+def top(source: TrainingSource, options: Options) -> None:
+    """Show the training until it ends or the user presses Ctrl-C. Raises SpecError."""
+    if options.output == "json":
+        print(json_text.dumps(TypeAdapter(Snapshot).dump_python(source.snapshot(), mode="json")))
+        return
+    console = standard_console()
+    if options.once or not console.is_interactive:
+        console.print(page(printable(source.name), source.snapshot(), options, console.width))
+        return
+    try:
+        _follow(source, options, console)
+    except KeyboardInterrupt:
+        pass  # Ctrl-C is the normal way to quit.
+
+
+def _follow(source: TrainingSource, options: Options, console: Console) -> None:
+    snapshot = source.snapshot()
+    last_response = time.monotonic()
+    with Live(console=console, auto_refresh=False) as live:
+        while True:
+            rows = max(FEWEST_ROWS, min(MOST_ROWS, console.height - AROUND))
+            live.update(page(printable(source.name), snapshot, options, console.width, rows), refresh=True)
+            if snapshot.ended:
+                return
+            time.sleep(source.period)
+            snapshot = _next(source, snapshot)
+            last_response = last_response if snapshot.lost else time.monotonic()
+            if time.monotonic() - last_response > LOST_SECONDS:
+                raise SpecError([snapshot.message])
+
+
+def _next(source: TrainingSource, before: Snapshot) -> Snapshot:
+    """Return a new snapshot or, since an outage may be brief, the previous one with the error as its message."""
+    try:
+        return source.snapshot()
+    except SpecError as error:
+        return replace(before, message=str(error), lost=True)
+
+
+def page(name: str, snapshot: Snapshot, options: Options, width: int, rows: int = MOST_ROWS) -> Group:
+    """Render one snapshot as a full screen."""
+    lines: list[RenderableType] = [_head(name, snapshot)]
+    if snapshot.message:
+        lines.append(
+            Text(
+                printable(snapshot.message, LONGEST), style="red" if snapshot.lost or snapshot.phase == "Failed" else ""
+            )
+        )
+    goodput = snapshot.goodput or (snapshot.status.goodput if snapshot.status else None)
+    if goodput is not None and goodput.seconds > 0:
+        lines.append(Text(formatting.goodput(goodput)))
+    if snapshot.status is not None:
+        lines += _workers(snapshot.status, snapshot.ended, options, width, rows)
+    return Group(*lines)
+
+
+def _head(name: str, snapshot: Snapshot) -> Text:
+    phase = (snapshot.phase, COLOURS.get(snapshot.phase, "bold"))
+    if snapshot.status is None:
+        return Text.assemble((name, "bold"), "  ", phase)
+    return Text.assemble(
+        (snapshot.status.training, "bold"), "  ", phase, f"  {snapshot.status.strategy}  ", (name, "dim")
+    )
+
+
+def _workers(status: Status, ended: bool, options: Options, width: int, rows: int) -> Iterator[RenderableType]:
+    if status.version:
+        yield Text(_progress(status, ended))
+        # During a stall without a verdict, the straggler is unknown, so do not claim that there is none.
+        if status.verdict or ended or not status.stands_still:
+            yield _verdict(status, ended)
+    non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+    for line in (*non_finite, *(quarantine.message for quarantine in status.quarantined)):
+        yield Text(line, style="bold yellow")
+    if any(w.rejected for w in status.workers):
+        yield Text(formatting.rejections(status))
+    shown, rest = selection(status.workers, options.by_lag, rows)
+    yield Text("")
+    if ended:
+        yield Text("as it was at the end:", style="dim")
+    yield table(status, width, shown)
+    if rest:
+        yield Text(formatting.rest(rest))
+    yield legend(shown)
+
+
+def _progress(status: Status, ended: bool) -> str:
+    parts = [formatting.steps(status), f"{status.version} updates"]
+    if status.stands_still and not ended:
+        parts.append("none in the last seconds")
+    if status.eta_seconds and not ended:
+        parts.append(formatting.time_left(status.eta_seconds))
+    return ", ".join(parts)
+
+
+def _verdict(status: Status, ended: bool) -> Text:
+    verdict = status.overall_verdict if ended else status.verdict
+    if verdict is None:
+        return Text(formatting.nobody(status.strategy, len(status.workers), status.rounds, past=ended))
+    return Text(formatting.waiting(verdict, past=ended), style="bold yellow")

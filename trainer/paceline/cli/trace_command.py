@@ -1,0 +1,84 @@
+"""`paceline trace`: collect every process's trace and merge them into one file for Perfetto or chrome://tracing."""
+
+import gzip
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from pydantic import ValidationError
+from rich.console import Console
+from rich.progress import Progress
+
+from paceline.cli.trace_events import MOST_EVENTS, Timeline, TraceAnswer, timeline
+from paceline.files import private_writing
+from paceline.telemetry import json_text
+from paceline.telemetry.sources.training_source import Process, TrainingSource
+from paceline.terminal import standard_streams
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+
+AT_ONCE = 16  # Concurrent trace requests.
+SHOWN = 5  # Maximum number of problems to print.
+
+
+def trace(source: TrainingSource, output: Path | None) -> None:
+    """Write the merged trace and print its path. Raises SpecError."""
+    traces, problems = collect(source.processes())
+    if not any(answer.spans or answer.updates for answer in traces):
+        reasons = problems[:SHOWN] or ["its processes have told of no step"]
+        raise SpecError([f"{source.name}: {problem}" for problem in reasons])
+    for problem in problems[:SHOWN]:
+        standard_streams.say(printable(f"left out: {problem}"))
+    if len(problems) > SHOWN:
+        standard_streams.say(f"left out: {len(problems) - SHOWN} more processes")
+    merged = timeline(traces, source.name)
+    path = output or source.trace_file
+    size = write(merged, path, asked=output is not None)
+    print(printable(f"{path}: {merged.summary()}, {size / 1e6:.1f} MB"))
+    print("open it in https://ui.perfetto.dev (the file stays on this machine) or in chrome://tracing")
+
+
+def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]:
+    """Fetch the processes' traces concurrently. Return the traces, and an error message for each failed request."""
+    traces = []
+    problems = []
+    console = Console(stderr=True)
+    bar = Progress(console=console, transient=True, disable=not console.is_terminal)
+    with bar as progress, ThreadPoolExecutor(AT_ONCE) as pool:
+        answers = pool.map(_ask, processes)
+        for answer in progress.track(answers, total=len(processes), description="asking the processes"):
+            if isinstance(answer, TraceAnswer):
+                # Truncate each trace, because all of them are held in memory together.
+                traces.append(answer.newest(max(1, 2 * MOST_EVENTS // len(processes))))
+            else:
+                problems.append(answer)
+    return traces, problems
+
+
+def _ask(process: Process) -> TraceAnswer | str:
+    """Return a process's trace, or an error message."""
+    try:
+        return TraceAnswer.model_validate(process.trace())
+    except SpecError as error:
+        return f"{process.replica}: {error}"
+    except ValidationError as error:
+        return f"{process.replica}: answered something that is no trace: {error.errors()[0]['msg']}"
+
+
+def write(merged: Timeline, path: Path, asked: bool = True) -> int:
+    """Write the trace, gzipped if the path ends in .gz, and return its size in bytes. Raises SpecError.
+
+    `asked` means that the user chose the path.
+    """
+    data = json_text.dumps(merged.to_json(), separators=(",", ":")).encode()
+    data = gzip.compress(data, compresslevel=6) if path.suffix == ".gz" else data
+    try:
+        if asked:
+            private_writing.write_asked(path, data)
+        else:
+            private_writing.replace(path, data)
+    except BrokenPipeError:
+        raise  # The reader closed the pipe, which is not a write error.
+    except OSError as error:
+        raise SpecError([f"{path}: cannot be written: {error.strerror}"]) from None
+    return len(data)

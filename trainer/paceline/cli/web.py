@@ -1,0 +1,46 @@
+"""`paceline top --web`: print the URL of a running training's live page."""
+
+import time
+
+from paceline.telemetry.sources.cluster import ClusterTraining
+from paceline.telemetry.sources.kubectl import Forwarding
+from paceline.telemetry.sources.run_folders import Run
+from paceline.telemetry.sources.training_source import TrainingSource
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+
+PAUSE_SECONDS = 2.0
+
+
+def web(source: TrainingSource) -> None:
+    """Print the URL. For a training in a cluster, forward a port until it ends or until Ctrl-C. Raises SpecError."""
+    if isinstance(source, Run):
+        address = source.watch()
+        if address is None or not source.goes_on():
+            raise SpecError([f"{source.name}: has ended, and `paceline report` shows it"])
+        print(printable(f"watch  {address}"))
+    elif isinstance(source, ClusterTraining):
+        _forward(source)
+
+
+def _forward(source: ClusterTraining) -> None:
+    port = 0
+    warned = False
+    while True:
+        try:
+            if source.has_ended():
+                break
+            with Forwarding(source.namespace, source.first_pod(), source.page_port, port) as forwarding:
+                if not port:
+                    print(f"watch  http://127.0.0.1:{forwarding.port}/   (Ctrl-C ends it)", flush=True)
+                port = forwarding.port
+                warned = False
+                forwarding.wait()
+        except SpecError as error:
+            if not port:
+                raise
+            if not warned:
+                print(printable(f"{error}; it is tried again"), flush=True)
+            warned = True
+        time.sleep(PAUSE_SECONDS)
+    print(printable(f"{source.name} has ended"))

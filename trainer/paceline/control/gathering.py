@@ -1,0 +1,224 @@
+"""The server side of all_gather and mean: collect one value from every worker and return all values to each.
+
+Calls are matched by order. A worker makes its next call only after the previous one is answered, so it can retry only
+the last two rounds. A replacement also replays earlier calls.
+"""
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from paceline.control.membership import Membership
+from paceline.recovery.call_results import MadeCalls
+from paceline.transport.channel import Channel
+from paceline.transport.frames import FrameKind, Header
+from paceline_core import limits
+from paceline_core.errors import PacelineError, PeerLost, UsageError
+from paceline_core.events import Gathered, Gathers
+
+
+class Call(NamedTuple):
+    """One worker's collective call."""
+
+    incarnation: int
+    number: int
+    place: str = ""  # The call's position in the script.
+    in_steps: bool = False  # Made during an epoch's steps, not between epochs.
+    is_early: bool = False  # The script has not reached its resume point yet.
+    is_clear: bool = True  # Another process would give this position the same name.
+
+
+class ToldCall(NamedTuple):
+    """A call that a worker had sent to a lost coordinator."""
+
+    worker: int
+    number: int
+    what: str
+    value: str
+    place: str
+
+
+@dataclass
+class GatherRound:
+    """One collective call across all workers."""
+
+    what: str = ""  # The name of the function that was called.
+    values: dict[int, str] = field(default_factory=dict)
+    calls: dict[int, Call] = field(default_factory=dict)
+    error: PacelineError | None = None
+    number: int = 1
+
+
+class Gathering:
+    """The rounds of collective calls.
+
+    `gathered` is called after each complete round, with True if a replacement could replay all calls so far.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        patience: float,
+        gathered: Callable[[bool], None],
+        waits: Callable[[Gathers | Gathered], None] = lambda _: None,
+    ) -> None:
+        self._membership = membership
+        self._patience = patience
+        self._gathered = gathered
+        self._waits = waits
+        self._first: dict[int, int] = {}  # The incarnation with which each worker made its first call.
+        self.are_alike = False  # All workers are always in lockstep, so they make each call at the same position.
+        # Returns when a worker that is not waiting last made a step (time.monotonic).
+        self.stepped: Callable[[], float] = lambda: -math.inf
+        # Returns the workers that are waiting for the ring to be rebuilt.
+        self.waiting_for_ring: Callable[[], Collection[int]] = lambda: ()
+        self._open = GatherRound()
+        self._last = GatherRound()
+        self._made = MadeCalls()
+
+    @property
+    def waiting(self) -> bool:
+        """Return True if a worker is waiting for the others' values."""
+        with self._membership.changed:
+            return bool(self._open.values)
+
+    def waits_for(self) -> set[int]:
+        """Return the workers whose values the others are waiting for."""
+        with self._membership.changed:
+            return {*self._missing(self._open)} if self._open.values else set()
+
+    def go_on(self, sent_calls: Iterable[ToldCall]) -> None:
+        """Restore the rounds on a replacement coordinator from each worker's two latest calls.
+
+        Some workers may already have the answer to a call that others still wait for. A replacement worker numbers its
+        calls from its own start, so calls are matched by their position in the script.
+        """
+        calls = list(sent_calls)
+        if not calls:
+            return
+        known = {sent.place: sent.number for sent in calls if sent.worker == calls[0].worker}
+        ahead = {sent.worker: sent.number - known[sent.place] for sent in calls if sent.place in known}
+        numbers = {sent: sent.number - ahead.get(sent.worker, 0) for sent in calls}
+        newest = max(numbers.values())
+        with self._membership.changed:
+            self._made.is_whole = False
+            self._gathered(False)
+            for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
+                # The worker that made the newest call already has the answer to the previous one.
+                if numbers[sent] >= newest - 1:
+                    call = Call(self._membership.incarnations[sent.worker], sent.number, sent.place)
+                    self._enter(sent.worker, call, sent.what, sent.value)
+
+    def gather(self, worker: int, call: Call, what: str, value: str, peer: Channel) -> Sequence[str]:
+        """Wait for all values and return them in rank order. Raises UsageError, or PeerLost naming missing workers."""
+        with self._membership.changed:
+            replayed = self._made.find(worker, call.incarnation, call.place)
+            if replayed is not None:
+                return replayed
+            again = self._last.calls.get(worker, Call(-1, 0))[:2] == call[:2]
+            number = self._open.number
+        if not again:
+            self._waits(Gathers(worker, call.incarnation, number))
+        with self._membership.changed:
+            # The others may have completed the call in the meantime.
+            replayed = self._made.find(worker, call.incarnation, call.place)
+            round_ = self._last if replayed is not None else self._enter(worker, call, what, value)
+        if replayed is not None:
+            self._waits(Gathered(number))
+            return replayed
+        try:
+            return self._wait(round_, what, peer)
+        finally:
+            if round_ is not self._open or round_.error is not None:
+                self._waits(Gathered(round_.number))  # Before any of the workers can push.
+
+    def _wait(self, round_: GatherRound, what: str, peer: Channel) -> list[str]:
+        with self._membership.changed:
+            while not self._membership.wait_for(lambda: self._decided(round_), self._patience, peer):
+                if time.monotonic() > self.stepped() + self._patience:
+                    break
+                peer.send_json(Header(FrameKind.WAITING, peer.training), {})
+            if not self._complete(round_) and self._membership.failure is not None:
+                raise self._membership.failure
+            if not self._complete(round_) and round_.error is None:
+                names = ", ".join(f"worker-{w}" for w in self._missing(round_))
+                self._fail(round_, PeerLost(f"waited {limits.words(self._patience)} for {names} to call {what}()"))
+            if round_.error is not None:
+                raise round_.error
+            return [round_.values[w] for w in sorted(round_.values)]
+
+    def _enter(self, worker: int, call: Call, what: str, value: str) -> GatherRound:
+        for round_ in (self._last, self._open):
+            if worker in round_.calls and round_.calls[worker][:2] == call[:2]:
+                return round_  # A retry over a new connection.
+        self._membership.demand_newest(worker, call.incarnation)
+        if self._open.error is not None and worker in self._open.calls:
+            # The script has caught the error and continued.
+            self._open = GatherRound(number=self._open.number + 1)
+        round_ = self._open
+        round_.calls[worker] = call
+        if self._is_elsewhere(worker, call, round_):
+            text = f"worker-{worker} was lost, and another cannot take its place alone: its script calls {what}()"
+            self._fail(round_, PeerLost(f"{text} where that did not"))
+        if round_.error is None and round_.values and round_.what != what:
+            other = next(iter(round_.values))
+            text = (
+                f"worker-{worker} called {what}() where worker-{other} called {round_.what}(): every worker must make "
+            )
+            self._fail(round_, UsageError(text + "the same calls in the same order"))
+        if round_.error is not None:
+            return round_
+        round_.what = what
+        round_.values[worker] = value
+        self._close_if_complete(round_)
+        return round_
+
+    def _is_elsewhere(self, worker: int, call: Call, round_: GatherRound) -> bool:
+        """Return True if a replacement makes a call that matches neither the lost worker's nor the others' calls."""
+        is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
+        differs = self.are_alike and any(other.place != call.place for other in round_.calls.values())
+        return not is_first and (differs or call.is_early)
+
+    def _close_if_complete(self, round_: GatherRound) -> None:
+        if round_ is not self._open or not self._complete(round_):
+            return
+        self._open, self._last = GatherRound(number=round_.number + 1), round_
+        incarnations = {worker: call.incarnation for worker, call in round_.calls.items()}
+        places = {worker: call.place for worker, call in round_.calls.items()}
+        values = [round_.values[worker] for worker in sorted(round_.values)]
+        self._made.is_whole = self._made.is_whole and all(call.is_clear for call in round_.calls.values())
+        self._made.keep(values, incarnations, places, all(call.in_steps for call in round_.calls.values()))
+        self._gathered(self._made.is_whole)
+        self._membership.changed.notify_all()
+
+    def _decided(self, round_: GatherRound) -> bool:
+        self._close_if_complete(round_)  # The others may have continued without a lost worker.
+        if self._complete(round_) or round_.error is not None or self._membership.failure is not None:
+            return True
+        away = self._membership.away()
+        missing = self._missing(round_)
+        if stuck := {*missing} & {*self.waiting_for_ring()}:
+            text = (
+                f"worker-{min(stuck)} was lost while others waited for its value in {round_.what}(): "
+                "another cannot join"
+            )
+            self._fail(round_, PeerLost(f"{text} them there"))
+            return True
+        for worker in missing:
+            if worker in away:
+                self._fail(round_, PeerLost(f"worker-{worker} {away[worker]}: it will not call {round_.what}()"))
+                return True
+        return False
+
+    def _complete(self, round_: GatherRound) -> bool:
+        return bool(round_.values) and not self._missing(round_)
+
+    def _missing(self, round_: GatherRound) -> list[int]:
+        absent = self._membership.gone_without()
+        return [w for w in range(self._membership.world_size) if w not in round_.values and w not in absent]
+
+    def _fail(self, round_: GatherRound, error: PacelineError) -> None:
+        round_.error = error
+        self._membership.changed.notify_all()

@@ -1,0 +1,354 @@
+"""The workers' shared state: rendezvous keys, texts to compare, and values gathered from all workers."""
+
+import base64
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+from paceline.control.gathering import Call, Gathering
+from paceline.control.membership import Membership
+from paceline.transport.channel import Channel
+from paceline.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
+from paceline_core import limits
+from paceline_core.errors import PeerLost, ProtocolError, RingMadeAnew, UsageError
+from paceline_core.events import Gathered, Gathers
+from paceline_core.limits import START, STEP, Limit
+
+KEY_LIMIT = 1024  # Maximum characters in a key.
+# The store's capacity: a base amount, an amount per pair of workers, and an upper limit.
+FIRST_BYTES = 32 << 20
+PAIR_BYTES = 256
+TOTAL_LIMIT = 256 << 20
+KEY_BYTES = 256  # The overhead per key, in addition to its characters and its value.
+CHANGES = ("set", "add", "compare_set", "delete")  # These requests are numbered, so that each runs only once.
+FIRST = "paceline/first/"  # The key prefix for first values: the first value that worker 0 sent under each name.
+KEPT_FIRSTS = 20_000  # For each kind of numbered name.
+COUNTER_LIMIT = 1 << 62
+COMPARISONS = 4096  # Only the newest are kept.
+REPLY_CHARACTERS = VALUE_LIMIT  # Gathered characters per frame. A backslash in them takes four bytes.
+Ask = dict[str, Any]
+Operation = Callable[["Asker", Ask], Any]
+
+
+@dataclass(frozen=True)
+class Asker:
+    """The process that sent a request, and its connection."""
+
+    worker: int
+    incarnation: int
+    number: int  # The request's sequence number.
+    channel: Channel
+
+
+class Keys:
+    """The store's keys and values. Every wait has a timeout, and ends if the training fails."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self._values = dict[str, bytes]()
+        self._nbytes = 0
+        self._retired: tuple[str, ...] = ()  # Key prefixes.
+        self._awaited = Counter[str]()
+        self._room = min(TOTAL_LIMIT, FIRST_BYTES + PAIR_BYTES * membership.world_size**2)
+
+    def set(self, key: str, value: bytes) -> None:
+        """Set a key. Raises UsageError if the store is full."""
+        with self._membership.changed:
+            self._demand_current(key)
+            before = self._values.get(key)
+            nbytes = self._nbytes + len(value) - len(before or b"") + (before is None) * (len(key) + KEY_BYTES)
+            if len(key) > KEY_LIMIT or nbytes > self._room:
+                raise UsageError(f"no room for the key {key[:40]!r}: {nbytes} bytes of {self._room} would be taken")
+            self._values[key] = value
+            self._nbytes = nbytes
+            self._membership.changed.notify_all()
+
+    def get(self, keys: list[str], timeout: float, peer: Channel) -> list[bytes]:
+        """Wait for all these keys and return their values. Raises PeerLost."""
+        self.wait(keys, timeout, peer)
+        with self._membership.changed:
+            return [self._values[key] for key in keys]
+
+    def wait(self, keys: list[str], timeout: float, peer: Channel) -> None:
+        """Wait until all keys are set. Raises PeerLost, naming the workers that have not connected yet."""
+        with self._membership.changed:
+            self._awaited.update(keys)
+        try:
+            is_ready = self._wait(
+                lambda: self.check(keys) or any(k.startswith(self._retired) for k in keys), timeout, peer
+            )
+        finally:
+            with self._membership.changed:
+                self._awaited -= Counter(keys)
+        if not is_ready:
+            missing = ", ".join(self._membership.missing()) or "another worker"
+            raise PeerLost(f"waited {limits.words(timeout)} for {missing} to call paceline.distribute()")
+        for key in keys:
+            self._demand_current(key)
+
+    def awaited(self, prefix: str) -> bool:
+        """Return True if a worker is waiting for a key with this prefix."""
+        with self._membership.changed:
+            return any(key.startswith(prefix) and key not in self._values for key in self._awaited)
+
+    def retire(self, prefix: str) -> None:
+        """Remove all keys with this prefix. Waiting for one or setting one then raises RingMadeAnew."""
+        with self._membership.changed:
+            self._retired = tuple(dict.fromkeys((*self._retired, prefix)))
+            for key in [k for k in self._values if k.startswith(prefix)]:
+                self.delete(key)
+            self._membership.changed.notify_all()
+
+    def _demand_current(self, key: str) -> None:
+        if key.startswith(self._retired):
+            raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is not made any more")
+
+    def get_from(self, worker: int, key: str, timeout: float, call: str, peer: Channel) -> bytes:
+        """Wait for a key that `worker` sets in `call`. Raises PeerLost on a timeout, or if that worker is gone."""
+        with self._membership.changed:
+            self._wait(lambda: key in self._values or worker in self._membership.away(), timeout, peer)
+            if key not in self._values:
+                away = self._membership.away().get(worker)
+                waited = f"waited {limits.words(timeout)} for worker-{worker} to call {call}"
+                raise PeerLost(f"worker-{worker} {away}: it will not call {call}" if away else waited)
+            return self._values[key]
+
+    def _wait(self, condition: Callable[[], bool], timeout: float, peer: Channel) -> bool:
+        with self._membership.changed:
+            is_ready = self._membership.wait_for(
+                lambda: self._membership.failure is not None or condition(), timeout, peer
+            )
+            if self._membership.failure is not None:
+                raise self._membership.failure
+        return is_ready
+
+    def add(self, key: str, amount: int) -> int:
+        """Add to a counter and return its new value."""
+        with self._membership.changed:
+            value = int(self._values.get(key, b"0")) + amount
+            if abs(value) > COUNTER_LIMIT:
+                raise ValueError(f"a counter of {value}")
+            self.set(key, str(value).encode())
+            return value
+
+    def compare_set(self, key: str, expected: bytes, desired: bytes) -> bytes:
+        """Set a key if it has the expected value, or is absent and `expected` is empty. Returns the resulting value."""
+        with self._membership.changed:
+            now = self._values.get(key)
+            if now == expected or (now is None and not expected):
+                self.set(key, desired)
+            return self._values.get(key, expected)
+
+    def delete(self, key: str) -> bool:
+        """Remove a key. Returns False if it did not exist."""
+        with self._membership.changed:
+            gone = self._values.pop(key, None)
+            self._nbytes -= 0 if gone is None else len(gone) + len(key) + KEY_BYTES
+            return gone is not None
+
+    def all(self) -> dict[str, bytes]:
+        """Return a copy of all keys and values."""
+        with self._membership.changed:
+            return dict(self._values)
+
+    def count(self) -> int:
+        """Return the number of keys."""
+        with self._membership.changed:
+            return len(self._values)
+
+    def check(self, keys: list[str]) -> bool:
+        """Return True if all keys are set."""
+        with self._membership.changed:
+            return all(k in self._values for k in keys)
+
+
+class Comparisons:
+    """The first text sent under each name, against which later ones are compared without blocking."""
+
+    def __init__(self) -> None:
+        self._said: OrderedDict[str, tuple[int, str]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def differs_from(self, worker: int, name: str, text: str) -> int | None:
+        """Return the first worker that used this name if its text differs, or None."""
+        with self._lock:
+            first, first_text = self._said.setdefault(name, (worker, text))
+            if len(self._said) > COMPARISONS:
+                self._said.popitem(last=False)
+        return None if first_text == text else first
+
+
+class KeyValueStore:
+    """The store on shard 0 or the coordinator. It serves every worker's store connection."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        patience: float,
+        left: Callable[[int, int], None],
+        gathered: Callable[[bool], None],
+        waits: Callable[[Gathers | Gathered], None] = lambda _: None,
+    ) -> None:
+        self._membership = membership
+        self._patience = patience
+        self._left = left
+        self.keys = Keys(membership)
+        self.comparisons = Comparisons()
+        # Each worker's last write: incarnation, request number and answer.
+        self._changed: dict[int, tuple[int, int, Any]] = {}
+        self._changing = threading.Lock()
+        self._newest = Counter[str]()  # For each kind of numbered name, the highest number that worker 0 has used.
+        self.gathering = Gathering(membership, patience, gathered, waits)
+        self._operations: dict[str, Operation] = {
+            "set": lambda _, ask: self.keys.set(str(ask["key"]), base64.b64decode(ask["value"])),
+            "get": self._get,
+            "wait": lambda asker, ask: self.keys.wait([str(k) for k in ask["keys"]], self._limit(ask), asker.channel),
+            "check": lambda _, ask: self.keys.check([str(k) for k in ask["keys"]]),
+            "add": lambda _, ask: self.keys.add(str(ask["key"]), int(ask["amount"])),
+            "compare_set": self._compare_set,
+            "delete": lambda _, ask: self.keys.delete(str(ask["key"])),
+            "count": lambda *_: self.keys.count(),
+            "first": self._first,
+            "agree": self._compare_texts,
+            "leave": self._leave,
+        }
+
+    def offer(self, more: Mapping[str, Operation]) -> None:
+        """Register more operations. Must be called before any request arrives."""
+        self._operations |= more
+
+    def serve(self, channel: Channel, hello: Header, _: Ask) -> None:
+        """Serve one worker until its connection ends."""
+        self._membership.connected(hello.worker, hello.incarnation)
+        try:
+            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            while True:
+                header = channel.header(idle=True)
+                self._answer(Asker(header.worker, header.incarnation, header.step, channel), channel.json(header))
+        finally:
+            self._membership.disconnected(hello.worker, channel.has_vanished)
+
+    def _answer(self, asker: Asker, ask: Ask) -> None:
+        try:
+            if ask.get("op") == "gather":
+                self._gather(asker, ask)
+                return
+            operation = self._operations.get(str(ask["op"]))
+            if operation is None:
+                raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
+            value = self._once(operation, asker, ask) if ask["op"] in CHANGES else operation(asker, ask)
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a STORE that cannot be read: {error}") from error
+        _give(asker.channel, {"value": value})
+
+    def _once(self, operation: Operation, asker: Asker, ask: Ask) -> Any:
+        """Run a write only once, even if it is resent because the connection broke before the answer arrived."""
+        with self._changing:
+            incarnation, number, answer = self._changed.get(asker.worker, (-1, 0, None))
+            if (asker.incarnation, asker.number) != (incarnation, number) or not asker.number:
+                answer = operation(asker, ask)
+                self._changed[asker.worker] = asker.incarnation, asker.number, answer
+        return answer
+
+    def _gather(self, asker: Asker, ask: Ask) -> None:
+        """Reply with every worker's value in rank order, in as many frames as needed."""
+        place = str(ask["place"])
+        function = str(ask["what"])[:KEY_LIMIT]
+        if len(place) > KEY_LIMIT:
+            raise ValueError(f"a place of {len(place)} characters")
+        flags = (bool(ask[name]) for name in ("in_steps", "is_early", "is_clear"))
+        call = Call(asker.incarnation, int(ask["call"]), place, *flags)
+        value = _small(ask["value"])
+        values = self.gathering.gather(asker.worker, call, function, value, asker.channel)
+        part = list[str]()
+        length = 0
+        for value in values:
+            if part and length + len(value) > REPLY_CHARACTERS:
+                _give(asker.channel, {"value": part, "more": True})
+                part = []
+                length = 0
+            part.append(value)
+            length += len(value)
+        _give(asker.channel, {"value": part})
+
+    def _get(self, asker: Asker, ask: Ask) -> list[str]:
+        """Return the values of as many leading keys as fit into one frame."""
+        values = [_text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), asker.channel)]
+        ends = accumulate(map(len, values))
+        return values[: max(1, sum(end <= REPLY_CHARACTERS for end in ends))]
+
+    def _compare_set(self, _: Asker, ask: Ask) -> str:
+        expected = base64.b64decode(ask["expected"])
+        desired = base64.b64decode(ask["desired"])
+        return _text(self.keys.compare_set(str(ask["key"]), expected, desired))
+
+    def firsts(self) -> dict[str, str]:
+        """Return the first value that worker 0 sent under each name, as `_first` returns it."""
+        values = self.keys.all()
+        return {key.removeprefix(FIRST): value.decode() for key, value in values.items() if key.startswith(FIRST)}
+
+    def set_firsts(self, firsts: Mapping[str, str]) -> None:
+        """Restore worker 0's first values from the run that this one resumes."""
+        for name, value in firsts.items():
+            self._say_first(name, value)
+
+    def _first(self, asker: Asker, ask: Ask) -> str:
+        """Return the first value that worker 0 sent under a name. Its replacements get the same value."""
+        name = str(ask["name"])
+        value = _small(ask["value"])
+        if asker.worker == 0 or 0 in self._membership.without:
+            return self._say_first(name, value)
+        kind, number = _numbered(name)
+        if number <= self._newest[kind] - KEPT_FIRSTS:
+            return value
+        return self.keys.get_from(0, f"{FIRST}{name}", self._patience, str(ask["waits_for"]), asker.channel).decode()
+
+    def _say_first(self, name: str, value: str) -> str:
+        """Set a first value and return it. Old numbered names expire: a script may use one per round for days."""
+        kind, number = _numbered(name)
+        self._newest[kind] = max(self._newest[kind], number)
+        if number > KEPT_FIRSTS:
+            self.keys.delete(f"{FIRST}{kind}/{number - KEPT_FIRSTS}")
+        return self.keys.compare_set(f"{FIRST}{name}", b"", value.encode()).decode()
+
+    def _compare_texts(self, asker: Asker, ask: Ask) -> int | None:
+        name = str(ask["name"])
+        text = str(ask["text"])
+        if len(name) + len(text) > KEY_LIMIT:
+            raise ValueError("too long")
+        return self.comparisons.differs_from(asker.worker, name, text)
+
+    def _leave(self, asker: Asker, _: Ask) -> None:
+        """Mark a worker as finished. This is for scripts that use the store but never distribute a model."""
+        if self._membership.is_newest(asker.worker, asker.incarnation):
+            self._left(asker.worker, asker.incarnation)
+            self._membership.leave(asker.worker, asker.incarnation)
+
+    def _limit(self, ask: Ask) -> float:
+        timeout = float(ask.get("timeout", self._patience))
+        if not timeout >= 0:
+            raise ValueError(f"a time-out of {timeout}")
+        return Limit(timeout, f"{START} or {STEP}") if timeout < self._patience else self._patience
+
+
+def _give(channel: Channel, value: Ask) -> None:
+    channel.send_json(Header(FrameKind.VALUE, channel.training), value)
+
+
+def _numbered(name: str) -> tuple[str, int]:
+    """Split a name into its kind and its number, which is 0 if there is none."""
+    kind, _, number = name.rpartition("/")
+    return (kind, int(number)) if number.isdecimal() else (name, 0)
+
+
+def _text(value: bytes) -> str:
+    return base64.b64encode(value).decode()
+
+
+def _small(value: object) -> str:
+    if not isinstance(value, str) or len(value) > VALUE_LIMIT:
+        raise ValueError(f"a value must be a text of at most {VALUE_LIMIT} characters")
+    return value

@@ -1,0 +1,268 @@
+"""Receive the workers' step reports, states and leave messages."""
+
+import mmap
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+from paceline.checkpoint.commit import LAST, REASON_LENGTH
+from paceline.checkpoint.storage.checkpoint_folder import reason
+from paceline.control.membership import Membership, lost
+from paceline.model.signature import Signature
+from paceline.recovery.snapshot_store import ANY, Places
+from paceline.telemetry.server import reported_rows
+from paceline.telemetry.server.checksum_comparison import ChecksumComparison
+from paceline.telemetry.server.reported_rows import checked, whole
+from paceline.telemetry.server.training_status import TrainingStatus
+from paceline.terminal.text import printable
+from paceline.transport import process_port
+from paceline.transport.channel import Channel
+from paceline.transport.frames import PLACE_LIMIT, REFUSED, UNREADABLE, FrameKind, Header, number
+from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, WeightsDiffer
+
+STATE_BYTES = 64 << 20  # A worker's checkpoint state above this size is held in a file instead of in memory.
+STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent to workers.
+NAME_LENGTH = 500  # Maximum characters in a tensor's name.
+
+
+class WorkerStates(Protocol):
+    """The receiver of workers' checkpoint states, and the source of the states that they resume from."""
+
+    def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+        """Accept a worker's state for the checkpoint of `step`. A string is the reason why there is none."""
+
+    def worker_state(self, worker: int) -> bytes:
+        """Return the state that a worker resumes from, or b"" if there is none."""
+
+    def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
+        """Handle a worker's replacement. `place` returns the worker's snapshot after a given number of updates."""
+
+
+class KeptElsewhere(Protocol):
+    """A second location for workers' states: another server, or files in the run folder."""
+
+    def place(self, header: Header, data: bytes) -> None:
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
+
+    def left(self, worker: int, data: bytes) -> None:
+        """Handle the final state of a worker that has finished."""
+
+
+class Reports:
+    """The handler for every worker's report connection, on shard 0 or the coordinator."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        training_status: TrainingStatus,
+        left: Callable[[int, int], None],
+        fail: Callable[[Exception], None],
+        states: WorkerStates | None = None,
+        places: Places | None = None,
+        decided_steps: Callable[[int], int] = lambda _: 0,
+        kept_elsewhere: KeptElsewhere | None = None,
+        takes_from: Callable[[int], int] = lambda worker: worker,
+    ) -> None:
+        self._takes_from = takes_from  # Returns the rank whose snapshot a worker resumes from.
+        self._kept_elsewhere = kept_elsewhere
+        self._places = places  # Set if lost workers are replaced.
+        self._made = decided_steps  # Returns a worker's number of decided steps; 0 means the same as the update count.
+        self._states = states
+        self._fail = fail
+        self._membership = membership
+        self._training_status = training_status
+        self._left = left
+        self._checksums = ChecksumComparison(membership.world_size)
+        self._told: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
+        self._chosen: dict[tuple[int, int], bytes] = {}  # The snapshot to resume from, by worker and incarnation.
+        self._telling = [threading.Lock() for _ in range(membership.world_size)]  # One per worker.
+        self._states_at_once = threading.Semaphore(STATES_AT_ONCE)
+
+    def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
+        """Serve one worker until it leaves."""
+        try:
+            signature = Signature.from_json(request["signature"])
+            total = request.get("total_steps")
+            total_steps = None if total is None else whole(total)
+            port = process_port.checked(request.get("port", 0))
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a HELLO without a signature: {error}") from error
+        worker = hello.worker
+        self._membership.connected(worker, hello.incarnation)
+        self._membership.reports(worker, hello.incarnation)
+        if self._membership.replaced:
+            channel.notice_soon()
+        try:
+            self._membership.agree(worker, signature, channel)
+            self._demand_place(worker, hello.incarnation)
+            self._training_status.state(worker, "training", total_steps)
+            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            if port:
+                self._membership.listens(worker, hello.incarnation, channel.peer_host(), port)
+            self._listen(channel, worker)
+        finally:
+            is_lost = channel.has_vanished and self._training_status.replaceable(worker)
+            self._membership.reports_no_more(worker, hello.incarnation, is_lost)
+            self._membership.disconnected(worker)
+
+    def compare_weights(self, worker: int, checksums: Mapping[str, Any]) -> None:
+        """Compare a worker's checksums with the others', and fail the training if they differ."""
+        try:
+            self._checksums.hear(worker, [checksums])
+        except WeightsDiffer as error:
+            self._fail(error)
+
+    def _demand_place(self, worker: int, incarnation: int) -> None:
+        """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
+        if self._places is None or not self._places.begins(worker, incarnation):
+            return
+        if worker not in self._membership.begun:  # The previous process had not started either.
+            return
+        updates = self._made(worker) or self._training_status.version
+        has_place = bool(self._places.of(worker, incarnation, updates))
+        status = self._training_status
+        if not self._places.demanded and (not status.has_gathered or (status.makes_calls_again and has_place)):
+            return
+        if not (has_place or status.has_done_nothing(worker)) or not status.replaceable(worker):
+            self._fail(lost(worker))
+            return
+        self._training_status.replaced()
+        if self._states is not None:
+            self._states.replaced(worker, lambda step: self._places.at(worker, step) if self._places else None)
+
+    def _listen(self, channel: Channel, worker: int) -> None:
+        while True:
+            header = channel.header(idle=True)
+            self._membership.demand_newest(worker, header.incarnation)
+            if header.kind in (FrameKind.SNAPSHOT, FrameKind.KEPT):
+                self._take_state(channel, header)
+                continue
+            value = channel.json(header)
+            if header.kind is FrameKind.REPORT:
+                self._take_report(header, value)
+                channel.send_json(Header(FrameKind.READY, channel.training), {})
+            elif header.kind is FrameKind.CLOCK:
+                channel.send_json(Header(FrameKind.VALUE, channel.training), {"time": time.time()})
+            elif header.kind is FrameKind.LEAVE:
+                self._take_leave(channel, worker, header.incarnation, done=value.get("done") is True)
+
+    def _take_state(self, channel: Channel, header: Header) -> None:
+        if not header.nbytes and header.kind is FrameKind.SNAPSHOT:
+            self._tell_state(channel, header)
+            return
+        if header.kind is FrameKind.KEPT:
+            if header.nbytes > PLACE_LIMIT:
+                raise ProtocolError("too_large", f"a place of {header.nbytes} bytes; at most {PLACE_LIMIT} are allowed")
+            self.keep_place(header, bytes(channel.bytes(header)))
+        else:
+            self._hear_state(header, _state(channel, header))
+        channel.send_json(Header(FrameKind.READY, channel.training), {})
+
+    def _hear_state(self, header: Header, state: bytes | memoryview | str) -> None:
+        if self._states is not None:
+            self._states.hear_worker(header.worker, header.step, state)
+            if self._kept_elsewhere is not None and header.step == LAST and isinstance(state, bytes):
+                self._kept_elsewhere.left(header.worker, state)
+
+    def keep_place(self, header: Header, data: bytes) -> None:
+        """Store a worker's snapshot. Empty `data` discards its snapshots."""
+        if self._places is not None:
+            self._chosen.pop((header.worker, header.incarnation), None)
+            self._places.hear(header, data)
+            if self._kept_elsewhere is not None:
+                self._kept_elsewhere.place(header, data)
+            self._training_status.kept(header.worker, header.step if data else None)
+
+    def _tell_state(self, channel: Channel, header: Header) -> None:
+        """Send a worker the state to resume from: a snapshot if there is one, otherwise the checkpoint's."""
+        process = header.worker, header.incarnation
+        if snapshot := self._chosen.get(process) or self._place_for(*process):
+            channel.send(Header(FrameKind.KEPT, channel.training), (memoryview(snapshot),))
+            return
+        before = self._training_status.workers[header.worker]
+        with self._states_at_once:
+            try:
+                saved = self._states.worker_state(header.worker) if self._states is not None else b""
+            except CheckpointDamaged:  # The checkpoint may have been pruned since.
+                if not (before.applied or before.rejected):
+                    raise
+                saved = b""
+            channel.send(Header(FrameKind.SNAPSHOT, channel.training), (memoryview(saved),))
+
+    def choose_place(self, worker: int, incarnation: int) -> None:
+        """Choose a replacement's snapshot now, because the others move on before it requests one."""
+        self._chosen = {process: snapshot for process, snapshot in self._chosen.items() if process[0] != worker}
+        self._chosen[worker, incarnation] = self._place_for(worker, incarnation)
+
+    def _place_for(self, worker: int, incarnation: int) -> bytes:
+        if self._places is None:
+            return b""
+        other = self._takes_from(worker)
+        updates = self._made(worker) or self._training_status.version
+        return self._places.of(other, incarnation if other == worker else ANY, updates)
+
+    def _take_report(self, header: Header, value: dict[str, Any]) -> None:
+        """Count a report once, however often it is resent."""
+        if header.step < 1:
+            raise ProtocolError("bad_step", "reports are counted from 1")
+        with self._telling[header.worker]:
+            if (header.incarnation, header.step) > self._told.get(header.worker, (0, 0)):
+                self._count(header.worker, value)
+                self._told[header.worker] = header.incarnation, header.step
+
+    def _take_leave(self, channel: Channel, worker: int, incarnation: int, done: bool) -> None:
+        newest = self._membership.is_newest(worker, incarnation)
+        if newest:
+            self._membership.ends(worker)
+            self._training_status.finishes(worker, done)
+            self._check_finite()
+        channel.send_json(Header(FrameKind.READY, channel.training), {})
+        if newest:
+            self._left(worker, incarnation)
+            self._membership.leave(worker, incarnation)
+
+    def _check_finite(self) -> None:
+        """Check for non-finite values again, since a finished worker's reports are not waited for."""
+        try:
+            self._training_status.demand_finite()
+        except NotFinite as error:
+            self._fail(error)
+
+    def _count(self, worker: int, value: dict[str, Any]) -> None:
+        try:
+            rows = [checked(row) for row in value["rows"]]
+            reported = {name: number(raw) for name, raw in value["reported"].items()}
+            self._training_status.went_on(worker, whole(value.get("went_on", 0)))
+            self._training_status.report(worker, rows, reported)
+            for pair, step, name in value.get("gradients", ()):
+                gradient = reported_rows.pair(pair), whole(step), printable(str(name), NAME_LENGTH)
+                self._training_status.gradient_not_finite(worker, *gradient)
+            for name in value.get("not_finite", ()):
+                self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
+            self._checksums.hear(worker, value.get("weights", ()), self._membership.without)
+            self._training_status.demand_finite()
+        except (OSError, WeightsDiffer, NotFinite) as error:  # OSError means that the step log cannot be written.
+            self._fail(error)
+            return
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"a REPORT that cannot be read: {error}") from error
+
+
+def _state(channel: Channel, header: Header) -> bytes | memoryview | str:
+    """Receive a worker's checkpoint state, or return why there is none. A large one is mapped from an unnamed file."""
+    if header.nbytes <= STATE_BYTES:
+        data = bytes(channel.bytes(header))
+        return printable(data.decode(errors="replace"), REASON_LENGTH) if header.flags == REFUSED else data
+    pieces = channel.pieces(header)
+    try:
+        with tempfile.TemporaryFile() as file:
+            for piece in pieces:
+                file.write(piece)
+            file.flush()
+            return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+    except OSError as error:
+        for _ in pieces:
+            pass
+        return f"{header.nbytes} bytes in {tempfile.gettempdir()} (TMPDIR): {reason(error)}"

@@ -1,0 +1,52 @@
+"""Connections on which a server or the coordinator sends unsolicited messages to workers."""
+
+import threading
+from collections.abc import Container, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from paceline.transport.channel import Channel, wait_for_bytes
+from paceline.transport.frames import FrameKind, Header
+from paceline_core.errors import PeerLost
+
+
+class WorkerLines:
+    """The newest such connection of each worker. Thread-safe; `news` is notified when a connection ends."""
+
+    def __init__(self) -> None:
+        self.news = threading.Condition()
+        self._open: dict[int, Channel] = {}
+        self._telling = threading.Lock()  # A channel must be used by one thread at a time.
+
+    @property
+    def workers(self) -> set[int]:
+        """Return the connected workers. The caller must hold `news`."""
+        return set(self._open)
+
+    def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
+        """Keep a worker's connection open until it ends. The worker sends nothing."""
+        with self.kept(hello.worker, channel):
+            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            wait_for_bytes(channel)
+
+    @contextmanager
+    def kept(self, worker: int, channel: Channel) -> Iterator[None]:
+        """Register a worker's connection for the duration of the context."""
+        with self.news:
+            self._open[worker] = channel
+        try:
+            yield
+        finally:
+            with self.news:
+                if self._open.get(worker) is channel:
+                    del self._open[worker]
+                self.news.notify_all()
+
+    def tell(self, value: Mapping[str, Any], workers: Container[int] | None = None) -> None:
+        """Send a message to `workers`, or to all by default. Disconnected workers are skipped."""
+        with self.news:
+            channels = [channel for worker, channel in self._open.items() if workers is None or worker in workers]
+        with self._telling:
+            for channel in channels:
+                with suppress(PeerLost):
+                    channel.send_json(Header(FrameKind.WAITING, channel.training), dict(value))

@@ -1,0 +1,1 @@
+"""Shard data between workers, and track each worker's data position."""

@@ -1,0 +1,208 @@
+"""One process of a local run. It runs in its own session, and its output is logged and displayed line by line."""
+
+import os
+import re
+import select
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from paceline.files.patient_log import PatientLog
+from paceline.launcher import shadowed_modules
+from paceline.launcher.output.output_lines import UNENDED_SECONDS, OutputLines
+from paceline.launcher.stopped_processes import behind_shells
+from paceline.telemetry import failure
+from paceline.terminal import standard_streams
+from paceline_core.errors import SpecError
+
+TAIL_LINES = 15
+TAIL_BYTES = 256 << 10  # Only the tail is read, because a log can be gigabytes long.
+SIGNALLED = 128  # A shell exits with this plus the number of the signal that killed its command.
+CHUNK = 64 << 10  # Bytes per read.
+# Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
+UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
+ShowLine = Callable[[str, str], None]
+
+
+@dataclass(frozen=True)
+class Start:
+    """The parameters for starting one replica's process."""
+
+    name: str
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    folder: Path  # The working directory.
+    log: Path
+    failure: Path  # The file to which the process writes its termination message.
+    descriptors: tuple[int, ...]
+    umask: int = -1  # -1 inherits the runner's umask.
+    appends: bool = False  # Append to the log of the process that this one replaces.
+
+
+class Replica:
+    """A started process. `ended` is the time.monotonic() at which its exit was first observed.
+
+    The constructor raises SpecError if the process cannot be started.
+    """
+
+    def __init__(self, start: Start, show: ShowLine) -> None:
+        self.name = start.name
+        self._start = start
+        self._show = show
+        self.ended: float | None = None
+        self.stopped_by_us = False
+        self.needs_nothing = False  # If set, the process needs no replacement, however it exits.
+        self._why_killed = ""
+        self.log_problem: Exception | None = None
+        self._shows = True
+        self._log = PatientLog(start.log, start.appends)
+        self.process = _process(start)
+        self._reader = threading.Thread(target=self._read, name=f"output-{self.name}", daemon=True)
+        self._reader.start()
+
+    @property
+    def is_worker(self) -> bool:
+        """Return True if this process runs the user's script."""
+        return self.name.startswith("worker-")
+
+    @property
+    def ordinal(self) -> int:
+        """Return this replica's index within its role."""
+        return int(self.name.rpartition("-")[2])
+
+    def code(self) -> int | None:
+        """Return the exit code (negative for a signal), or None while running. After `was_done`, any exit gives 0."""
+        code = self.process.poll()
+        if code is not None and self.ended is None:
+            self.ended = time.monotonic()
+        return 0 if code and self.needs_nothing else code
+
+    def was_done(self, needless: bool = False) -> str:
+        """Mark the process's exit as harmless, because its work is complete. Return a message that says so."""
+        how = self._how_it_ended()
+        scripts = "its script had" if self.is_worker else "all scripts had"
+        after = f", after {scripts} come to {'its' if self.is_worker else 'their'} end: nothing is lost"
+        self.needs_nothing = True
+        return f"{self.name} {how}{'' if needless else after}"
+
+    def signal(self, number: int, alone: bool = False) -> None:
+        """Send a signal to the process group. With `alone`, signal only the process or, for a shell, its command."""
+        self.stopped_by_us = self.stopped_by_us or self.code() is None
+        self._send((lambda pid, number: os.kill(behind_shells(pid), number)) if alone else os.killpg, number)
+
+    def kill(self, why: str) -> None:
+        """Kill the process group. The run handles this like a kill from outside, and reports `why` as the reason."""
+        if self.code() is None:
+            self._why_killed = why
+            self._send(os.killpg, signal.SIGKILL)
+
+    def drain(self, seconds: float) -> None:
+        """Wait up to `seconds` for the remaining output to be read."""
+        self._reader.join(seconds)
+
+    def failure(self) -> dict[str, Any]:
+        """Return the process's failure record, with the keys kind, message, traceback and victim."""
+        record = failure.read(self._start.failure)
+        if record is None:
+            output = self._last_output()
+            has_traceback = output.startswith("Traceback ") or UNREADABLE.search(output) is not None
+            code = self.code() or 0
+            # With any other exit code, the exception was caught or came from a child process.
+            raised = has_traceback and (code == 1 or code > SIGNALLED)
+            last = output.rpartition("\n")[2] if raised else ""
+            aborted = self.code() in (-signal.SIGABRT, SIGNALLED + signal.SIGABRT)  # NCCL aborts on a lost peer.
+            record = {"kind": "", "message": last or self._how_it_ended(), "traceback": output, "victim": aborted}
+        hint = shadowed_modules.hint(record["message"], self._start.folder, self._start.command)
+        return {**record, "message": record["message"] + (f"; {hint}" if hint else "")}
+
+    def _send(self, send: Callable[[int, int], None], number: int) -> None:
+        try:
+            send(self.process.pid, number)
+        except (ProcessLookupError, PermissionError):
+            pass  # The process has exited.
+
+    def _how_it_ended(self) -> str:
+        if self._why_killed:
+            return self._why_killed
+        code = self.code() or 0
+        if code == SIGNALLED + signal.SIGTERM:  # It handled SIGTERM by saving a checkpoint before exiting.
+            code = -signal.SIGTERM
+        if code >= 0:
+            return f"exited with code {code}"
+        text = f"was ended by signal {signal.Signals(-code).name}"
+        return text + (" (out of memory?)" if -code == signal.SIGKILL else "")
+
+    def _last_output(self) -> str:
+        """Return the last traceback in the log, or else the last lines."""
+        try:
+            with self._start.log.open("rb") as log:
+                log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
+                lines = log.read().decode(errors="replace").splitlines()
+        except OSError:
+            return ""
+        starts = [i for i, line in enumerate(lines) if line.startswith("Traceback ")]
+        return "\n".join(lines[starts[-1] :] if starts else lines[-TAIL_LINES:])
+
+    def _read(self) -> None:
+        assert self.process.stdout is not None, "a pipe was asked for"
+        try:
+            self._pass_on(self.process.stdout.fileno())
+            self._log.close()
+        except (OSError, ValueError) as error:  # The monitor fails the run for this.
+            self.log_problem = self.log_problem or error
+        finally:
+            self.process.stdout.close()  # Otherwise the process would block forever on a full pipe.
+
+    def _pass_on(self, descriptor: int) -> None:
+        """Log the output as it arrives, and display it line by line."""
+        poll = select.poll()
+        lines = OutputLines(time.monotonic())
+        poll.register(descriptor, select.POLLIN)
+        while True:
+            data = b""
+            if poll.poll(UNENDED_SECONDS * 1e3):
+                data = os.read(descriptor, CHUNK)
+                if not data:
+                    break
+                self._keep(data)
+            self._show_lines(lines.feed(data, time.monotonic()))
+        self._show_lines(lines.end())
+
+    def _show_lines(self, lines: list[str]) -> None:
+        """Display lines. An error only disables the display, because the process blocks if its output is not read."""
+        try:
+            for line in lines if self._shows else ():
+                self._show(self.name, line)
+        except Exception as error:
+            self._shows = False
+            standard_streams.say(f"the output of {self.name} is in its log alone: {error!r}")
+
+    def _keep(self, data: bytes) -> None:
+        if self.log_problem:
+            return
+        try:
+            self._log.write(data)
+        except OSError as error:
+            self.log_problem = error  # The monitor fails the run for this, but reading must continue.
+
+
+def _process(start: Start) -> subprocess.Popen[bytes]:
+    try:
+        return subprocess.Popen(
+            list(start.command),
+            env=dict(start.environment),
+            cwd=start.folder,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            pass_fds=start.descriptors,
+            umask=start.umask,
+            start_new_session=True,
+        )
+    except OSError as error:  # The file is not a program, or its shebang line names none.
+        raise SpecError([f"{start.command[0]!r} cannot be run: {error.strerror}"]) from error

@@ -1,0 +1,302 @@
+"""The restart policy of a local run: replace a killed process, or restart all of them from the newest checkpoint.
+
+An error in the script fails the run, because it would recur. A kill by a signal or a lost peer may be transient. A
+worker that was quarantined, or declared lost while still alive, is replaced individually or else fails the run.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
+from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.files import private_writing
+from paceline.files.patient_log import patiently
+from paceline.files.private_writing import is_plain_file
+from paceline.launcher.planned_kills import PlannedKills
+from paceline.launcher.preflight import Request
+from paceline.launcher.replica import SIGNALLED, Replica
+from paceline.telemetry.sources.run_folders import MANIFEST
+from paceline.terminal.text import own_command
+from paceline_core.errors import BatchNeeded, PacelineError, PlaceTaken, WorkerQuarantined
+from paceline_core.goodput import Loss
+from paceline_core.knobs import Knobs
+
+LOGS = "logs"
+# The wording of torch's error.
+LOADER_LOST = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
+
+
+@dataclass(frozen=True)
+class Restart:
+    """One restart, of a single replica or of all of them."""
+
+    replica: str
+    message: str
+    alone: bool
+    step: int | None = None  # The checkpoint step that all resumed from; None if from scratch or `alone`.
+    seconds: float = 0.0  # Time since the start of the run.
+
+
+class RunHistory:
+    """The attempts and restarts of one run. `request` describes the current attempt."""
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.began = time.monotonic()
+        self.restarts = list[Restart]()
+        self.started = datetime.now(UTC)
+        self.kills = PlannedKills(request.kills)
+        self.first_request = request
+        # Read the step now, because that checkpoint may later be deleted or truncated.
+        self._begins_at = request.resumed_step or 0
+        self._attempt = 1
+        self._needed_batches = 0  # Restarts caused by BatchNeeded.
+        # (total, productive, lost by reason) seconds of each earlier attempt.
+        self._spent: list[tuple[float, float, dict[str, float]]] = []
+
+    def _may_restart(self, kind: str = "") -> bool:
+        """Return True if another restart is allowed after a failure of this kind.
+
+        BatchNeeded does not count against the limit: each process restarts once and gets dry-run batches from then on.
+        """
+        return kind == BatchNeeded.__name__ or len(self.restarts) - self._needed_batches < self.limit
+
+    @property
+    def limit(self) -> int:
+        """Return the maximum number of restarts."""
+        return self.request.training.spec.run_policy.backoff_limit
+
+    @property
+    def replaces_alone(self) -> bool:
+        """Return True if a killed worker is replaced without restarting the others."""
+        return self.request.training.spec.replaces_alone and self.limit > 0 and self.request.replay is None
+
+    @property
+    def _knobs(self) -> Knobs:
+        return self.request.training.spec.knobs
+
+    def seconds(self) -> float:
+        """Return the time since the start of the run."""
+        return time.monotonic() - self.began
+
+    def may_lose(self, replica: Replica) -> bool:
+        """Return True if the run could continue, or resume from a checkpoint, if this process exited now."""
+        spec = self.request.training.spec
+        saves = spec.checkpoint is not None and self.request.replay is None
+        alone = self.replaces_alone if replica.is_worker else spec.coordinator_returns
+        return self._may_restart() and (saves or alone)
+
+    def together(self, replica: Replica, replicas: Sequence[Replica]) -> list[Replica]:
+        """Return the processes that are lost and replaced as a unit with `replica`: its learner, or only itself."""
+        size = self._knobs.learner
+        if not replica.is_worker:
+            return [replica]
+        members = [other for other in replicas if other.is_worker and other.ordinal // size == replica.ordinal // size]
+        # The member that caused the failure comes first.
+        return sorted(members, key=lambda other: not other.code() or bool(other.failure()["victim"]))
+
+    def goes_on_alone(
+        self, replica: Replica, replicas: Sequence[Replica], ask_status: Callable[[], Mapping[str, Any] | None]
+    ) -> bool:
+        """Return True if `replica` should be replaced while the others continue or wait for the replacement."""
+        ended = [other for other in self.together(replica, replicas) if other.code()]
+        alone = self.replaces_alone and replica.is_worker and replica in ended and all(map(self._is_lost, ended))
+        if not alone or not self._may_restart(replica.failure()["kind"]):
+            return False
+        if not self._knobs.replaced_where_it_was:
+            servers_terminating = (ask_status() or {}).get("servers_end", False)
+            return not servers_terminating and all(other.is_worker or other.code() is None for other in replicas)
+        if self._knobs.held_by_workers and not any(other.is_worker and other.code() is None for other in replicas):
+            return False
+        workers = (ask_status() or {}).get("workers", ())
+        return any(worker["worker"] == replica.ordinal and worker.get("kept_step") is not None for worker in workers)
+
+    def _is_lost(self, replica: Replica) -> bool:
+        """Return True if the process needs a replacement. In a multi-process learner, so does a failure's victim."""
+        is_victim = self._knobs.learner > 1 and bool(replica.failure()["victim"])
+        return is_victim or killed(replica) or is_to_be_replaced(replica)
+
+    def has_replaced(self, replica: Replica) -> bool:
+        """Return True if this process is a replacement that was started without restarting the others."""
+        return any(restart.alone and restart.replica == replica.name for restart in self.restarts)
+
+    def coordinator_returns(self, replica: Replica, replicas: Sequence[Replica]) -> bool:
+        """Return True if `replica` is a lost coordinator that should be restarted while the workers continue."""
+        workers = [other for other in replicas if other.is_worker]
+        lost = self.request.training.spec.coordinator_returns and not replica.is_worker and killed(replica)
+        failed = [worker for worker in workers if worker.code() and not (killed(worker) and self.replaces_alone)]
+        return lost and not failed and any(worker.code() is None for worker in workers) and self._may_restart()
+
+    def account(self, status: Mapping[str, Any] | None) -> float:
+        """Record the goodput of a coordinator that is being replaced. Return the Unix time accounted for so far."""
+        if status is not None:
+            self._account(status, int(status["version"]))
+        return self.started.timestamp() + sum(seconds for seconds, _, _ in self._spent)
+
+    def replaced(self, replica: Replica) -> str:
+        """Record the replacement of one replica, and return a message that describes it."""
+        kind = replica.failure()["kind"]
+        message = replica.failure()["message"]
+        self._count_batches_needed(kind)
+        self.restarts.append(Restart(replica.name, message, True, None, self.seconds()))
+        others = "go on" if self._knobs.goes_on_without or not replica.is_worker else "wait for it"
+        return f"{self._what()}. It is replaced ({self._count(kind)}); the others {others}"
+
+    def _count_batches_needed(self, kind: str) -> None:
+        if kind == BatchNeeded.__name__:
+            self._needed_batches += 1
+            self.first_request = replace(self.first_request, rehearses=True)
+
+    def goes_on(self, failure: Mapping[str, Any] | None) -> bool:
+        """Return True if all processes should be restarted after this failure."""
+        spec = self.request.training.spec
+        return (
+            failure is not None
+            and bool(failure.get("restart"))
+            and spec.checkpoint is not None
+            and self.request.replay is None
+            and self._may_restart(failure["kind"])
+        )
+
+    def begin_anew(
+        self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False
+    ) -> str:
+        """Prepare a full restart, and return a message that describes it.
+
+        This selects the checkpoint to resume from and archives the failed attempt's files. On a full disk, it retries
+        unless `is_over` returns True.
+
+        Raises OSError, StoreUnreachable, StoreRefused, or CheckpointDamaged if there are checkpoints and all are
+        corrupt.
+        """
+        self._count_batches_needed(failure["kind"])
+        newest = lookup.newest(checkpoints_of(self.request))
+        if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
+            newest = None
+        self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
+        problems = newest[2] if newest else []
+        step = self.request.resumed_step
+        self.restarts.append(Restart(str(failure["replica"]), str(failure["message"]), False, step, self.seconds()))
+        self._account(status, step or 0)
+        patiently(lambda: set_aside(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
+        self._attempt += 1
+        action = (
+            "begins anew, for nothing was saved yet" if step is None else f"goes on from the checkpoint of step {step}"
+        )
+        skipped = "".join(f"; passed over: {problem}" for problem in problems)
+        return f"{self._what()}. Everything {action} ({self._count(failure['kind'])}){skipped}"
+
+    def goodput(self, last: Mapping[str, Any] | None) -> dict[str, Any] | None:
+        """Return the whole run's goodput, from server 0's final report (`last`) and those of earlier attempts."""
+        if last is None:
+            return None
+        seconds = self.seconds()
+        spent = [*self._spent, (last["seconds"], last["productive"], dict(last["lost"]))]
+        lost: dict[str, float] = {}
+        for _, _, attempt_lost in spent:
+            for reason, value in attempt_lost.items():
+                lost[reason] = lost.get(reason, 0.0) + value
+        # Time before the first reported step or after the last.
+        rest = max(0.0, seconds - sum(total for total, _, _ in spent))
+        reason = Loss.RESTART if self._spent else Loss.SHUTDOWN
+        lost[reason] = lost.get(reason, 0.0) + rest
+        return {
+            "seconds": sum(total for total, _, _ in spent) + rest,
+            "productive": sum(p for _, p, _ in spent),
+            "lost": lost,
+        }
+
+    def how_to_go_on(self) -> str | None:
+        """Return a message with an interrupted run's last saved step and the command that resumes from it."""
+        if self.request.training.spec.checkpoint is None:
+            return None
+        root = checkpoints_of(self.request)
+        try:
+            checkpoints = [
+                checkpoint for checkpoint in root.at_once().complete() if step_of(checkpoint.name) >= self._begins_at
+            ]
+        except (OSError, PacelineError) as error:  # The object store may be unreachable.
+            return f"what was saved is not known: {error}"
+        if not checkpoints:
+            return "no checkpoint was saved"
+        run = self.request.folder if self.request.training.spec.checkpoint.to is None else root
+        file = self.request.file if is_plain_file(self.request.file) else self.request.folder / MANIFEST
+        arguments = shlex.join(["run", str(file), "--resume", str(run)])
+        return f"saved: step {step_of(checkpoints[0].name)}; to go on: {own_command()} {arguments}"
+
+    def told(self) -> list[dict[str, Any]]:
+        """Return the restarts in the format of result.json."""
+        return [asdict(restart) for restart in self.restarts]
+
+    def _what(self) -> str:
+        return f"{self.restarts[-1].replica}: {self.restarts[-1].message}"
+
+    def _count(self, kind: str) -> str:
+        if kind == BatchNeeded.__name__:
+            return "not counted as a restart"
+        return f"restart {len(self.restarts) - self._needed_batches} of {self.limit}"
+
+    def _account(self, status: Mapping[str, Any] | None, kept: int) -> None:
+        """Record an attempt's goodput. Steps after the checkpoint at step `kept` must be redone, and count as lost."""
+        goodput = (status or {}).get("goodput")
+        if not goodput:
+            return
+        began = self.first_step()
+        reached = int((status or {}).get("version", 0))
+        part = min(1.0, max(0.0, (kept - began) / (reached - began))) if reached > began else 0.0
+        lost = dict(goodput["lost"])
+        lost[Loss.REWORK] = lost.get(Loss.REWORK, 0.0) + goodput["productive"] * (1 - part)
+        self._spent.append((goodput["seconds"], goodput["productive"] * part, lost))
+
+    def first_step(self) -> int:
+        """Return the step at which the attempt before the latest restart began."""
+        full_restarts = [restart for restart in self.restarts[:-1] if not restart.alone]
+        return (full_restarts[-1].step if full_restarts else self._begins_at) or 0
+
+
+def killed(replica: Replica) -> bool:
+    """Return True if the process or one of its DataLoader workers was killed, other than by the runner's shutdown."""
+    code = replica.code() or 0
+    signalled = code < 0 or SIGNALLED < code <= SIGNALLED + signal.SIGRTMAX
+    lost = replica.is_worker and code > 0 and LOADER_LOST.search(replica.failure()["message"])
+    return bool(signalled or lost) and not replica.stopped_by_us
+
+
+def is_to_be_replaced(replica: Replica) -> bool:
+    """Return True if a worker exited to be replaced: it was quarantined, declared lost, or needs dry-run batches."""
+    kinds = WorkerQuarantined.__name__, PlaceTaken.__name__, BatchNeeded.__name__
+    return bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in kinds
+
+
+def checkpoints_of(request: Request) -> CheckpointPlace:
+    """Return the location where a run saves its checkpoints."""
+    policy = request.training.spec.checkpoint
+    if policy is not None and policy.to is not None:
+        return lookup.place_of(policy.to).inside(request.training.metadata.name)
+    return Folder(request.folder / FOLDER)
+
+
+def set_aside(folder: Path, attempt: int, checkpoints: CheckpointPlace) -> None:
+    """Move an attempt's files into attempt-<n>, except for the checkpoints, wherever in `folder` they are.
+
+    Raises OSError, after which it is safe to retry.
+    """
+    kept = Path(checkpoints.absolute) if isinstance(checkpoints, Folder) else folder / FOLDER
+    archive = folder / f"attempt-{attempt}"
+    archive.mkdir(mode=private_writing.FOLDER, exist_ok=True)
+    for path in folder.iterdir():
+        stays = path.name in (MANIFEST, FOLDER) or path.name.startswith("attempt-")
+        if not stays and not kept.is_relative_to(path.resolve()):
+            os.replace(path, archive / path.name)
+    shutil.copyfile(folder / MANIFEST, archive / MANIFEST)
+    (folder / LOGS).mkdir(mode=private_writing.FOLDER, exist_ok=True)

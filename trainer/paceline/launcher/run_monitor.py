@@ -1,0 +1,415 @@
+"""Monitor the processes of one attempt of a run until they exit, and record the result."""
+
+import json
+import os
+import platform
+import signal
+import threading
+import time
+from functools import partial
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import Any
+
+from paceline.files.patient_log import patiently
+from paceline.launcher.failures import own_failure, root_cause
+from paceline.launcher.machine_log import MachineLog
+from paceline.launcher.output.display import Display
+from paceline.launcher.replica import Replica
+from paceline.launcher.restarts import RunHistory, is_to_be_replaced, killed
+from paceline.launcher.run_processes import Interrupts, RunProcesses
+from paceline.launcher.stopped_processes import StoppedProcesses
+from paceline.telemetry import json_text
+from paceline.telemetry.sources import local_process
+from paceline.terminal import slow_work
+from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
+
+TICK_SECONDS = 0.1
+POLL_SECONDS = 0.5
+STATUS_SECONDS = 5.0  # Timeout for server 0 to report whether a worker can be replaced individually.
+FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, measured from its start.
+# Timeouts for the servers to exit after the last worker. The longer one applies if all workers joined, because the
+# servers then have weights to write.
+UNJOINED_SECONDS = 60.0
+SAVING_SECONDS = 3600.0
+EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
+NEVER_JOINED = "ended without ever calling paceline.distribute(): add the call to the script"
+NOT_TOLD = (
+    "ended with exit code 0 before Paceline could tell that it is done: os._exit() and os.exec*() skip what Python "
+    "does at the end of a script; let the script return, or end it with sys.exit()"
+)
+
+
+class RunMonitor:
+    """The monitor of one attempt. It polls the status and detects failures, interrupts and exceeded limits."""
+
+    def __init__(self, history: RunHistory, processes: RunProcesses, display: Display, interrupts: Interrupts) -> None:
+        self._history = history
+        self._request = history.request
+        self._processes = processes
+        self._display = display
+        self._interrupts = interrupts
+        self._status: dict[str, Any] | None = None
+        self._began = time.monotonic()  # Start of the attempt, or of the latest replacement coordinator.
+        self._polled = 0.0  # When the request for the latest status was sent.
+        self._over = threading.Event()
+        self._failure: dict[str, Any] | None = None
+        self._not_finite: str | None = None  # The name of a non-finite weight tensor.
+        self._not_renewed: str | None = None  # The latest certificate renewal error.
+        self._said = ""  # The latest error from displaying progress.
+        self._stopped = StoppedProcesses(self._request.timeouts.stopped)
+        self._told = set[int]()
+
+    def until_end(self) -> None:
+        """Block until every process has exited or has been stopped."""
+        poller = threading.Thread(target=self._poll, name="status", daemon=True)
+        poller.start()
+        try:
+            while not self._interrupts.count:
+                # Check this first, because `_failed` may miss a process that exits while it runs.
+                over = self._have_ended()
+                if self._failed() or (over and self._have_ended()):
+                    break
+                self._renew_certificates()
+                if self._status is None:  # The poller cannot do this: a request to a starting process takes seconds.
+                    self._display.waits()
+                time.sleep(TICK_SECONDS)
+            if any(r.code() is None for r in self._processes.replicas):
+                self._stop()
+        finally:
+            self._over.set()
+            poller.join(POLL_SECONDS + 2)
+
+    def _have_ended(self) -> bool:
+        return all(replica.code() is not None for replica in self._processes.replicas)
+
+    def _renew_certificates(self) -> None:
+        problem = self._processes.renew_certificates()
+        if problem and problem != self._not_renewed:
+            self._display.note(problem)
+        self._not_renewed = problem
+
+    def _stop(self) -> None:
+        """Stop the processes. An interrupted run with checkpointing saves a checkpoint first."""
+        saves = self._request.training.spec.checkpoint is not None
+        if saves and self._interrupts.count:
+            self._display.note("saving a checkpoint after the next update, before ending; Ctrl-C again ends at once")
+        self._processes.stop(self._interrupts, saves)
+
+    def begin_anew(self) -> bool:
+        """Prepare a full restart and return True, or return False if there will be no further attempt."""
+        if self._interrupts.count or not self._history.goes_on(self._failure):
+            return False
+        assert self._failure is not None, "nothing else is a reason"
+        try:
+            with slow_work.told("reading the checkpoints", self._display.note):
+                message = self._history.begin_anew(self._failure, self._last_status(), self._interrupts.once)
+            self._display.note(message)
+        except OSError as error:
+            self._failure = own_failure("paceline", f"{self._request.folder} cannot be written: {error}")
+        except CheckpointDamaged as error:
+            why = f"{self._failure['message']}; and no checkpoint is as it was written: {error}"
+            self._failure = own_failure(self._failure["replica"], why)
+        except (StoreUnreachable, StoreRefused) as error:
+            why = f"{self._failure['message']}; and checkpoints cannot be read: {error}"
+            self._failure = own_failure(self._failure["replica"], why)
+        else:
+            return True
+        return False
+
+    def fail(self, message: str) -> None:
+        """Record a failure that rules out a restart."""
+        self._failure = own_failure("paceline", message)
+
+    def conclude(self) -> int:
+        """Write result.json, display the result and return the exit code."""
+        status = self._last_status()
+        if status:
+            self._show_progress(status)
+        result = self._outcome()
+        weights = None
+        if result != "Failed":
+            try:
+                with slow_work.told("the servers' parts of the weights are put into one file", self._display.note):
+                    weights, self._not_finite = patiently(
+                        partial(_weights, self._request.folder), self._interrupts.once
+                    )
+            except (OSError, ValueError) as error:  # ValueError means that a server has not written its shard.
+                why = f"the weights were not written: {error}"
+                if result == "Interrupted":
+                    self._display.note(why)
+                else:
+                    result = "Failed"
+                    self._failure = own_failure("paceline", why)
+        if result == "Interrupted" and (resume_hint := self._history.how_to_go_on()):
+            self._display.note(resume_hint)
+        if self._failure and result == "Failed":
+            self._display.failure(self._failure)
+        summary = self._summary(result, status or {}, weights)
+        try:
+            text = json_text.dumps(summary, indent=1) + "\n"
+            path = self._request.folder / "result.json"
+            patiently(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
+        except OSError as error:
+            summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
+            self._display.failure(own_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
+        self._display.result(summary)
+        return int(summary["exit_code"])
+
+    def _outcome(self) -> str:
+        if self._interrupts.count:
+            return "Interrupted"
+        return "Failed" if self._failure else "Succeeded"
+
+    def _failed(self) -> bool:
+        """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
+        self._end_stopped()
+        replicas = self._processes.replicas
+        kills = self._history.kills
+        for name in kills.due():
+            target = next(candidate for candidate in replicas if candidate.name == name)
+            target.kill("was killed, as --kill asks")
+            for other in self._history.together(target, replicas):
+                kills.with_it(name, other.name)
+        for replica in replicas:
+            if replica.is_worker and self._is_needless(replica):
+                replica.kill("is not needed any more, because the others have ended the training")
+                self._display.note(replica.was_done(needless=True))
+        # A process that exits after this point is handled on the next call.
+        ended = [candidate for candidate in replicas if candidate.code() and not kills.keeps_away(candidate.name)]
+        for replica in ended:
+            if replica not in replicas:
+                continue  # It was already replaced along with another member of its learner.
+            if killed(replica) and self._was_done(replica):
+                self._display.note(replica.was_done())
+            if self._history.coordinator_returns(replica, replicas):
+                self._replace_coordinator(replica)
+            elif self._history.goes_on_alone(replica, replicas, self._ask_status):
+                lost = self._history.together(replica, replicas)
+                self._display.note(self._history.replaced(lost[0]))
+                for member in lost:
+                    self._processes.start_again(member, self._display.line)
+        if self._failure is None and any(
+            self._history.coordinator_returns(candidate, replicas) for candidate in replicas
+        ):
+            return False  # Restart the just-lost coordinator first, because it is queried about lost workers.
+        is_crash = any(candidate.code() for candidate in ended if candidate in replicas)
+        self._failure = self._failure or (self._crash() if is_crash else None) or self._broken_rule()
+        return self._failure is not None
+
+    def _replace_coordinator(self, replica: Replica) -> None:
+        self._processes.began = self._history.account(self._status)
+        self._display.note(self._history.replaced(replica))
+        self._began = time.monotonic()
+        try:
+            self._processes.start_again(replica, self._display.line)
+        except SpecError as error:  # Another process has taken the coordinator's port.
+            self._failure = own_failure(replica.name, str(error)) | {"restart": True}
+
+    def _was_done(self, replica: Replica) -> bool:
+        if not replica.is_worker:
+            return self._request.training.spec.ring and self._workers_ended_well()
+        status = self._ask_status() or self._last_status() or {"workers": ()}
+        return any(worker["worker"] == replica.ordinal and worker.get("done") for worker in status["workers"])
+
+    def _is_needless(self, replica: Replica) -> bool:
+        """Return True if this is a replacement, or is due for one, but the others have already finished training."""
+        servers = [other.code() for other in self._processes.replicas if not other.is_worker]
+        replaces = self._history.has_replaced(replica) or is_to_be_replaced(replica)
+        if any(code != 0 for code in servers) or not replaces:
+            return False
+        workers = (self._last_status() or {}).get("workers", ())
+        done = any(
+            worker["worker"] == replica.ordinal and worker["done"] and worker["state"] != "finished"
+            for worker in workers
+        )
+        return done and not replica.needs_nothing and replica.code() != 0
+
+    def _workers_ended_well(self) -> bool:
+        return all(replica.code() == 0 for replica in self._processes.replicas if replica.is_worker)
+
+    def _end_stopped(self) -> None:
+        """Kill processes that stay stopped (SIGSTOP) if the run can recover from that; otherwise warn once."""
+        replicas = {r.process.pid: r for r in self._processes.replicas if r.code() is None}
+        for group, pid in self._stopped.overdue(replicas, time.monotonic()).items():
+            replica = replicas[group]
+            if self._history.may_lose(replica):
+                replica.kill(f"process {pid} was stopped (SIGSTOP) for {self._stopped.seconds:g} s, and was ended")
+            elif pid not in self._told:
+                self._told.add(pid)
+                self._display.note(
+                    f"{replica.name} is stopped, and others wait for it; to let it go on: kill -CONT {pid}"
+                )
+
+    def _crash(self) -> dict[str, Any] | None:
+        replicas = self._processes.replicas
+        if not any(r.code() for r in replicas):
+            return None
+        settled = time.monotonic() + self._request.timeouts.settle
+        while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in replicas):
+            time.sleep(TICK_SECONDS)
+        for replica in replicas:
+            if replica.code():
+                replica.drain(1)
+        return root_cause(replicas)
+
+    def _broken_rule(self) -> dict[str, Any] | None:
+        replicas = self._processes.replicas
+        for replica in replicas:
+            if replica.log_problem:
+                return own_failure("paceline", f"the log of {replica.name} cannot be written: {replica.log_problem}")
+        limit = self._request.training.spec.run_policy.active_deadline_seconds
+        if limit and self._history.seconds() > limit:
+            text = f"the training took longer than spec.runPolicy.activeDeadlineSeconds, {limit:g} s"
+            return own_failure("paceline", text)
+        silent = self._ended_in_silence()
+        if silent is not None:
+            return self._failure_on_its_way() or silent
+        return self._servers_linger()
+
+    def _failure_on_its_way(self) -> dict[str, Any] | None:
+        """Wait for another process to fail, and return that failure.
+
+        A failed server keeps answering requests for a few seconds before it exits.
+        """
+        limit = time.monotonic() + self._request.timeouts.refusal + self._request.timeouts.settle
+        replicas = self._processes.replicas
+        while time.monotonic() < limit and not self._interrupts.count and not any(r.code() for r in replicas):
+            time.sleep(TICK_SECONDS)
+        return self._crash()
+
+    def _ended_in_silence(self) -> dict[str, Any] | None:
+        """Return a failure if a worker exited with code 0, but a later status does not show it as finished."""
+        for replica in self._processes.replicas:
+            if not replica.is_worker or replica.code() != 0 or replica.ended is None or self._status is None:
+                continue
+            states = {w["worker"]: w["state"] for w in self._status["workers"]}
+            state = states[replica.ordinal] if replica.ended < self._polled else "finished"
+            if state == "waiting" and self._processes.in_place:
+                continue  # It reported to the previous coordinator.
+            if state != "finished":
+                return own_failure(replica.name, NEVER_JOINED if state == "waiting" else NOT_TOLD)
+        return None
+
+    def _servers_linger(self) -> dict[str, Any] | None:
+        ends = [
+            r.ended for r in self._processes.replicas if r.is_worker and r.code() is not None and r.ended is not None
+        ]
+        workers = sum(r.is_worker for r in self._processes.replicas)
+        if len(ends) == workers and self._processes.in_place and self._nobody_came_back():
+            return None
+        limit = SAVING_SECONDS if self._status and not self._status["missing"] else UNJOINED_SECONDS
+        if len(ends) == workers and time.monotonic() - max(ends) > limit:
+            names = ", ".join(r.name for r in self._processes.replicas if r.code() is None)
+            return own_failure(names, f"did not end within {limit:g} s after the last worker")
+        return None
+
+    def _nobody_came_back(self) -> bool:
+        """Kill the replacement coordinator and return True if no worker has connected to it.
+
+        In that case, all workers had already reported their exit to the lost coordinator.
+        """
+        status = self._ask_status()
+        all_missing = status is not None and len(status["missing"]) == len(status["workers"])
+        for replica in self._processes.replicas if all_missing else ():
+            if not replica.is_worker:
+                replica.signal(signal.SIGKILL)
+        return all_missing
+
+    def _poll(self) -> None:
+        machine = MachineLog(self._request.folder)
+        while not self._over.wait(POLL_SECONDS):
+            requested_at = time.monotonic()
+            machine.sample(
+                {replica.name: replica.process.pid for replica in self._processes.replicas if replica.ended is None}
+            )
+            try:
+                status = local_process.get(self._processes.status_url)
+            except local_process.NoAnswer:
+                continue  # The server has not started yet or has already exited.
+            if self._processes.in_place and len(status["missing"]) == len(status["workers"]):
+                continue  # The workers will reconnect soon or have already exited.
+            self._status = status
+            self._polled = requested_at
+            if status["version"]:
+                self._history.kills.updated()
+            self._show_progress(status)
+
+    def _ask_status(self) -> dict[str, Any] | None:
+        """Fetch server 0's current status. Return None if a server has exited or the request times out."""
+        servers = [r for r in self._processes.replicas if not r.is_worker]
+        limit = time.monotonic() + STATUS_SECONDS
+        if self._polled < self._began:
+            limit = max(limit, self._began + FIRST_STATUS_SECONDS)
+        while time.monotonic() < limit and not self._interrupts.count and all(r.code() is None for r in servers):
+            try:
+                status: dict[str, Any] = local_process.get(self._processes.status_url)
+                return status
+            except local_process.NoAnswer:
+                time.sleep(TICK_SECONDS)
+        return None
+
+    def _show_progress(self, status: dict[str, Any]) -> None:
+        """Display progress. A display error must not stop the run or its monitoring."""
+        try:
+            self._display.progress(status)
+        except Exception as error:
+            if str(error) != self._said:
+                self._said = str(error)
+                self._display.note(f"the progress cannot be shown: {error!r}")
+
+    def _last_status(self) -> dict[str, Any] | None:
+        """Return the status that server 0 wrote on exit, or else the last one polled."""
+        try:
+            status: dict[str, Any] = json.loads((self._request.folder / "status.json").read_text())
+        except (OSError, ValueError):
+            return self._status
+        return status
+
+    def _summary(self, result: str, status: dict[str, Any], weights: str | None) -> dict[str, Any]:
+        request = self._request
+        resumed = self._history.first_request.resume
+        workers = status.get("workers", [])
+        if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
+            workers = [{**worker, "state": "finished"} for worker in workers]
+        return {
+            "result": result,
+            "exit_code": EXIT[result],
+            "training": request.training.metadata.name,
+            "topology": str(request.training.spec.topology),
+            "strategy": request.training.spec.mode,
+            "started": self._history.started.isoformat(timespec="seconds"),
+            "duration_seconds": self._history.seconds(),
+            "restarts": self._history.told(),
+            "version": status.get("version", 0),
+            "workers": workers,
+            "verdict": status.get("overall_verdict"),
+            "goodput": self._history.goodput(status.get("goodput")),
+            "reported": next((w["reported"] for w in workers if w["worker"] == 0), {}),
+            "weights_sha256": weights,
+            "loss_not_finite": status.get("loss_not_finite"),
+            "gradients_not_finite": status.get("gradients_not_finite") or {},
+            "quarantined": status.get("quarantined", []),
+            "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
+            "error": self._failure if result == "Failed" else None,
+            "replay_of": str(request.replay) if request.replay else None,
+            "resumed_from": str(resumed) if resumed else None,
+            "folder": str(request.folder),
+            "machine": {"cpus": os.cpu_count(), "python": platform.python_version(), "torch": _installed("torch")},
+        }
+
+
+def _weights(folder: Path) -> tuple[str | None, str | None]:
+    """Merge the weights. Return their SHA-256 and the name of the first non-finite tensor, if any."""
+    if not (folder / "signature.json").exists() and not (folder / "weights.safetensors").exists():
+        return None, None
+    from paceline.model.merged_weights import merge  # Imported late, because it needs NumPy.
+
+    return merge(folder)
+
+
+def _installed(package: str) -> str | None:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None

@@ -1,0 +1,152 @@
+"""Run a replica's processes in its pod, as PID 1.
+
+The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
+the code of the first process that fails. It kills a process that stays stopped if the training can recover from that.
+With local steps, the processes form one learner: if one is lost, the others have nothing to save and are killed.
+"""
+
+import ctypes
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from paceline._torch import startup
+from paceline.launcher.stopped_processes import LOOK_SECONDS, StoppedProcesses, behind_shells
+from paceline.telemetry import failure
+from paceline_core.errors import LaunchError, ProcessStopped
+from paceline_core.launch import PREFIX, SUPERVISOR, local_environments
+from paceline_core.spec import TrainingSpec
+from paceline_core.timeouts import Timeouts
+
+FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
+# These are the exit codes that a shell uses.
+NOT_FOUND = 127
+NOT_RUNNABLE = 126
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit code, or 128 + n if signal n killed it."""
+    command = list(arguments)
+    if not command:
+        print("usage: python -m paceline.entrypoint COMMAND [ARGUMENT ...]", file=sys.stderr)
+        return 2
+    try:
+        environments = local_environments(os.environ)
+    except ValueError as error:
+        raise LaunchError(f"the {PREFIX}* variables are not ones that Paceline wrote: {error}") from error
+    return _run(command, environments)
+
+
+def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
+    children: dict[int, subprocess.Popen[bytes]] = {}
+    awaited = set[int]()
+    received: list[int] = []
+    _adopt_orphans()
+
+    def forward(number: int, _: object) -> None:
+        received.append(number)
+        # A signaled shell exits without waiting for its children.
+        awaited.update(inner_pid for pid in list(children) if (inner_pid := behind_shells(pid)) != pid)
+        _tell([*children, *awaited], number)
+
+    for number in FORWARDED:
+        signal.signal(number, forward)
+    try:
+        for environment in environments:
+            supervisor_variable = {SUPERVISOR: str(os.getpid())}
+            child = subprocess.Popen(
+                command, env={**startup.environment(os.environ), **environment, **supervisor_variable}
+            )
+            children[child.pid] = child
+            for early in tuple(received):  # Forward the signals that arrived while the child was starting.
+                _tell([child.pid], early)
+    except OSError as error:
+        print(f"cannot run {command[0]}: {error.strerror}", file=sys.stderr)
+        forward(signal.SIGTERM, None)
+        return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
+    _look_for_stopped(children)
+    try:
+        return _wait(children, awaited)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
+    """Start a timer that interrupts `_wait` to kill or report processes that stay stopped."""
+    stopped = StoppedProcesses(Timeouts.from_environment(os.environ).stopped)
+    reported = set[int]()
+    can_recover = _goes_on_without(os.environ)
+
+    def look(*_: object) -> None:
+        for pid in stopped.overdue(list(children), time.monotonic()).values():
+            if can_recover:
+                _tell([pid], signal.SIGKILL)
+                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s, and was ended")
+                failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
+            elif pid not in reported:
+                reported.add(pid)
+                print(f"process {pid} is stopped: the training waits until somebody sends it SIGCONT", file=sys.stderr)
+
+    signal.signal(signal.SIGALRM, look)
+    signal.setitimer(signal.ITIMER_REAL, LOOK_SECONDS, LOOK_SECONDS)
+
+
+def _goes_on_without(environment: Mapping[str, str]) -> bool:
+    """Return True if the training can continue, or resume from a checkpoint, after losing this replica."""
+    spec = json.loads(environment.get(PREFIX + "SPEC", "{}"))
+    is_replaced = environment.get(PREFIX + "ROLE") == "worker" and environment.get(PREFIX + "REPLACED") == "1"
+    is_restarted = (
+        environment.get(PREFIX + "ROLE") == "coordinator" and spec.get("runPolicy", {}).get("backoffLimit") != 0
+    )
+    return spec.get("checkpoint") is not None or is_replaced or is_restarted
+
+
+def _is_learner(environment: Mapping[str, str]) -> bool:
+    """Return True if the servers see this replica's processes as a single worker."""
+    spec = environment.get(PREFIX + "SPEC")
+    return spec is not None and TrainingSpec.model_validate_json(spec).knobs.learner > 1
+
+
+def _adopt_orphans() -> None:
+    """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
+    with suppress(OSError, AttributeError):  # Only Linux has prctl.
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def _wait(children: dict[int, subprocess.Popen[bytes]], awaited: set[int]) -> int:
+    """Wait for all children. If one fails, terminate the others and return its exit code.
+
+    `awaited` holds the signaled children of shells. They are waited for too, because they may be saving a checkpoint.
+    """
+    first = 0
+    while children or any(Path(f"/proc/{pid}").exists() for pid in awaited):
+        try:
+            pid, status = os.wait()
+        except ChildProcessError:
+            break  # Another process adopts the orphans on this system.
+        awaited.discard(pid)
+        child = children.pop(pid, None)
+        if child is None:
+            continue  # This was an adopted orphan.
+        code = os.waitstatus_to_exitcode(status)
+        child.returncode = code
+        code = 128 - code if code < 0 else code
+        if code and not first:
+            first = code
+            if children:
+                _tell(children, signal.SIGKILL if _is_learner(os.environ) else signal.SIGTERM)
+    return first
+
+
+def _tell(children: Iterable[int], number: int) -> None:
+    """Send a signal to the processes. Popen.send_signal is avoided because it may reap a child before `_wait` does."""
+    for pid in list(children):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)

@@ -1,1 +1,0 @@
-"""The output of `paceline run`: progress, results and the processes' own output."""

@@ -1,0 +1,1 @@
+"""Describe, check and save models and optimizers, for workers and servers alike."""

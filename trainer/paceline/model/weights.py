@@ -1,0 +1,107 @@
+"""Save and load weights. Each shard writes its slices, and paceline/model/merged_weights.py merges them per model."""
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import torch
+from safetensors import TensorSpec, serialize_file
+from safetensors.torch import load_file
+
+from paceline.checkpoint.restore import Restored
+from paceline.files import private_writing
+from paceline.files.safetensors_errors import as_system_errors
+from paceline.model.signature import Signature
+from paceline.model.tensor_bytes import storable
+
+
+def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
+    """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
+
+    Tensors that share memory are each stored in full.
+    """
+    temporary = path.with_suffix(".tmp")
+    cpu_tensors = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
+    specs = {
+        name: TensorSpec(
+            dtype=str(tensor.dtype).removeprefix("torch."),
+            shape=tensor.shape,
+            data_ptr=tensor.data_ptr(),
+            data_len=tensor.nbytes,
+        )
+        for name, tensor in cpu_tensors.items()
+    }
+    with as_system_errors(path):
+        serialize_file(specs, temporary)
+    private_writing.set_mode(temporary)
+    os.replace(temporary, path)
+
+
+def first_not_finite(
+    trained: Iterable[tuple[str, torch.Tensor]], untrained: Iterable[tuple[str, torch.Tensor]]
+) -> str | None:
+    """Return the name of the first tensor with a NaN, or of a trained one with an infinity, or None.
+
+    Untrained tensors, such as masks, may contain infinities.
+    """
+    for name, tensor in trained:
+        if _is_real(tensor) and not bool(torch.isfinite(_wide(tensor)).all()):
+            return name
+    for name, tensor in untrained:
+        if _is_real(tensor) and bool(torch.isnan(_wide(tensor)).any()):
+            return name
+    return None
+
+
+def untrained_tensors(signature: Signature, bytes_by_name: Mapping[str, bytes]) -> dict[str, torch.Tensor]:
+    """Rebuild frozen parameters and buffers from their bytes, keyed by name."""
+    tensors = {}
+    for info in signature.untrained:
+        dtype = getattr(torch, info.dtype)
+        data = bytes_by_name.get(info.name, b"")
+        flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
+        tensors[info.name] = flat.view(info.shape)
+    return tensors
+
+
+def of_checkpoint(restored: Restored) -> dict[str, torch.Tensor]:
+    """Return the state dict of the first model in a checkpoint. Raises CheckpointDamaged."""
+    state_dict: dict[str, torch.Tensor] = {}
+    for pair in range(len(restored.manifest.versions)):
+        signature = restored.signature(pair)
+        if signature.model != 0:
+            continue
+        pieces: dict[str, torch.Tensor] = {}
+        for name in restored.files(pair, "parameters"):
+            with restored.local(name) as part:
+                pieces |= load_file(part)
+        state_dict |= _untrained(signature, pieces) | _trained(signature, pieces)
+        state_dict |= {alias: state_dict[name] for alias, name in signature.aliases.items() if name in state_dict}
+    return state_dict
+
+
+def _is_real(tensor: torch.Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+def _wide(tensor: torch.Tensor) -> torch.Tensor:
+    """Convert one-byte dtypes, which do not support `isfinite`, to float32."""
+    return tensor.float() if tensor.element_size() == 1 else tensor
+
+
+def _trained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    slices_by_index: dict[int, list[tuple[int, torch.Tensor]]] = {}
+    for name, piece in pieces.items():
+        index, colon, start = name.partition(":")
+        if colon and index.isdigit():
+            slices_by_index.setdefault(int(index), []).append((int(start), piece))
+    tensors = {}
+    for i, info in enumerate(signature.parameters):
+        slices = [piece for _, piece in sorted(slices_by_index.get(i, []), key=lambda item: item[0])]
+        empty = torch.empty(0, dtype=getattr(torch, info.dtype), device="cpu")
+        tensors[info.name] = torch.cat(slices or [empty]).view(info.shape)
+    return tensors
+
+
+def _untrained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return {info.name: pieces[info.name] for info in signature.untrained if info.name not in signature.transient}

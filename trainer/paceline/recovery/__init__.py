@@ -1,0 +1,1 @@
+"""Resume a worker from a snapshot, replace a lost worker, and take over from a lost coordinator."""

@@ -1,0 +1,129 @@
+"""Rebuild a lost coordinator's state on its replacement, from the journals that reconnecting workers replay.
+
+Workers keep training meanwhile. Their requests wait until all have replayed, because an answer may depend on another
+worker's journal.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from paceline.control.acceptor import Handler
+from paceline.control.membership import Membership
+from paceline.model.signature import Signature
+from paceline.transport.channel import Channel
+from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline_core import limits
+from paceline_core.errors import PacelineError, PeerLost, ProtocolError
+
+Entry = dict[str, Any]
+Retold = list[tuple[int, Entry]]  # The (worker, journal entry) pairs of one kind.
+log = logging.getLogger("paceline")
+
+
+class ReturningWorkers:
+    """The workers that reconnect to a replacement coordinator.
+
+    `go_on` maps each kind of journal entry to its handler. `waits` is False for a training's first coordinator.
+
+    A worker that has already finished does not reconnect. It is assumed finished if the others had met it and it stays
+    away for the grace period: a lost worker would break the ring, and the others would report that.
+    """
+
+    def __init__(self, membership: Membership, waits: bool, go_on: Mapping[str, Callable[[Retold], object]]) -> None:
+        self._membership = membership
+        self._waits = waits
+        self._go_on = go_on
+        self._told: dict[int, list[Entry]] = {}
+        self._ring = 0  # The newest ring generation that any worker knows.
+        self.without: dict[int, int] = {}  # Workers missing from that ring, each with the first incarnation to admit.
+        self._met: float | None = None  # When the first worker that had completed the rendezvous reconnected.
+
+    def first(self, handler: Handler, asks: bool = False) -> Handler:
+        """Wrap `handler` so that a worker first replays its journal and, with `asks`, waits for the others' too."""
+
+        def serve(channel: Channel, hello: Header, request: Entry) -> None:
+            if self._waits:
+                self._membership.connected(hello.worker, hello.incarnation)
+                try:
+                    self._hear(hello, _told(channel), request)
+                    if asks:
+                        self._wait_for_all(channel)
+                finally:
+                    self._membership.disconnected(hello.worker)
+            handler(channel, hello, request)
+
+        return serve
+
+    def absent(self) -> set[int]:
+        """Return the workers that have not reconnected within the grace period."""
+        with self._membership.changed:
+            if self._met is None or time.monotonic() < self._met + self._membership.grace:
+                return set()
+            return set(range(self._membership.world_size)) - self._membership.here
+
+    def look(self) -> None:
+        """Apply the journals once no more workers are expected. Must be called regularly."""
+        with self._membership.changed:
+            known = self._told.keys() | self.absent() | self.without.keys()
+            if not self._waits or len(known) < self._membership.world_size:
+                return
+            self._waits = False
+            for kind, take in self._go_on.items():
+                journal = [(w, entry) for w, entries in sorted(self._told.items()) for entry in entries]
+                try:
+                    take([(worker, entry) for worker, entry in journal if entry.get("op") == kind])
+                except (*UNREADABLE, PacelineError) as error:
+                    log.warning("what the coordinator before knew is not all known: %s: %r", kind, error)
+            log.info("the workers have come back to this coordinator, and it goes on in the place of a lost one")
+            self._membership.changed.notify_all()
+
+    def _hear(self, hello: Header, entries: list[Entry], request: Entry) -> None:
+        with self._membership.changed:
+            if self._membership.is_newest(hello.worker, hello.incarnation):
+                self._told[hello.worker] = entries
+                self._know_ring(entries)
+                if any(entry.get("op") == "met" for entry in entries):
+                    self._met = self._met or time.monotonic()
+                    self._know_model(request)
+        self.look()
+
+    def _know_ring(self, entries: list[Entry]) -> None:
+        with suppress(*UNREADABLE):  # `look` logs the error.
+            for entry in entries:
+                if entry.get("op") == "regroup" and (generation := int(entry["generation"])) > self._ring:
+                    without = {int(worker): int(incarnation) for worker, incarnation in entry["without"].items()}
+                    self._ring = generation
+                    self.without = without
+
+    def _know_model(self, request: Entry) -> None:
+        """Adopt a returning worker's signature as worker 0's. They matched earlier, and worker 0 may have exited."""
+        with suppress(*UNREADABLE):  # A store connection has no signature, and the handler reports a bad one.
+            self._membership.signatures.setdefault(0, Signature.from_json(request["signature"]))
+            self._membership.changed.notify_all()
+
+    def _wait_for_all(self, channel: Channel) -> None:
+        membership = self._membership
+        membership.wait_for(lambda: not self._waits or membership.failure is not None, membership.patience, channel)
+        if membership.failure is not None:
+            raise membership.failure
+        if self._waits:
+            names = ", ".join(membership.missing())
+            raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to come back")
+
+
+def _told(channel: Channel) -> list[Entry]:
+    """Request a worker's journal and return its entries. Raises ProtocolError, PeerLost."""
+    channel.send_json(Header(FrameKind.AGAIN, channel.training), {})
+    entries = list[Entry]()
+    more = True
+    while more:
+        part = channel.control(FrameKind.AGAIN)
+        try:
+            entries += [dict(entry) for entry in part["told"]]
+            more = bool(part["more"])
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"an AGAIN that cannot be read: {error}") from error
+    return entries

@@ -1,0 +1,283 @@
+"""The ring's rendezvous: once before the training starts, and again when a lost worker is replaced.
+
+Each worker reports its progress, and gets everyone's once all have arrived, except for lost workers that the others
+continue without. A worker that finds the resulting group broken requests the next one. No process group is kept here.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from paceline.control.key_value_store import Asker
+from paceline.control.membership import Membership
+from paceline_core import limits
+from paceline_core.errors import PeerLost, PlaceTaken
+
+
+class Come(NamedTuple):
+    """A worker that has arrived to form the next group."""
+
+    incarnation: int
+    before: int  # The generation of its previous group, or -1.
+    told: Any = None  # Its reported progress.
+    asker: Asker | None = None  # Its newest request and connection.
+
+    @property
+    def is_new(self) -> bool:
+        """Return True if it has no training state yet: it was in no group, or its group broke before the handover."""
+        return self.told is None
+
+    @property
+    def divides(self) -> bool:
+        """Return True if its data can be redistributed."""
+        shares = self.told.get("shares") if isinstance(self.told, Mapping) else None
+        return isinstance(shares, Mapping) and bool(shares.get("divides"))
+
+
+@dataclass
+class Meeting:
+    """The rendezvous of the workers that form one group."""
+
+    generation: int
+    come: dict[int, Come] = field(default_factory=dict)
+    whole: bool = False
+    without: dict[int, int] = field(default_factory=dict)  # Lost workers, each with the first incarnation to admit.
+
+
+class FirstMeeting:
+    """The barrier at which all workers wait before any of them starts.
+
+    A worker that exits while waiting is treated as if it had never arrived, and is replaced.
+    """
+
+    def __init__(self, membership: Membership, patience: float) -> None:
+        self._membership = membership
+        self._patience = patience
+        self._come: dict[int, Asker] = {}
+        self._is_over = False
+
+    def meet(self, asker: Asker, _: Mapping[str, Any]) -> None:
+        """Wait until every worker has arrived. Raises PeerLost, naming those that did not."""
+        membership = self._membership
+        with membership.changed:
+            self._come[asker.worker] = asker
+            if len(self._come) == membership.world_size:
+                self._come = {worker: waiter for worker, waiter in self._come.items() if not waiter.channel.is_broken()}
+            if len(self._come) == membership.world_size:
+                self.end()
+            try:
+                over = membership.wait_for(
+                    lambda: self._is_over or membership.failure is not None, self._patience, asker.channel
+                )
+            except PeerLost:
+                if self._come.get(asker.worker) is asker:  # Unless it has retried over another connection.
+                    del self._come[asker.worker]
+                raise
+            if membership.failure is not None:
+                raise membership.failure
+            if not over:
+                missing = ", ".join(f"worker-{w}" for w in range(membership.world_size) if w not in self._come)
+                waited = f"waited {limits.words(self._patience)} for {missing or 'another worker'}"
+                raise PeerLost(f"{waited} to call paceline.distribute()")
+
+    def end(self) -> None:
+        """Open the barrier, because all workers have arrived, here or at a previous coordinator."""
+        with self._membership.changed:
+            self._is_over = True
+            self._membership.begun.update(range(self._membership.world_size))
+            self._membership.changed.notify_all()
+
+
+class Regrouping:
+    """The newest group's generation and the workers that have arrived for it. A training starts with generation 0.
+
+    `retire` is called with the old generation when a new one is needed, and `joined` with each replacement worker.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        patience: float,
+        retire: Callable[[int], None] = lambda _: None,
+        joined: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._membership = membership
+        self._patience = patience
+        self._retire = retire
+        self._joined = joined
+        self._meeting = Meeting(0, whole=True)
+        self._ring = set(range(membership.world_size))  # The members of the newest complete group.
+        self._first: dict[int, int] = {}  # The first incarnation of each worker that arrived.
+        # The update count when the newest group formed, which selects a joining worker's snapshot (Places.of). If all
+        # workers were between two steps, it includes the next step, because the joining worker then needs no replay.
+        self.updates = 0
+
+    def go_on(self, generation: int) -> None:
+        """Restore a generation that a worker reports to a replacement coordinator. All workers had already met."""
+        self._meeting = Meeting(max(generation, self._meeting.generation), whole=True)
+        self._ring = set(range(self._membership.world_size)) - self._membership.without
+        self._first = dict.fromkeys(range(self._membership.world_size), 0)
+
+    def takes_place(self, asker: Asker, _: Mapping[str, Any]) -> bool:
+        """Return True if this process is a replacement. Each worker asks this after the first rendezvous."""
+        with self._membership.changed:
+            return asker.incarnation > self._first.setdefault(asker.worker, asker.incarnation)
+
+    def regroup(self, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost.
+
+        The answer holds the generation, each member's progress by rank, and the missing workers, each with the first
+        incarnation to admit.
+        """
+        before = int(ask["before"])
+        with self._membership.changed:
+            meeting = self._meeting
+            self._demand_newest(asker, is_new=ask["told"] is None)
+            known = meeting.come.get(asker.worker, Come(-1, 0))
+            if known[:2] == (asker.incarnation, before):
+                meeting.come[asker.worker] = known._replace(asker=asker)
+            else:
+                if meeting.whole:
+                    self._retire(meeting.generation)
+                    meeting = self._meeting = Meeting(meeting.generation + 1)
+                meeting.come[asker.worker] = Come(asker.incarnation, before, ask["told"], asker)
+            self.look()
+            self._membership.look_soon()
+            try:
+                self._wait_until_whole(meeting, asker)
+            except PeerLost:
+                if not meeting.whole and meeting.come.get(asker.worker, Come(-1, 0)).asker is asker:
+                    del meeting.come[asker.worker]  # It is gone and has not retried over another connection.
+                raise
+            if not meeting.whole:
+                return None  # The others are training or evaluating, and will admit it later. It asks again.
+            self._demand_newest(asker, is_new=ask["told"] is None)
+            return {
+                "generation": meeting.generation,
+                "members": {str(worker): member.told for worker, member in meeting.come.items()},
+                "without": {str(worker): incarnation for worker, incarnation in meeting.without.items()},
+            }
+
+    def waits_for(self) -> set[int]:
+        """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
+        with self._membership.changed:
+            arrived = self._meeting.come
+            if self._meeting.whole or not all(member.divides for member in arrived.values() if not member.is_new):
+                return set()
+            return set(range(self._membership.world_size)) - arrived.keys() - self._membership.without
+
+    def is_needless(self, worker: int) -> bool:
+        """Return True if the others can finish without this lost worker, which is not so if it writes the weights."""
+        with self._membership.changed:
+            return worker in self._membership.without and worker != min(self._ring)
+
+    @property
+    def generation(self) -> int:
+        """Return the generation of the newest complete group."""
+        with self._membership.changed:
+            return self._meeting.generation - (not self._meeting.whole)
+
+    def is_in_ring(self, worker: int) -> bool:
+        """Return True if the worker is in the newest complete group and has not been dropped."""
+        with self._membership.changed:
+            return worker in self._ring and worker not in self._membership.without
+
+    def members(self) -> set[int]:
+        """Return the workers of the newest rendezvous, or an empty set while it is incomplete."""
+        with self._membership.changed:
+            return {*self._meeting.come} if self._meeting.whole else set()
+
+    def lose(self, worker: int) -> None:
+        """Retire the newest group's keys if it includes this lost worker, so that workers still forming it regroup."""
+        with self._membership.changed:
+            if worker in self.members():
+                self._retire(self._meeting.generation)
+
+    def lacks_only_lost(self) -> bool:
+        """Return True if only absent workers are missing. Only then is it known if their data can be redistributed."""
+        with self._membership.changed:
+            return self.waits_for() <= self._membership.absent()
+
+    def come(self) -> set[int]:
+        """Return the workers that are waiting in an incomplete rendezvous."""
+        with self._membership.changed:
+            arrived = {} if self._meeting.whole else self._meeting.come
+            return {w for w, member in arrived.items() if member.asker is None or not member.asker.channel.is_broken()}
+
+    def look(self) -> None:
+        """Complete the rendezvous if possible, for example because a lost worker has been dropped."""
+        with self._membership.changed:
+            if not self._meeting.whole:
+                self._look_whether_whole(self._meeting)
+                self._membership.changed.notify_all()
+
+    def another_has_come(self) -> bool:
+        """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
+        with self._membership.changed:
+            if self._meeting.whole or self._membership.left:  # If one has left, the others are about to finish too.
+                return False
+            arrived = self._meeting.come.values()
+            return bool(arrived) and all(member.is_new for member in arrived)
+
+    def takes_from(self, worker: int) -> int:
+        """Return the rank whose snapshot a worker resumes from: its own, or that of a member that is up to date.
+
+        Worker 0 is chosen only if there is no other, because its script may do extra work, such as inspecting a batch.
+        """
+        with self._membership.changed:
+            arrived = self._meeting.come
+            others = [other for other, member in sorted(arrived.items()) if not member.is_new and member.divides]
+            return others[-1] if others and worker in arrived and arrived[worker].is_new else worker
+
+    def _demand_newest(self, asker: Asker, is_new: bool) -> None:
+        """Raise PlaceTaken for a replaced process, or a former member that was dropped and so has outdated state."""
+        gone_without = asker.worker in self._membership.without and not is_new
+        if gone_without or not self._membership.is_newest(asker.worker, asker.incarnation):
+            raise PlaceTaken(f"another process has taken the place of worker-{asker.worker}")
+
+    def _look_whether_whole(self, meeting: Meeting) -> None:
+        arrived = meeting.come
+        everyone = set(range(self._membership.world_size))
+        if everyone <= arrived.keys() | self._membership.without:
+            for worker in [
+                w for w, member in arrived.items() if member.asker is not None and member.asker.channel.is_broken()
+            ]:
+                del arrived[worker]  # It disconnected while waiting, and must arrive again.
+        here = [w for w, member in arrived.items() if self._membership.is_newest(w, member.incarnation)]
+        if here and everyone <= {*here, *self._membership.without}:
+            meeting.whole, self._ring = True, {*arrived}
+            self._membership.without -= arrived.keys()
+            meeting.without = {w: self._membership.incarnations[w] for w in self._membership.without}
+            self.updates = max((_updates(member.told) for member in arrived.values() if not member.is_new), default=0)
+            for worker, member in arrived.items():
+                if member.is_new:
+                    self._joined(worker)
+
+    def _wait_until_whole(self, meeting: Meeting, asker: Asker) -> None:
+        membership = self._membership
+
+        def over() -> bool:
+            left = bool(membership.left - meeting.come.keys()) and not self.is_needless(asker.worker)
+            return meeting.whole or membership.failure is not None or left
+
+        membership.wait_for(over, self._patience, asker.channel)
+        if membership.failure is not None:
+            raise membership.failure
+        if meeting.whole or self.another_has_come():
+            return
+        missing = set(range(membership.world_size)) - meeting.come.keys()
+        if left := missing & membership.left:
+            raise PeerLost(f"{_names(left)} left before the others: in a ring every worker must make the same steps")
+        raise PeerLost(
+            f"the ring broke, and {_names(missing)}, or another in its place, did not come within "
+            f"{limits.words(self._patience)}"
+        )
+
+
+def _updates(progress: Mapping[str, Any]) -> int:
+    updates = [int(number) for number in progress["updates"]]
+    return sum(updates) + (len(updates) if progress.get("between_steps") else 0)
+
+
+def _names(workers: set[int]) -> str:
+    return ", ".join(f"worker-{worker}" for worker in sorted(workers))

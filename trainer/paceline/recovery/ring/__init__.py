@@ -1,0 +1,1 @@
+"""Rebuild a ring in place after a worker is lost."""

@@ -1,1 +1,0 @@
-"""`paceline report`: render a run as one HTML page."""

@@ -1,1 +1,0 @@
-"""Line and bar charts as SVG, with downsampling and rounded axes, and without JavaScript."""

@@ -1,0 +1,103 @@
+"""`python -m paceline.server`: run a parameter server or an all-reduce coordinator, depending on the environment."""
+
+import ctypes
+import gc
+import logging
+import os
+import resource
+import signal
+import sys
+from typing import Any
+
+from paceline.telemetry import failure
+from paceline_core.errors import LaunchError, PacelineError
+from paceline_core.launch import Launch, Role
+
+# From malloc.h.
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
+LARGE_BYTES = 256 * 1024
+TOLD = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
+
+
+def main() -> int:
+    """Serve until the training is over, and return the exit code."""
+    logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout)
+    launch = Launch.from_environment(os.environ)
+    if launch is None or launch.role is Role.WORKER:
+        raise LaunchError("a server is started by `paceline run` or by the operator, not by hand")
+    _open_more_files()
+    sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
+    service = None
+    try:
+        service = _service(launch)
+        signal.signal(signal.SIGTERM, service.told_to_end.hear)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
+        service.run()
+        if service.told_to_end.is_replaced:
+            return TOLD
+        if launch.ordinal == 0:
+            _write_summary(service.training_status.summary(), launch.termination_log)
+    except Exception as error:
+        known = service.training_status.at_failure() if service else {}
+        failure.write(error, launch.termination_log, known)
+        if isinstance(error, PacelineError):
+            logging.getLogger("paceline").error("%s: %s", type(error).__name__, error)
+            return 1
+        raise
+    return 0
+
+
+def _write_summary(summary: dict[str, Any], path: str | None) -> None:
+    """Write the summary. It is only informational, so a full disk does not fail the training."""
+    try:
+        failure.write_summary(summary, path)
+    except OSError as error:
+        logging.getLogger("paceline").warning("the summary of the training could not be written: %s", error)
+
+
+def _open_more_files() -> None:
+    """Raise the open-file limit, 1024 by default, to its maximum, to allow as many connections as possible."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (OSError, ValueError):
+        pass  # macOS allows less than the hard limit that it reports.
+
+
+def _compact_heap() -> None:
+    """Make glibc allocate large tensors with mmap, and use a single arena for everything else.
+
+    An optimizer's temporaries would otherwise fragment the main heap and each thread's, wasting up to half the shard's
+    size. The extra page faults are negligible next to an Adam step (docs/decisions/0005).
+    """
+    try:
+        mallopt = ctypes.CDLL(None).mallopt
+    except (OSError, AttributeError):
+        return  # Not glibc.
+    mallopt(M_ARENA_MAX, 1)
+    mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
+
+
+def _service(launch: Launch):  # type: ignore[no-untyped-def]
+    if launch.role is Role.COORDINATOR:
+        from paceline.backends.all_reduce.coordinator import Coordinator
+
+        return Coordinator(launch)
+    _compact_heap()
+    gc.disable()  # Imports create no garbage; see startup/sitecustomize.py.
+    import torch
+
+    from paceline._torch.startup import paceline_deferred_compiler
+    from paceline.backends.parameter_server.server.service import ParameterService
+
+    gc.freeze()
+    gc.enable()
+    paceline_deferred_compiler.defer()
+    threads = os.environ.get("OMP_NUM_THREADS", "1")
+    torch.set_num_threads(int(threads) if threads.isdigit() else 1)
+    return ParameterService(launch)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

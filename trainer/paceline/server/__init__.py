@@ -1,1 +1,0 @@
-"""The server side of a training: parameter server shards and the all-reduce coordinator."""

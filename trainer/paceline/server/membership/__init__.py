@@ -1,1 +1,0 @@
-"""Worker membership and shared state: connections, joins, leaves, losses and the key-value store."""

@@ -1,1 +1,0 @@
-"""Observation only: step statistics, straggler verdicts, comparisons between workers and the step log."""

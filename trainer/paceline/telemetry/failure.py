@@ -1,0 +1,126 @@
+"""The failure file, which records why this process died.
+
+The local runner reads it, and Kubernetes uses it as the termination message.
+"""
+
+import json
+import traceback
+from bisect import bisect_right
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from paceline.telemetry import json_text
+from paceline_core.errors import PeerLost
+
+# The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON.
+KEPT_BYTES = 4096
+TEXT_LIMIT = 3000  # characters
+# Some gloo errors contain "pair closure" but not the library's name.
+LIBRARIES = ("gloo", "nccl", "pair closure", "direct sum")
+BROKEN = (
+    "connection closed by peer",
+    "connection reset by peer",
+    "connection abort",
+    "broken pipe",
+    "no route to host",
+    "network is unreachable",
+    "remote process exited",
+    "aborted",
+)
+TOO_LATE = ("timed out", "timing out", "timeout")
+
+
+def describe(error: BaseException) -> dict[str, str | bool]:
+    """Return the failure file's fields for an error. `victim` is True if another process caused the failure."""
+    text = "".join(traceback.format_exception(error))
+    return {
+        "kind": type(error).__name__,
+        "message": str(error)[:TEXT_LIMIT],
+        "traceback": text[-TEXT_LIMIT:],
+        "victim": isinstance(_behind(error), PeerLost) or broken_ring(error),
+    }
+
+
+def broken_ring(error: BaseException) -> bool:
+    """Return True if torch.distributed lost a peer or timed out. It has no exception type for this."""
+    return _of_a_library(error, (*BROKEN, *TOO_LATE))
+
+
+def too_late(error: BaseException) -> bool:
+    """Return True if torch.distributed timed out waiting for a peer."""
+    return _of_a_library(error, TOO_LATE)
+
+
+def write_summary(summary: dict[str, Any], path: str | None) -> None:
+    """Write the training's summary to the failure file, where the operator reads it from the terminated pod.
+
+    The summary includes as many of the script's reported values as fit.
+    """
+    if path is None:
+        return
+    reported = list(summary["reported"].items())
+
+    def text(count: int) -> str:
+        return json_text.dumps({"summary": {**summary, "reported": dict(reported[:count])}})
+
+    Path(path).write_text(text(_most_that_fit(len(reported), text)))
+
+
+def write(error: BaseException, path: str | None, more: Mapping[str, Any] | None = None) -> None:
+    """Write the failure file if `path` is set. A write error, such as a full disk, never hides the original error.
+
+    `more` holds extra fields for the operator, and must fit in a few hundred bytes.
+    """
+    if path is None:
+        return
+    described = {**describe(error), **(more or {})}
+    try:
+        if described["victim"] and Path(path).is_file() and Path(path).stat().st_size:
+            return  # Another process in this pod has already recorded its failure.
+        Path(path).write_text(_fitting(described))
+    except OSError as problem:
+        error.add_note(f"the failure file could not be written: {problem}")
+
+
+def read(path: Path) -> dict[str, Any] | None:
+    """Return the failure that `write` recorded, or None if the file is missing, invalid or holds a summary."""
+    try:
+        record = json.loads(path.read_text())
+    except (OSError, ValueError):
+        return None
+    fields = {"kind": str, "message": str, "traceback": str, "victim": bool}
+    is_valid = isinstance(record, dict) and all(isinstance(record.get(name), kind) for name, kind in fields.items())
+    return record if is_valid else None
+
+
+def _behind(error: BaseException) -> BaseException:
+    """Return the error that the script was handling when it raised SystemExit, or else the error itself."""
+    return error.__context__ if isinstance(error, SystemExit) and error.__context__ is not None else error
+
+
+def _of_a_library(error: BaseException, words: tuple[str, ...]) -> bool:
+    cause = _behind(error)
+    text = str(cause).lower()
+    matches = any(name in text for name in LIBRARIES) and any(word in text for word in words)
+    return isinstance(cause, RuntimeError) and matches
+
+
+def _fitting(described: Mapping[str, Any]) -> str:
+    """Return JSON that fits in a termination message. Cut the traceback's start first, then the message's end."""
+    trace = str(described["traceback"])
+    message = str(described["message"])
+
+    def shorter_trace(count: int) -> str:
+        return json_text.dumps({**described, "traceback": trace[len(trace) - count :]})
+
+    def shorter_message(count: int) -> str:
+        return json_text.dumps({**described, "traceback": "", "message": message[:count]})
+
+    count = _most_that_fit(len(trace), shorter_trace)
+    return shorter_trace(count) if count else shorter_message(_most_that_fit(len(message), shorter_message))
+
+
+def _most_that_fit(most: int, text: Callable[[int], str]) -> int:
+    """Return the largest count up to `most` whose text fits in KEPT_BYTES, or 0. The texts must be ASCII."""
+    return max(0, bisect_right(range(most + 1), KEPT_BYTES, key=lambda count: len(text(count))) - 1)

@@ -1,0 +1,1 @@
+"""Render runs as HTML: the live page, the report and the comparison."""

@@ -1,0 +1,1 @@
+"""Combine the workers' reports into the training's status, and identify stragglers."""

@@ -1,0 +1,48 @@
+"""Periodically estimate whether another strategy would speed up a training whose workers wait for each other."""
+
+import logging
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from paceline.telemetry.server.worker_statistics import WorkerStatistics
+from paceline_core import advice
+from paceline_core.knobs import Knobs
+from paceline_core.simulation import StepTimes
+
+EVERY_SECONDS = 600.0
+MOST_WORKERS = 32  # Simulating this many workers takes about one CPU second.
+log = logging.getLogger("paceline")
+
+
+class StrategyAdvice:
+    """The latest strategy advice. `mode` is the training's current mode, and `knobs` its behaviour."""
+
+    def __init__(self, mode: str, knobs: Knobs) -> None:
+        self._mode = mode
+        self._knobs = knobs
+        self._due = 0.0
+        self._found: advice.Advice | None = None
+
+    def told(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> dict[str, Any] | None:
+        """Return the advice for /status, or None if no worker waits or no other strategy is worthwhile.
+
+        The simulation runs in a background thread, so this call does not block.
+        """
+        if not someone_waits:
+            return None
+        now = time.monotonic()
+        if now >= self._due and len(workers) <= MOST_WORKERS:
+            times = advice.step_times({worker: stats.steps.split() for worker, stats in workers.items()})
+            if times is not None:
+                self._due = now + EVERY_SECONDS
+                threading.Thread(target=self._look, args=(times,), name="advice", daemon=True).start()
+        return asdict(self._found) if self._found else None
+
+    def _look(self, times: StepTimes) -> None:
+        try:
+            self._found = advice.best(advice.compared(times, self._mode, self._knobs), self._mode)
+        except Exception as error:  # The advice is optional.
+            log.warning("whether another strategy would be faster is not known: %r", error)

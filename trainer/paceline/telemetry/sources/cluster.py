@@ -1,0 +1,168 @@
+"""Inspect a DistributedTraining through the Kubernetes API, without Prometheus or a tunnel."""
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pydantic import Field, ValidationError
+
+from paceline.telemetry.report import status_answer
+from paceline.telemetry.report.status_answer import Answer, Clean, GoodputAnswer
+from paceline.telemetry.sources import kubectl
+from paceline.telemetry.sources.training_source import Process, Snapshot
+from paceline_core import validation
+from paceline_core.errors import SpecError
+from paceline_core.launch import Role, replicas
+from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
+
+METRICS_PORT = 9090  # The port of the first process in each pod.
+ENDED = ("Succeeded", "Failed")
+
+
+class Spent(Answer):
+    """The productive and lost time of a training over its whole lifetime, including restarts."""
+
+    productive: float = Field(default=0.0, alias="productiveSeconds")
+    lost: dict[Clean, float] = Field(default_factory=dict, alias="lostSeconds")
+
+    def goodput(self) -> GoodputAnswer:
+        """Convert to a GoodputAnswer, which adds the total time."""
+        return GoodputAnswer(
+            seconds=self.productive + sum(self.lost.values()), productive=self.productive, lost=self.lost
+        )
+
+
+class Condition(Answer):
+    """One entry of `status.conditions`."""
+
+    type: Clean
+    status: Clean
+    message: Clean = ""
+
+
+class Resource(Answer):
+    """The status of a DistributedTraining, as the operator writes it."""
+
+    phase: Clean = "Pending"
+    message: Clean = "the operator has not looked at it yet"
+    step: int | None = None
+    progress: Clean | None = None
+    loss: float | None = None
+    spent: Spent | None = Field(default=None, alias="goodput")
+    conditions: tuple[Condition, ...] = ()
+
+    @property
+    def goodput(self) -> GoodputAnswer | None:
+        """Return the training's goodput, or None if it is unknown."""
+        return self.spent.goodput() if self.spent else None
+
+    def __str__(self) -> str:
+        loss = f"loss {self.loss:.4f}" if self.loss is not None else ""
+        step = f"step {self.step}" if self.step is not None else ""
+        slow = next((c.message for c in self.conditions if c.type == "Straggling" and c.status == "True"), "")
+        return ", ".join(text for text in (self.message, step, self.progress, loss, slow) if text)
+
+
+class ClusterTraining:
+    """A training in a cluster, identified by name and namespace. Reading it needs permission to get pods/proxy."""
+
+    period = 2.0
+    page_port = METRICS_PORT
+
+    def __init__(self, training: str, namespace: str) -> None:
+        self.training = training
+        self.namespace = namespace
+
+    @property
+    def name(self) -> str:
+        """Return the name as namespace/name."""
+        return f"{self.namespace}/{self.training}"
+
+    @property
+    def trace_file(self) -> Path:
+        """Return the default trace path, in the current directory."""
+        return Path(f"{self.training}-trace.json")
+
+    def snapshot(self) -> Snapshot:
+        """Read the resource, and fetch the status from server 0 or the coordinator."""
+        body = self._get()
+        resource = self._resource(body)
+        if resource.phase in ENDED:
+            return Snapshot(resource.phase, str(resource), goodput=resource.goodput, ended=True)
+        pod = self._first_pod(body)
+        try:
+            status = status_answer.read(self._ask(pod, 0, "status"), pod)
+        except kubectl.KubectlError as error:
+            if error.reason == "Forbidden":
+                raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
+            return Snapshot(resource.phase, f"{resource}; no table, because {error}", goodput=resource.goodput)
+        return Snapshot(resource.phase, resource.message, status, resource.goodput)
+
+    def has_ended(self) -> bool:
+        """Return True if the training has succeeded or failed. Raises SpecError."""
+        return self._resource(self._get()).phase in ENDED
+
+    def first_pod(self) -> str:
+        """Return the name of the pod that serves the status: server 0 or the coordinator. Raises SpecError."""
+        return self._first_pod(self._get())
+
+    def processes(self) -> Sequence[Process]:
+        """Return every process of the training."""
+        body = self._get()
+        resource = self._resource(body)
+        if resource.phase in ENDED:
+            raise SpecError([f"{self.name}: has ended ({resource.phase}), so no process can be asked for its trace"])
+        spec = validation.training(body).spec
+        return [Process(f"{role}-{ordinal}", self._tracing(spec, role, ordinal)) for role, ordinal in replicas(spec)]
+
+    def _tracing(self, spec: TrainingSpec, role: Role, ordinal: int) -> Callable[[], Any]:
+        # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
+        pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
+        return lambda: self._ask(f"{self.training}-{role}-{pod}", process, "trace")
+
+    def _first_pod(self, body: Mapping[str, Any]) -> str:
+        ring = is_ring((body.get("spec") or {}).get("topology"))
+        return f"{self.training}-{Role.COORDINATOR if ring else Role.SERVER}-0"
+
+    def _get(self) -> dict[str, Any]:
+        path = f"/apis/{API_VERSION}/namespaces/{self.namespace}/distributedtrainings/{self.training}"
+        try:
+            body = kubectl.get(path)
+        except kubectl.KubectlError as error:
+            raise SpecError([self._trouble(error)]) from None
+        if not isinstance(body, dict):
+            raise SpecError([f"{path}: answered something that is no resource"])
+        return body
+
+    def _trouble(self, error: kubectl.KubectlError) -> str:
+        if error.reason == "Forbidden":
+            return f"{self.name}: the right to get distributedtrainings.paceline.dev is missing ({error})"
+        if error.unknown_page:
+            return f"{self.name}: the cluster does not know {API_VERSION}: install Paceline's chart"
+        if error.reason == "NotFound":
+            return f"there is no training {self.training} in namespace {self.namespace}, and no run folder of that name"
+        return f"{self.name}: {error}"
+
+    def _resource(self, body: dict[str, Any]) -> Resource:
+        try:
+            return Resource.model_validate(body.get("status") or {})
+        except ValidationError as error:
+            raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
+
+    def _ask(self, pod: str, process: int, page: str) -> Any:
+        port = METRICS_PORT + process
+        try:
+            return kubectl.get(f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}")
+        except kubectl.KubectlError as error:
+            raise kubectl.KubectlError(error.reason, self._pod_trouble(pod, error)) from None
+
+    def _pod_trouble(self, pod: str, error: kubectl.KubectlError) -> str:
+        if error.reason == "Forbidden":
+            return f"the right to get pods/proxy in namespace {self.namespace} is missing ({error})"
+        if error.unknown_page:
+            return f"{pod} has no such page: it runs an older version of Paceline"
+        if error.reason == "NotFound":
+            return f"the pod {pod} is not there"
+        if "timeout" in str(error).lower() or error.reason == "Timeout":
+            return f"the API server cannot reach {pod} ({error}); does a network policy forbid it?"
+        return f"{pod} does not answer ({error})"

@@ -1,0 +1,184 @@
+"""Find run folders, read their files, and query the runs that are still in progress."""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from paceline import manifest
+from paceline.files import bounded_reading
+from paceline.telemetry.report import status_answer
+from paceline.telemetry.report.status_answer import Status
+from paceline.telemetry.sources import local_process
+from paceline.telemetry.sources.run_files import Endpoints, RunResult
+from paceline.telemetry.sources.training_source import Process, Snapshot
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+from paceline_core.spec import DistributedTraining
+
+T = TypeVar("T", bound=BaseModel)
+RUNS = Path("runs")
+MANIFEST = "manifest.yaml"
+RESULT = "result.json"
+STATUS = "status.json"
+ENDPOINTS = "endpoints.json"
+TRACES = "traces"
+
+
+@dataclass(frozen=True)
+class Run:
+    """One `paceline run`, identified by its folder."""
+
+    folder: Path
+    period = 0.5
+
+    @property
+    def name(self) -> str:
+        """Return the folder's path as the user gave it."""
+        return str(self.folder)
+
+    @property
+    def trace_file(self) -> Path:
+        """Return the default trace path, in the run folder."""
+        return self.folder / "trace.json"
+
+    def training(self) -> DistributedTraining:
+        """Return the parsed manifest. Raises SpecError, including when this version cannot read it."""
+        return manifest.one(self.written(), self.folder / MANIFEST)
+
+    def written(self) -> str:
+        """Return the manifest's text. Raises SpecError."""
+        data = bounded_reading.whole(self.folder, MANIFEST, manifest.MOST_BYTES)
+        return manifest.decoded(data or b"", self.folder / MANIFEST)
+
+    def result(self) -> RunResult | None:
+        """Return the run's result, or None if it is still running or was killed. Raises SpecError."""
+        data = bounded_reading.json_object(self.folder, RESULT)
+        return None if data is None else _read(RunResult, data, self.folder / RESULT)
+
+    def last_status(self) -> Status | None:
+        """Return the status that server 0 or the coordinator wrote on exit, or else the last one the runner polled."""
+        path = self.folder / STATUS
+        data = bounded_reading.json_object(self.folder, STATUS)
+        if data is None:
+            path = self.folder / RESULT
+            data = bounded_reading.json_object(self.folder, RESULT)
+            if not data or not data.get("workers"):
+                return None
+            data = {**data, "overall_verdict": data.get("verdict"), "verdict": None}
+        result = self.result()
+        # Prefer the runner's check of the merged weights, because server 0 sees only its own shard.
+        non_finite = result.weights_not_finite if result else None
+        data = {**data, "weights_not_finite": non_finite or data.get("weights_not_finite")}
+        return status_answer.read(data, str(path))
+
+    def snapshot(self) -> Snapshot:
+        """Fetch the status from server 0 or the coordinator, or read the run's files if it has ended."""
+        result = self.result()
+        if result is not None:
+            return Snapshot(result.result, result.failure, self.last_status(), result.goodput, ended=True)
+        url = self._endpoints().status
+        if url is None:
+            return Snapshot("Unknown", f"it has neither {ENDPOINTS} nor {RESULT}", lost=True)
+        try:
+            status = status_answer.read(local_process.get(url), url)
+        except local_process.NoAnswer as error:
+            if error.silent:
+                return Snapshot("Starting", "its processes listen, but do not answer yet")
+            why = f"nothing answers: it begins, ends, or was killed ({error})"
+            return Snapshot("Unknown", why, self.last_status(), lost=True)
+        return Snapshot(_phase(status), _missing(status), status)
+
+    def goes_on(self) -> bool:
+        """Return True if server 0 or the coordinator responds, or is listening and will respond."""
+        url = self._endpoints().status
+        if url is None or self.result() is not None:
+            return False
+        try:
+            local_process.get(url)
+        except local_process.NoAnswer as error:
+            return error.silent
+        return True
+
+    def watch(self) -> str | None:
+        """Return the URL of the run's live page."""
+        return self._endpoints().watch
+
+    def processes(self) -> Sequence[Process]:
+        """Return the processes, whose traces come over HTTP during the run and from files after it."""
+        if self.goes_on():
+            metrics = self._endpoints().metrics
+            return [Process(name, _asking(url.removesuffix("/metrics") + "/trace")) for name, url in metrics.items()]
+        files = sorted((self.folder / TRACES).glob("*.json"))
+        if not files:
+            raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they end"])
+        return [Process(printable(file.stem), _reading(self.folder, f"{TRACES}/{file.name}")) for file in files]
+
+    def _endpoints(self) -> Endpoints:
+        data = bounded_reading.json_object(self.folder, ENDPOINTS)
+        return _read(Endpoints, data or {}, self.folder / ENDPOINTS)
+
+
+def at(text: str) -> Run | None:
+    """Return the run with this folder path or with this name in ./runs, or None."""
+    for folder in (Path(text), RUNS / text):
+        if os.path.isfile(folder / MANIFEST):
+            return Run(folder)
+    return None
+
+
+def newest(going_on_first: bool = False) -> Run:
+    """Return the newest run in ./runs, preferring a running one if `going_on_first`.
+
+    Raises SpecError if there is no run.
+    """
+    folders = sorted((m.parent for m in RUNS.glob(f"*/{MANIFEST}")), key=_made, reverse=True)
+    if not folders:
+        raise SpecError([f"there is no run in ./{RUNS}: name a run folder, or a training in the cluster"])
+    runs = [Run(folder) for folder in folders]
+    return next((run for run in runs if _goes_on(run)), runs[0]) if going_on_first else runs[0]
+
+
+def _goes_on(run: Run) -> bool:
+    """Return True if the run is in progress. An unreadable run counts as ended, so that it cannot hide the others."""
+    try:
+        return run.goes_on()
+    except SpecError:
+        return False
+
+
+def _made(folder: Path) -> float:
+    return (folder / MANIFEST).stat().st_mtime
+
+
+def _phase(status: Status) -> str:
+    if status.finished:
+        return "Finishing"
+    return "Starting" if status.missing else "Running"
+
+
+def _missing(status: Status) -> str:
+    if not status.missing or status.finished:
+        return ""
+    names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
+    return f"waiting for {names} to call paceline.distribute()"
+
+
+def _read(model: type[T], data: Any, path: Path) -> T:
+    try:
+        return model.model_validate(data)
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        where = ".".join(printable(str(part)) for part in first["loc"])
+        raise SpecError([f"{path}: cannot be read: {where}: {first['msg']}"]) from None
+
+
+def _asking(url: str) -> Callable[[], Any]:
+    return lambda: local_process.get(url)
+
+
+def _reading(folder: Path, name: str) -> Callable[[], Any]:
+    return lambda: bounded_reading.json_object(folder, name, bounded_reading.MOST_TRACED)

@@ -1,0 +1,27 @@
+"""Resolve a command-line argument to a run folder, a training in the cluster or, by default, the newest run."""
+
+import re
+
+from paceline.telemetry.sources import kubectl, run_folders
+from paceline.telemetry.sources.cluster import ClusterTraining
+from paceline.telemetry.sources.training_source import TrainingSource
+from paceline_core.errors import SpecError
+
+NAME = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")  # A valid training name.
+
+
+def find(named: str | None, namespace: str | None, going_on_first: bool = False) -> TrainingSource:
+    """Return the training that the name and namespace refer to. Raises SpecError."""
+    if named is None and namespace is not None:
+        raise SpecError([f"-n {namespace}: name the training in that namespace, too"])
+    if named is None:
+        return run_folders.newest(going_on_first)
+    run = run_folders.at(named) if namespace is None else None
+    if run is not None:
+        return run
+    if not NAME.fullmatch(named):
+        raise SpecError([f"{named}: is not the folder of a run (there is no {run_folders.MANIFEST} in it)"])
+    try:
+        return ClusterTraining(named, namespace or kubectl.namespace())
+    except kubectl.KubectlError as error:
+        raise SpecError([f"there is no run folder {named}, and no cluster to ask for it: {error}"]) from None

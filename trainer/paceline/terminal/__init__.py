@@ -1,0 +1,1 @@
+"""Terminal output that the runner and the commands share."""

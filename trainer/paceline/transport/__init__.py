@@ -1,0 +1,1 @@
+"""Frames, channels and TLS between the processes of a training."""

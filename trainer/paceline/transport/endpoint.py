@@ -1,0 +1,119 @@
+"""Listen, connect, and identify a peer by its certificate."""
+
+import socket
+import ssl
+import time
+from typing import Any
+
+from paceline.transport.channel import Channel
+from paceline.transport.tls_contexts import ServerContext, client_context
+from paceline_core import limits
+from paceline_core.errors import ProtocolError, Unreachable
+from paceline_credentials import host_name
+
+RETRY_SECONDS = 0.05
+MOVED_SECONDS = 1.0  # The pause before retrying an address at which a different process answered.
+HANDSHAKE_SECONDS = 10.0
+BACKLOG = 512
+
+
+def listen(address: str) -> socket.socket:
+    """Return a listening socket for `host:port`, or the inherited one named by `fd:N`.
+
+    `[::]:port` listens on all addresses of this machine, both IPv4 and IPv6 where available.
+    """
+    if address.startswith("fd:"):
+        return socket.socket(fileno=int(address[3:]))
+    host, port = _host_and_port(address)
+    if host == "::":
+        if socket.has_dualstack_ipv6():
+            return socket.create_server((host, port), family=socket.AF_INET6, backlog=BACKLOG, dualstack_ipv6=True)
+        host = "0.0.0.0"
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, backlog=BACKLOG)
+
+
+def address_of(listener: socket.socket) -> str:
+    """Return the listener's address as `host:port`."""
+    host, port = listener.getsockname()[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def connect(
+    address: str, training: bytes, peer: str, tls: str | None, patience: float, timeout: float, moves: bool = False
+) -> Channel:
+    """Connect to `host:port`, retrying for `patience` seconds. Raises Unreachable.
+
+    With TLS, the server's certificate must name `peer`, for example ps-0. Set `moves` if the peer can change its
+    address, so that another process may answer at the old one for a while. That process is sent nothing, and the
+    connection is retried.
+    """
+    limit = time.monotonic() + patience
+    while True:
+        try:
+            raw = socket.create_connection(_host_and_port(address), timeout=HANDSHAKE_SECONDS)
+            return _channel(raw, tls, training, peer, timeout)
+        except ssl.SSLCertVerificationError as error:
+            if not moves or time.monotonic() > limit:
+                raise Unreachable(
+                    f"what answers at {address} has no certificate of {peer} of this training: {error.verify_message}"
+                ) from error
+            time.sleep(MOVED_SECONDS)
+        except OSError as error:
+            if time.monotonic() > limit:
+                raise Unreachable(
+                    f"cannot reach {peer} at {address} after {limits.words(patience)}: {error}"
+                ) from error
+            time.sleep(RETRY_SECONDS)
+
+
+def secured(raw: socket.socket, tls: ServerContext | None) -> socket.socket:
+    """Wrap an accepted connection in TLS, if enabled, without reading from it. Raises ProtocolError."""
+    try:
+        if tls is None:
+            return raw
+        return tls.newest().wrap_socket(raw, server_side=True, do_handshake_on_connect=False)
+    except (OSError, ValueError) as error:  # The connection has already ended.
+        raw.close()
+        raise ProtocolError("no_credential", f"no connection: {error}") from error
+
+
+def shake_hands(connection: socket.socket, training: bytes) -> tuple[Channel, frozenset[str] | None]:
+    """Return a channel for an accepted connection, and the names in the peer's certificate (None without TLS).
+
+    Raises ProtocolError.
+    """
+    connection.settimeout(HANDSHAKE_SECONDS)
+    try:
+        if not isinstance(connection, ssl.SSLSocket):
+            return Channel(connection, training, "a peer", HANDSHAKE_SECONDS), None
+        connection.do_handshake()
+        certificate = connection.getpeercert() or {}
+        alternatives: Any = certificate.get("subjectAltName", ())
+        names = frozenset(str(value) for kind, value in alternatives if kind == "DNS")
+        return Channel(connection, training, "a peer", HANDSHAKE_SECONDS), names
+    except (OSError, ValueError) as error:
+        raise ProtocolError("no_credential", f"no connection: {error}") from error
+
+
+def _host_and_port(address: str) -> tuple[str, int]:
+    """Split `host:port`. An IPv6 address is written in brackets."""
+    host, _, port = address.rpartition(":")
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def _channel(raw: socket.socket, tls: str | None, training: bytes, peer: str, timeout: float) -> Channel:
+    secure = raw
+    try:
+        secure = _client_side(raw, tls, peer)
+        return Channel(secure, training, peer, timeout)
+    except BaseException:
+        secure.close()
+        raw.close()
+        raise
+
+
+def _client_side(raw: socket.socket, folder: str | None, peer: str) -> socket.socket:
+    if folder is None:
+        return raw
+    return client_context(folder).wrap_socket(raw, server_hostname=host_name(peer))

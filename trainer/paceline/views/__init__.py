@@ -1,1 +1,0 @@
-"""Views of a training: the worker table, `paceline top`, `paceline trace` and `paceline report`."""

@@ -1,1 +1,0 @@
-"""Sources of data about a training: run folders, local processes and a cluster."""

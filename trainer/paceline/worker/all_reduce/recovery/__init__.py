@@ -1,1 +1,0 @@
-"""A ring that is made anew when a worker is lost."""

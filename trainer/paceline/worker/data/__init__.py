@@ -1,1 +1,0 @@
-"""Which samples a worker trains on: what stands behind `paceline.shard`."""

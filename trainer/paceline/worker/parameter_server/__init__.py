@@ -1,1 +1,0 @@
-"""A worker's exchange with parameter servers: gradients out, fresh parameters in."""
