@@ -27,6 +27,8 @@ Schema = dict[str, Any]
 def python_api(_: Path) -> Iterator[str]:
     for name in paceline.__all__:
         yield f"paceline.{name}"
+        if inspect.isclass(getattr(paceline, name)):
+            continue
         for position, parameter in enumerate(inspect.signature(_function(name)).parameters.values()):
             yield f"paceline.{name} argument {position}: {parameter.name}"
             if parameter.default is not parameter.empty:

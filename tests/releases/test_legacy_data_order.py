@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 
 from paceline.data.datasets import DataSets
 from paceline.data.legacy_shard import legacy_batch_source
-from tests.support.together import NobodyElse
+from tests.support.sessions import NobodyElse
 
 
 @pytest.mark.parametrize(

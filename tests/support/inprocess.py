@@ -12,13 +12,12 @@ from types import MappingProxyType
 import torch
 
 from paceline.backends.all_reduce.coordinator import Coordinator
-from paceline.backends.parameter_server.client.backend import Session
 from paceline.backends.parameter_server.server.service import ParameterService
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline_core import limits
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from tests.support.runs import UPDATES_EACH_STEP
+from tests.support.sessions import new_session
 
 ID = secrets.token_hex(16)  # of this process: others on this machine may have an address that was one of ours
 SEEDING = threading.Lock()  # the global generator is of all threads
@@ -94,7 +93,7 @@ class Trainee:
             self.model = torch.nn.Sequential(torch.nn.Linear(40, width), torch.nn.BatchNorm1d(width))
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.01)
         worker = launch(Role.WORKER, addresses, **more)
-        self.session = Session(worker, Measuring.of(worker))
+        self.session = new_session(worker)
         self.session.add(self.model, self.optimizer)
 
     def steps(self, numbers: range) -> None:

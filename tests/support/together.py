@@ -9,26 +9,12 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.parameter_server.client.backend import Session
-from paceline.data.datasets import DataSets
+from paceline.backends.parameter_server.client.session import ServerSession
 from paceline.model import merged_weights, weight_files
-from paceline.recovery.resume import OwnState
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Role
 from tests.support.inprocess import Served, launch
-
-
-class NobodyElse:
-    """The store of a worker whose script reads no data set."""
-
-    rank, world_size = 0, 1
-
-    def first(self, name: str, value: str, waits_for: str) -> str:
-        return value
-
-    def differs_from(self, name: str, text: str) -> int | None:
-        return None
+from tests.support.sessions import new_session
 
 
 @dataclass
@@ -36,7 +22,7 @@ class Worker:
     """One worker, as a script sees itself."""
 
     rank: int
-    session: Session
+    session: ServerSession
 
     def distribute(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
         self.session.add(model, optimizer)
@@ -54,7 +40,7 @@ def together(
 
     def run(rank: int) -> Any:
         it = launch(Role.WORKER, addresses, ordinal=rank, **asked)
-        worker = Worker(rank, Session(it, Measuring.of(it), OwnState(DataSets(NobodyElse()))))
+        worker = Worker(rank, new_session(it))
         result = script(worker)
         worker.session.leave()
         return result

@@ -16,6 +16,21 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from paceline_core.errors import (
+    BatchNeeded,
+    CheckpointDamaged,
+    LaunchError,
+    ModelMismatch,
+    NotFinite,
+    PacelineError,
+    PeerLost,
+    StoreRefused,
+    StoreUnreachable,
+    UsageError,
+    WeightsDiffer,
+    WorkerQuarantined,
+)
+
 if TYPE_CHECKING:
     import torch
 
@@ -27,6 +42,18 @@ if TYPE_CHECKING:
     Optimizer = TypeVar("Optimizer", bound=torch.optim.Optimizer)
 
 __all__ = [
+    "BatchNeeded",
+    "CheckpointDamaged",
+    "LaunchError",
+    "ModelMismatch",
+    "NotFinite",
+    "PacelineError",
+    "PeerLost",
+    "StoreRefused",
+    "StoreUnreachable",
+    "UsageError",
+    "WeightsDiffer",
+    "WorkerQuarantined",
     "all_gather",
     "completed_steps",
     "distribute",
@@ -73,9 +100,9 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
         model, optimizer = paceline.distribute(model, torch.optim.AdamW(model.parameters()))
     """
     training = _training()
-    if training is None:
-        return model, optimizer
-    return training.begin(model, optimizer, total_steps)  # type: ignore[return-value]
+    if training:
+        training.distribute(model, optimizer, total_steps)
+    return model, optimizer
 
 
 def shard(loader: Iterable[Any]) -> Any:
@@ -228,7 +255,7 @@ def no_sync() -> AbstractContextManager[None]:
         optimizer.step()
     """
     training = _training()
-    return training.no_sync() if training else nullcontext()
+    return training.backend.no_sync() if training else nullcontext()
 
 
 def state(**objects: Any) -> None:
@@ -250,7 +277,7 @@ def state(**objects: Any) -> None:
     """
     training = _training()
     if training:
-        training.own_state.register(objects)
+        training.register(objects)
 
 
 def finished() -> bool:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 import torch
 
-from paceline.checkpoint.loaded_states import LoadedStates
+from paceline.recovery.loaded_states import LoadedStates
 from paceline_core.errors import UsageError
 
 

@@ -8,14 +8,21 @@ from pathlib import Path
 
 import pytest
 
-from paceline.checkpoint import state_values, worker_states
+from paceline.checkpoint import state_values
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.snapshot import merge
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.data.epochs import DataPosition, Epochs
+from paceline.data.epochs import Epochs
+from paceline.data.loop_inference import LoopTracker
+from paceline.data.position import DataPosition, add_ended
+from paceline.data.position import Run as DatasetRun
 from paceline.data.remainder import WHOLE, Uneven
 from paceline.data.sampling import batched, share
-from paceline.recovery.resume import OwnState
+from paceline.recovery.host import ResumeHost
+from paceline.recovery.resume import Resume
+from paceline.recovery.script_state import ScriptState
+from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline_core.errors import UsageError
 from tests.support.runs import Outcome, command, environment, manifest, write
 from tests.trainer.data.test_sampling import Worker, no_counting_for_others  # noqa: F401 - a fixture
@@ -222,7 +229,7 @@ def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
 
 def test_an_epoch_of_which_others_have_made_all_counts() -> None:
     epochs, seen = Epochs(lambda: 0), list[int]()
-    epochs.go_on(DataPosition(0, None, uneven={1: Uneven(WHOLE, (None, None))}), lambda: None, lambda: None)
+    epochs.seek(DataPosition(0, None, uneven={1: Uneven(WHOLE, (None, None))}))
     for _ in range(3):
         it = epochs.begin()
         if epochs.before(it, 2) is None:
@@ -253,24 +260,25 @@ def a_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
 def test_all_go_on_from_the_one_that_was_furthest_behind(
     states: Sequence[bytes], behind: int, places: Mapping[int, list[tuple[int, int | None]]]
 ) -> None:
-    made = state_values.decode(worker_states.common(states))
+    made = state_values.decode(merge(states))
     assert made["numbers"] == [behind]
-    assert made[worker_states.PLACES] == places
+    assert made["places"] == places
     assert made["data"].keys() == places.keys()
 
 
 def test_of_data_sets_that_are_gone_everywhere_the_places_stay() -> None:
     def state(ended: int, given: int) -> bytes:
-        runs: list[worker_states.Run] = []
+        runs: list[DatasetRun] = []
         for number in range(ended):
-            worker_states.add_ended(runs, number, asdict(DataPosition(0, None, {}, 4)))
+            add_ended(runs, number, asdict(DataPosition(0, None, {}, 4)))
         assert len(runs) == 1
-        return state_values.encode({**state_values.decode(a_state(ended, ended)), worker_states.ENDED: runs,
+        return state_values.encode({**state_values.decode(a_state(ended, ended)), "ended": runs,
                                     "data": {ended: asdict(DataPosition(0, given, {}, 4))}})  # fmt: skip
 
-    own = OwnState(Worker(0, 1, {}).sets)
-    own.begin([], lambda *_: None, worker_states.common([state(5, 2), state(6, 1)]))
-    goals = own.data_sets._goals
+    sets = Worker(0, 1, {}).sets
+    resume = Resume(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
+    resume.start(merge([state(5, 2), state(6, 1)]))
+    goals = sets._goals
     assert {number: (place.epoch, place.given) for number, place in goals.items()} == {
         **dict.fromkeys(range(5), (0, None)), 5: (0, 0), 6: (0, 0)
     }  # fmt: skip

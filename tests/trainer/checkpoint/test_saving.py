@@ -28,7 +28,7 @@ from paceline.checkpoint.resume_point import Beginning
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control import reports
-from paceline.recovery import resume
+from paceline.recovery import capture
 from paceline.telemetry import metrics
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.buckets import Slice
@@ -175,7 +175,7 @@ def follows(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> No
     model = nn.ModuleList([online, target])
     worker.distribute(model, torch.optim.SGD(online.parameters(), lr=0.05))
     optimizer = worker.session.exchanges[0].optimizer
-    worker.session.own_state.data_sets.rank = worker.rank  # type: ignore[union-attr]
+    worker.session.script.loop.data_sets.rank = worker.rank
     for step in range(worker.session.exchanges[0].number, STEPS):
         optimizer.zero_grad()
         x = batch(worker.rank, step)
@@ -186,12 +186,12 @@ def follows(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> No
         eventually(lambda before=step: ready(before))  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("most", [resume.MOST_CHANGED_BYTES, 0])
+@pytest.mark.parametrize("most", [capture.MAX_CHANGED_BYTES, 0])
 def test_what_is_frozen_and_follows_after_a_step_is_saved_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
     """All workers keep it, of much only worker 0."""
-    monkeypatch.setattr(resume, "MOST_CHANGED_BYTES", most)
+    monkeypatch.setattr(capture, "MAX_CHANGED_BYTES", most)
     saves = partial(follows, ready=partial(is_saved, tmp_path / "saving"))
     (expected,) = weights(tmp_path / "saving", saves, checkpoint=CHECKPOINT)
     for path in checkpoint_folder.complete(tmp_path / "saving" / "checkpoints"):
@@ -312,7 +312,8 @@ def test_a_state_that_is_too_large_for_memory_goes_through_a_file(
 
     def averages(worker: Worker, resumed: bool = False) -> None:
         average = nn.Linear(100, 100)
-        worker.session.own_state.register({"average": average})  # type: ignore[union-attr]
+        worker.session.script.register({"average": average})
+        worker.session.resume.object_added()
         with torch.no_grad():
             average.weight.fill_(worker.rank)
         train(worker, ready=(lambda _: True) if resumed else ready)

@@ -252,9 +252,9 @@ def test_a_replaced_worker_is_answered_as_before_and_then_joins_the_call_that_is
 def test_a_store_is_for_workers_and_each_speaks_for_itself(common: Common) -> None:
     client = common.clients[0]
     assert client.differs_from("x", "y") is None
-    channel = client._channel
+    channel = client._connection.channel
     assert channel is not None
-    channel.send_json(replace(client._header(FrameKind.STORE), worker=1), {"op": "count"})
+    channel.send_json(replace(client._connection.header(FrameKind.STORE), worker=1), {"op": "count"})
     with pytest.raises(PeerLost):
         channel.control(FrameKind.VALUE)
 

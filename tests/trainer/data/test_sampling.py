@@ -110,9 +110,9 @@ class Nothing:
 class Worker:
     """One worker's view of its script."""
 
-    def __init__(self, rank: int, world_size: int, said: dict[str, Any]) -> None:
+    def __init__(self, rank: int, world_size: int, said: dict[str, Any], on_position_reached=lambda: None) -> None:
         self.rank, self.world_size = rank, world_size
-        self.sets, self.training = DataSets(Told(rank, world_size, said)), Nothing()
+        self.sets, self.training = DataSets(Told(rank, world_size, said), on_position_reached), Nothing()
         self.training.sets = self.sets
 
     def shard(self, loader: Any) -> ShardedLoader:
@@ -783,10 +783,11 @@ def test_epochs_may_be_counted_of_the_loader_itself(monkeypatch: pytest.MonkeyPa
 
 
 def test_who_counts_the_batches_of_an_epoch_that_goes_on_is_told_what_to_do() -> None:
-    own = SimpleNamespace(goes_on=True, waits_for_data=False)
-    training: Any = SimpleNamespace(own_state=own, _side=None, _has_passed=True, rehearses=False)
+    resume = SimpleNamespace(snapshot=object(), is_before_position=False)
+    backend = SimpleNamespace(resume=resume, explain=lambda error: error)
+    training: Any = SimpleNamespace(backend=backend, _has_read_data=True, rehearses=False)
     assert "for x, y in batches" in str(Training._explain(training, StopIteration()))
-    own.goes_on = False
+    resume.snapshot = None
     assert isinstance(Training._explain(training, StopIteration()), StopIteration)
 
 

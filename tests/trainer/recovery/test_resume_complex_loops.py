@@ -143,7 +143,7 @@ def test_a_step_after_the_loop_is_one_of_its_epoch(accumulate: Callable[..., Non
             model.came = 0.0
 
         made, script.step = script.step, step  # type: ignore[method-assign]
-        script.own.last_gradient, script.own.last_forward = lambda: model.came or None, lambda: model.called or None
+        script.gradient_time, script.forward_time = lambda: model.came or None, lambda: model.called or None
         accumulate(script, model)
 
     said, before = whole(train)

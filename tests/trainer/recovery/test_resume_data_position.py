@@ -12,7 +12,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Sampler, Subset
 
-from paceline.recovery.resume import LAST, SCHEDULE, OwnState
+from paceline.data.loop_inference import LoopTracker
+from paceline.recovery.host import ResumeHost
+from paceline.recovery.resume import FINAL, SCHEDULE, Resume
+from paceline.recovery.script_state import ScriptState
 from paceline.telemetry.worker.step_metrics import LastStep
 from tests.support.seeds import is_sweep
 from tests.trainer.data.test_sampling import Nothing, Worker, no_counting_for_others, numbers  # noqa: F401 - a fixture
@@ -30,21 +33,21 @@ def kind(script: Kind) -> Kind:
 class Feeding(Nothing):
     """The training that a loader feeds, with a state of its own."""
 
-    def __init__(self, own: OwnState) -> None:
+    def __init__(self, own: Resume) -> None:
         super().__init__()
         self.own = own
 
     def asks(self, data_set: Any, it: Any) -> None:
-        self.own.data_sets.asked(data_set.number)
-        self.own.asks(data_set.number, it)
+        self.sets.asked(data_set.number)
+        self.own.batch_requested(data_set.number, it)
 
     def leaves(self, it: Any) -> None:
-        self.own.leaves(it)
+        self.own.iteration_ended(it)
 
     def first_epoch(self, data_set: Any, count: int) -> int:
         first = super().first_epoch(data_set, count)
         if first:
-            self.own.passes_epochs()
+            self.own.epochs_skipped()
         return first
 
 
@@ -61,13 +64,16 @@ class Counter:
         self.count = state["count"]
 
 
-class Script:
+class Script(ResumeHost):
     """A script on one worker, and what it sees; stopped after `most` steps, if it says so."""
 
     def __init__(self, rank: int, said: dict[str, Any], state: bytes, ask: tuple[int, ...]) -> None:
         torch.manual_seed(7)
-        self.worker = Worker(rank, WORLD_SIZE, said)
-        self.own = OwnState(self.worker.sets)
+        self.worker = Worker(rank, WORLD_SIZE, said, lambda: self.own.position_reached())
+        self.groups = [self]
+        self.gradient_time = self.forward_time = lambda: None
+        self.script_state = ScriptState(LoopTracker(self.worker.sets, self))
+        self.own = Resume(self.script_state, self, lambda *_: None)
         self.worker.training = Feeding(self.own)
         self.worker.training.sets = self.worker.sets
         self.optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
@@ -77,11 +83,22 @@ class Script:
         self.seen, self.evaluated = list[Any](), list[list[int]]()
         self.calls, self.are_clear = list[str](), True  # of paceline.mean, by the script's place
         self.number, self.shared, self.given_state = 0, (0, 0), lambda: None
-        self.number = self.number_at_start = sum(self.own.begin([self], self._send, state))
-        self.own.settle()
+        self.repeats = 0
+        self.own.start(state)
+        self.number = self.number_at_start = self.own.restored_steps(0)
+        self.own.object_added()
+
+    @property
+    def last_gradient(self) -> float | None:
+        return self.gradient_time()
+
+    @property
+    def last_forward(self) -> float | None:
+        return self.forward_time()
 
     def state(self, **objects: Any) -> None:
-        self.own.register(objects)
+        self.script_state.register(objects)
+        self.own.object_added()
 
     def shard(self, loader: Any) -> Any:
         return self.worker.shard(loader)
@@ -90,7 +107,7 @@ class Script:
         """Train with these batches, at this learning rate, with a random number, as of dropout."""
         lr = self.optimizer.param_groups[0]["lr"]
         self.seen.append((*(b[0].tolist() if isinstance(b, list) else b.tolist() for b in batches), lr, torch.rand(1)))
-        self.own.step_begins(0)
+        self.own.step_started(0)
         self.number += 1
         self.own.step_ended(0, self.number if self.number in self.ask else 0)
         self.worker.step()
@@ -107,7 +124,7 @@ class Script:
         self.calls.append(f"{data}#{here}")
         self.are_clear = self.are_clear and self.worker.sets.has_clear_place()
 
-    def _send(self, checkpoint: int, state: bytes) -> None:
+    def send_snapshot(self, checkpoint: int, state: bytes) -> None:
         self.states[checkpoint] = state
 
 
@@ -441,7 +458,7 @@ def whole(name: str) -> Whole:
     for rank in range(WORLD_SIZE):
         script = Script(rank, run.said, b"", tuple(range(1, 1000)))
         KINDS[name](script)
-        script.own.leave()
+        script.own.script_ended()
         run.scripts.append(script)
     return run
 
@@ -477,7 +494,7 @@ def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> No
 def test_a_worker_that_had_ended_ends_at_once(name: str) -> None:
     run = whole(name)
     for rank, before in enumerate(run.scripts):
-        script = Script(rank, dict(run.said), before.states[LAST], ())
+        script = Script(rank, dict(run.said), before.states[FINAL], ())
         KINDS[name](script)
         assert script.seen == []
 
@@ -491,8 +508,8 @@ def test_a_script_that_counts_its_steps_makes_as_many_as_it_was_to() -> None:
                 step += 1
                 if step == 10:
                     break
-        assert not script.own.is_short_of_its_place
-        script.own.leave()
+        assert not script.own.would_end_early
+        script.own.script_ended()
 
     said: dict[str, Any] = {}
     before = Script(0, said, b"", tuple(range(1, 1000)))
@@ -505,7 +522,7 @@ def test_a_script_that_counts_its_steps_makes_as_many_as_it_was_to() -> None:
 
 def it_fetches_ahead(script: Script) -> None:
     loader, computed = script.shard(shuffled()), [0.0]
-    script.own.last_gradient = lambda: computed[0] or None
+    script.gradient_time = lambda: computed[0] or None
     for _ in range(3):
         batches = iter(loader)
         following = next(batches, None)
@@ -710,7 +727,7 @@ def test_first_steps_that_a_scaler_leaves_out_are_no_batches_fetched_ahead(batch
     def train(script: Script) -> None:
         done, computed = Counter(), [0.0]
         script.state(done=done)
-        script.own.last_gradient = lambda: computed[0] or None
+        script.gradient_time = lambda: computed[0] or None
         for (x,) in script.shard(shuffled(72)):
             done.count += 1
             computed[0] = time.perf_counter()

@@ -35,7 +35,7 @@ def happens(place):
         if (int(worker), where, int(step)) == (paceline.rank(), place, steps.made) and not os.path.exists(key):
             open(key, "w").close()
             if "CUTS" in os.environ:
-                paceline._training()._side._recovery.socket_queues.shut_down()
+                paceline._training().backend._recovery.socket_queues.shut_down()
             else:
                 time.sleep(0.3 * (place != "again"))
                 wait_until_kept()

@@ -5,8 +5,13 @@ from typing import Any
 
 import pytest
 
-from paceline.recovery.resume import next_place
+from paceline.data.loop_inference import LoopTracker
+from paceline.recovery import snapshot_schedule
+from paceline.recovery.host import ResumeHost
+from paceline.recovery.resume import Resume
+from paceline.recovery.script_state import ScriptState
 from paceline.recovery.snapshot_store import Places
+from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import SUPERSEDES, FrameKind, Header
 
 
@@ -83,9 +88,8 @@ SEQUENCES: dict[
 
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from paceline.data.epochs import Pass
+    from paceline.data.position import Pass
     from paceline.data.remainder import Division
-    from paceline.recovery import resume
 
     class Sets:
         rank, world_size, division, ended = 0, 1, Division(0, 1), ()
@@ -110,20 +114,27 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
         optimizer: Any = type("", (), {"param_groups": ()})()
 
     count, sequence, expected = SEQUENCES[name]
-    monkeypatch.setattr(resume, "KEEP_SECONDS", 0.0)
-    monkeypatch.setattr(resume, "KEEP_SECONDS_EACH", 0.0)
-    monkeypatch.setattr(resume, "KEEP_SHARE", 0)
-    state, kept, trained = resume.OwnState(Sets()), list[int](), [Trained() for _ in range(count)]  # type: ignore[arg-type]
-    state.keep(lambda step, _, data: kept.append(step if data else -step), 2)
-    state.begin(trained, lambda *_: None, b"")
+    monkeypatch.setattr(snapshot_schedule, "MIN_INTERVAL", 0.0)
+    monkeypatch.setattr(snapshot_schedule, "MIN_INTERVAL_PER_WORKER", 0.0)
+    monkeypatch.setattr(snapshot_schedule, "COST_FACTOR", 0)
+    kept, trained = list[int](), [Trained() for _ in range(count)]
+
+    class Host(ResumeHost):
+        groups = trained
+        publishes_snapshots = True
+
+        def publish_snapshot(self, step, state):
+            kept.append(step if state else -step)
+
+    state = Resume(ScriptState(LoopTracker(Sets(), PhaseClock())), Host(), lambda *_: None)
     it = Pass(0, steps=1)
     for event in sequence:
         if event == "mean":
-            state.exchanges()
+            state.collective_called()
         elif event == "ask":
-            state.asks(0, it)
+            state.batch_requested(0, it)
         else:
-            state.step_begins(event)
+            state.step_started(event)
             trained[event].number += 1
             state.step_ended(event, 0)
     assert kept == expected
@@ -132,4 +143,4 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
 @pytest.mark.parametrize(("took", "pause"), [(0.001, 1.0), (0.08, 20.0), (0.3, 30.0)])
 def test_a_place_that_took_long_once_is_not_the_last_for_minutes(took: float, pause: float) -> None:
     """Another process takes a lost worker's place where at most 60 s are to be repeated."""
-    assert next_place(took) == pytest.approx(pause)
+    assert snapshot_schedule.interval_after(took) == pytest.approx(pause)

@@ -10,8 +10,9 @@ import torch
 
 from paceline._torch.cuda_events import DeviceClock
 from paceline.backends.all_reduce.backend import _demand_reducible
-from paceline.checkpoint import random_states, script_states
+from paceline.checkpoint import random_states
 from paceline.launcher.run_processes import gpus, gpus_of
+from paceline.recovery import script_state
 from paceline_core.errors import UsageError
 
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
@@ -94,6 +95,6 @@ def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
 def test_what_the_script_gave_comes_back_on_its_device(kind: type[dict[str, Any]]) -> None:
     held = kind(mean=torch.ones(2), all=[torch.ones(1), 3], new=torch.ones(1))
     now = {"mean": torch.ones(2, device="meta"), "all": [torch.ones(1, device="meta"), 2]}
-    found = script_states.placed(held, now)
+    found = script_state.placed(held, now)
     assert [found["mean"].device.type, found["all"][0].device.type, found["new"].device.type] == ["meta", "meta", "cpu"]
     assert (found["all"][1], type(found)) == (3, kind)

@@ -17,19 +17,18 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.parameter_server.client.backend import Session
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.sequencer import arrivals_file
 from paceline.model import merged_weights, weight_files
 from paceline.telemetry.server import step_log
 from paceline.telemetry.worker.reporter import PERIOD_SECONDS
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
 from paceline_core.strategies import STRATEGIES
 from paceline_core.timeouts import Timeouts
 from tests.support.inprocess import Cutting, Served, equal, launch
 from tests.support.seeds import chosen_seed
+from tests.support.sessions import new_session
 
 RUNS = int(os.environ.get("PACELINE_CUT_RUNS", "12"))
 SEED = chosen_seed()
@@ -85,7 +84,7 @@ class Script:
 
     def run(self, addresses: str, asked: dict[str, object], long_steps: frozenset[int]) -> dict[str, torch.Tensor]:
         here = launch(Role.WORKER, addresses, ordinal=self.rank, **asked)  # type: ignore[arg-type]
-        session = Session(here, Measuring.of(here))
+        session = new_session(here)
         session.add(self.model, self.optimizer)
         x = torch.arange(160, dtype=torch.float32).reshape(4, 40) / 50
         for step in range(STEPS):

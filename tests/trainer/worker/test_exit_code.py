@@ -9,7 +9,7 @@ import pytest
 
 WATCH = """
 import atexit, sys
-from paceline.worker.exit_code import Exits
+from paceline._torch.exit_code import Exits
 exits = Exits()
 def tell():
     error = exits.failed()

@@ -65,7 +65,7 @@ def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatc
     hangs = reporter.threading.Event()
     answered = []
     monkeypatch.setattr(Reporter, "_tell", lambda *_: answered.append(hangs.wait(30)))
-    trainee.session.tell_rest()
+    trainee.session.abort()
     assert answered == [], "it returned while the server was still silent"
     hangs.set()
     served.stop()

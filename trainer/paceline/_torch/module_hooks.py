@@ -1,4 +1,4 @@
-"""Hooks on the user's module that stay behind when the module is copied or saved."""
+"""Forward hooks that are left out when the user's module is copied, saved or compiled."""
 
 import gc
 import weakref
@@ -7,14 +7,19 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch._C._dynamo.eval_frame import _FrameAction, _FrameExecStrategy, set_code_exec_strategy
 from torch.utils.hooks import RemovableHandle
 
+from paceline._torch import compat
+
 Hook = Callable[..., Any]
+SKIP_FRAME_APIS = [
+    f"torch._C._dynamo.eval_frame:{name}"
+    for name in ("set_code_exec_strategy", "_FrameExecStrategy", "_FrameAction.SKIP")
+]
 
 
 class Hooks(OrderedDict[int, Hook]):
-    """A module's hooks; those in `own` are left out of every copy, which is a plain OrderedDict again."""
+    """A module's hooks. A copy is a plain OrderedDict without the keys in `own`."""
 
     def __init__(self, hooks: OrderedDict[int, Hook]) -> None:
         super().__init__(hooks)
@@ -25,37 +30,39 @@ class Hooks(OrderedDict[int, Hook]):
 
 
 def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
-    """Call `before` and `after` around the module's forward, by hooks that torch.save and deepcopy do not see."""
-    _own(module, "_forward_pre_hooks", _beside_compiled_code(before))
-    _own(module, "_forward_hooks", _beside_compiled_code(after))
+    """Call `before` and `after` around the module's forward pass."""
+    _register(module, "_forward_pre_hooks", _never_compiled(before))
+    _register(module, "_forward_hooks", _never_compiled(after))
 
 
-def _own(module: torch.nn.Module, kind: str, hook: Hook) -> None:
-    own = vars(module)  # a compiled module's own, which getattr and setattr leave to the module in it
-    hooks = own[kind]
+def _register(module: torch.nn.Module, table: str, hook: Hook) -> None:
+    attributes = vars(module)  # A compiled module forwards getattr and setattr to the module that it wraps.
+    hooks = original = attributes[table]
     if not isinstance(hooks, Hooks):
-        hooks, old = Hooks(hooks), hooks
-        own[kind] = hooks
-        if old:
-            _hand_over(old, hooks)
+        hooks = attributes[table] = Hooks(original)
+        if original:
+            _redirect_handles(original, hooks)
     handle = RemovableHandle(hooks)
     hooks[handle.id] = hook
     hooks.own.add(handle.id)
 
 
-def _beside_compiled_code(hook: Hook) -> Hook:
-    """The hook as torch.compile neither compiles it nor stops at it: what is within a graph is not measured."""
+def _never_compiled(hook: Hook) -> Hook:
+    """Wrap a hook so that torch.compile neither compiles it nor breaks the graph. Inside a graph it does nothing."""
 
     def call(*arguments: Any) -> Any:
         return None if torch.compiler.is_compiling() else hook(*arguments)
 
-    # torch.compiler.disable would do for a hook beside compiled code, but not for one that is traced into a full graph
-    set_code_exec_strategy(call.__code__, _FrameExecStrategy(_FrameAction.SKIP, _FrameAction.SKIP))
+    # torch.compiler.disable would fail for a hook that is traced with fullgraph=True.
+    apis = [compat.optional(name, "forward and backward of compiled models are not timed") for name in SKIP_FRAME_APIS]
+    if all(api is not None for api in apis):
+        set_strategy, strategy, skip = apis
+        set_strategy(call.__code__, strategy(skip, skip))
     return call
 
 
-def _hand_over(old: OrderedDict[int, Hook], new: Hooks) -> None:
-    """The handles that the script holds find their hooks by a reference to the dictionary: point them to the new."""
-    for each in gc.get_objects():
-        if type(each) is RemovableHandle and each.hooks_dict_ref() is old:
-            each.hooks_dict_ref = weakref.ref(new)
+def _redirect_handles(old: OrderedDict[int, Hook], new: Hooks) -> None:
+    """Point the script's hook handles, which refer to the old dict, at the new one."""
+    for candidate in gc.get_objects():
+        if type(candidate) is RemovableHandle and candidate.hooks_dict_ref() is old:
+            candidate.hooks_dict_ref = weakref.ref(new)

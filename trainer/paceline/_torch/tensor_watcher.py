@@ -1,163 +1,196 @@
-"""Notices what a script does to tensors between two comparisons, whichever way it writes.
+"""Detect changes that a script makes to tensors, however it writes to them.
 
-Version counters are not honoured by every writer (`.data`, kernels in C++ and Triton), so that beside them a few
-elements of each tensor, evenly spread, are compared bit by bit. What was found changed once is from then on compared
-whole, with a copy of it.
+Some writers (`.data`, batch norm, C++ and Triton kernels) do not increment a tensor's version counter, so a few evenly
+spread elements are also compared, bit by bit.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, NamedTuple, Self
 
 import torch
 
-SAMPLES = 64  # elements of a tensor that are compared
-INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # bits are compared, because of NaN
+from paceline._torch.tensors import versions
+
+SAMPLES = 64  # Elements that are compared per tensor.
+LARGEST = 3  # `TensorWatcher.quick` samples this many of the largest tensors, and the smallest.
+INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # Bits are compared, because NaN != NaN.
+Tensors = Sequence[torch.Tensor | None]
 
 
 class Changed(NamedTuple):
-    """Numbers of tensors. Of the `possible` ones only the version counter tells; they may hold what they held."""
+    """The indices of changed tensors. The `possible` ones were written to or moved, but may hold the same values."""
 
     certain: list[int]
     possible: list[int]
 
     @property
     def all(self) -> list[int]:
-        """Both."""
+        """Return all indices in ascending order."""
         return sorted(self.certain + self.possible)
 
 
-class TensorChanges:
-    """Compares tensors with what they were; `current` gives them, always in the same order, None where one is gone."""
+class TensorWatcher:
+    """A comparison of tensors with their state at the last `reset`.
 
-    def __init__(self, current: Callable[[], Sequence[torch.Tensor | None]]) -> None:
+    `current` returns the tensors, always in the same order, with None for one that is gone. By default the watcher is
+    strict: it samples every tensor, and compares one that has changed before with a full copy. With `sampled`, it
+    samples only the indices that this function returns and keeps no copies.
+    """
+
+    def __init__(self, current: Callable[[], Tensors], sampled: Callable[[], Collection[int]] | None = None) -> None:
         self._current = current
-        self._tensors: list[torch.Tensor | None] = []
-        self._views: list[torch.Tensor | None] = []  # samples, seen in the tensors' own memory; None: not to be had
-        self._memory: dict[int, Any] = {}  # the same, of those in this machine's memory
-        self._addresses: list[int] = []
+        self._sampled = sampled
         self._versions: list[int] = []
-        self._on_devices: dict[torch.device, list[torch.Tensor]] = {}  # the views into other devices' memory
-        self._starts: list[int] = []  # where each tensor's samples begin among those of its device
-        self._samples: dict[torch.device, torch.Tensor] = {}
-        self._bytes: list[bytes] = []  # of those in this machine's memory, in their order
-        self._order: dict[int, int] = {}
+        self._addresses: dict[int, int] = {}
+        self._views: dict[int, torch.Tensor] = {}  # The sampled elements, in the tensors' own memory.
+        self._arrays: dict[int, Any] = {}  # The views on the CPU, for NumPy, whose small copies are faster.
+        self._on_device: dict[torch.device, dict[int, torch.Tensor]] = {}  # The other views.
+        self._bytes: dict[int, bytes] = {}
+        self._device_samples: dict[torch.device, torch.Tensor] = {}
+        self._compared_whole: set[int] = set()
         self._copies: dict[int, torch.Tensor] = {}
-        self.remember()
+        self.reset()
 
-    def remember(self) -> None:
-        """What the tensors hold now is what they are compared with."""
-        tensors = list(self._current())
-        if not tensors:
-            return
-        addresses = [0 if t is None else t.data_ptr() for t in tensors]
+    @classmethod
+    def quick(cls, tensors: Sequence[torch.Tensor]) -> Self:
+        """Create a watcher that is cheap enough to reset in every step, and sees a load, swap or conversion."""
+        by_size = sorted(range(len(tensors)), key=lambda index: tensors[index].numel())
+        by_size = [index for index in by_size if tensors[index].numel()]
+        sampled = {*by_size[:1], *by_size[-LARGEST:]}
+        return cls(lambda: tensors, lambda: sampled)
+
+    def reset(self) -> None:
+        """Make the tensors' current values the baseline."""
+        tensors = self._current()
+        self._versions = versions(tensors)
+        addresses = self._addresses_of(tensors, sorted(self._sampled()) if self._sampled else range(len(tensors)))
         if addresses != self._addresses:
-            self._views = [None if t is None else samples(t) for t in tensors]
-            self._on_devices, self._starts = self._by_device()
-            self._memory = {n: _memory(v) for n, v in enumerate(self._views) if v is not None and v.is_cpu}
-            self._order = {number: place for place, number in enumerate(self._memory)}
-            self._copies |= {n: t for n, t in enumerate(tensors) if t is not None and self._views[n] is None}
-        self._tensors, self._addresses = tensors, addresses
-        self._versions = [_version(t) for t in tensors]
-        self._samples, self._bytes = self._take_samples(), self._take_bytes()
-        for number in self._copies:
-            held = tensors[number]
-            if held is not None:
-                self._copies[number] = held.detach().clone()
+            self._addresses = addresses
+            self._make_views(tensors)
+        self._bytes = self._read_bytes()
+        self._device_samples = self._read_devices()
+        for index in self._compared_whole:
+            if index < len(tensors) and (tensor := tensors[index]) is not None:
+                self._copies[index] = tensor.detach().clone()
 
-    def compare_whole(self, numbers: Iterable[int]) -> None:
-        """From the next `remember` on compare all elements of these."""
-        tensors = list(self._current())
-        held = ((number, tensors[number]) for number in numbers if number < len(tensors))
-        self._copies |= {number: tensor for number, tensor in held if tensor is not None}
+    def compare_whole(self, indices: Iterable[int]) -> None:
+        """Compare every element of these tensors, starting with the next `reset`."""
+        self._compared_whole.update(indices)
 
-    def found(self) -> Changed:
-        """What has changed since."""
-        tensors = list(self._current())
-        if not tensors:
-            return Changed([], [])
-        versions = [_version(t) for t in tensors]
-        addresses = [0 if t is None else t.data_ptr() for t in tensors]
-        untouched = versions == self._versions and addresses == self._addresses and not self._copies
-        if untouched and self._take_bytes() == self._bytes and self._same_on_devices():
-            return Changed([], [])
+    def changes(self) -> Changed:
+        """Return the tensors that have changed since the last `reset`."""
+        tensors = self._current()
         changed = Changed([], [])
-        for number, tensor in enumerate(tensors):
-            if tensor is not None:
-                self._compare(number, tensor, changed)
-        for number in changed.all:
-            held = self._tensors[number]
-            if held is not None:
-                self._copies.setdefault(number, held)  # a true copy from the next `remember` on
+        if not self._copies and self._looks_untouched(tensors) and not any(self._device_differences()):
+            return changed
+        for index, (tensor, version) in enumerate(zip(tensors, versions(tensors), strict=True)):
+            if tensor is None:
+                continue
+            moved = index in self._addresses and tensor.data_ptr() != self._addresses[index]
+            if index in self._copies:
+                if not _identical(self._copies[index], tensor):
+                    changed.certain.append(index)
+            elif index in self._addresses and not self._same_samples(index, tensor):
+                changed.certain.append(index)
+            elif moved or version != self._versions[index]:
+                changed.possible.append(index)
+        if self._sampled is None:
+            self._compared_whole.update(changed.all)
         return changed
 
-    def _compare(self, number: int, tensor: torch.Tensor, changed: Changed) -> None:
-        before = self._copies.get(number)
-        moved = tensor.data_ptr() != self._addresses[number]
-        if before is not None:
-            same = before.shape == tensor.shape and before.dtype == tensor.dtype
-            if not same or not torch.equal(bits(before), bits(tensor).to(before.device)):
-                changed.certain.append(number)
-        elif not self._same_samples(number, samples(tensor) if moved else self._views[number]):
-            changed.certain.append(number)
-        elif moved or _version(tensor) != self._versions[number]:
-            changed.possible.append(number)
+    def has_changed(self) -> bool:
+        """Return True if a tensor has changed, or their number has."""
+        return len(self._current()) != len(self._versions) or bool(self.changes().all)
 
-    def _same_samples(self, number: int, now: torch.Tensor | None) -> bool:
-        view = self._views[number]
+    def was_overwritten(self) -> bool:
+        """Return True if in-place operations left different values, and not just the same ones or another dtype."""
+        tensors = self._current()
+        if versions(tensors) == self._versions:
+            return False
+        pairs = ((tensors[index], view) for index, view in self._views.items())
+        converted = any(tensor is not None and bits(tensor).dtype != view.dtype for tensor, view in pairs)
+        return not converted and bool(self.changes().certain)
+
+    def changed_flag(self, device: torch.device) -> torch.Tensor:
+        """Return 1 if a sample shows a change and 0 otherwise, as a tensor on `device`, without waiting for a GPU."""
+        flag = torch.tensor(int(not self._looks_untouched(self._current())), dtype=torch.int64, device=device)
+        for difference in self._device_differences():
+            flag |= difference.to(device)
+        return flag
+
+    @staticmethod
+    def _addresses_of(tensors: Tensors, indices: Iterable[int]) -> dict[int, int]:
+        return {index: 0 if (tensor := tensors[index]) is None else tensor.data_ptr() for index in indices}
+
+    def _make_views(self, tensors: Tensors) -> None:
+        self._views = {}
+        self._arrays = {}
+        self._on_device = {}
+        for index in self._addresses:
+            tensor = tensors[index]
+            if tensor is None:
+                continue
+            if self._sampled is None and samples(tensor) is None:
+                self._compared_whole.add(index)
+            view = self._views[index] = _samples_of_a_dense_part(tensor)
+            if view.is_cpu:
+                self._arrays[index] = view.numpy()
+            else:
+                self._on_device.setdefault(view.device, {})[index] = view
+
+    def _looks_untouched(self, tensors: Tensors) -> bool:
+        """Compare everything that can be compared without a GPU."""
+        return (
+            versions(tensors) == self._versions
+            and self._addresses_of(tensors, self._addresses) == self._addresses
+            and self._read_bytes() == self._bytes
+        )
+
+    def _same_samples(self, index: int, tensor: torch.Tensor) -> bool:
+        view = self._views.get(index)
+        now = view if tensor.data_ptr() == self._addresses[index] else _samples_of_a_dense_part(tensor)
         if view is None or now is None or now.dtype != view.dtype:
             return False
-        if number in self._memory:
-            return bool(_memory(now.cpu()).tobytes() == self._bytes[self._order[number]])
-        start = self._starts[number]
-        before = self._samples[view.device][start : start + view.numel()]
-        return torch.equal(before, now.to(before))
+        if index in self._bytes:
+            return bool(now.cpu().numpy().tobytes() == self._bytes[index])
+        start = sum(other.numel() for number, other in self._on_device[view.device].items() if number < index)
+        baseline = self._device_samples[view.device][start : start + view.numel()]
+        return torch.equal(baseline, now.to(baseline))
 
-    def _by_device(self) -> tuple[dict[torch.device, list[torch.Tensor]], list[int]]:
-        views: dict[torch.device, list[torch.Tensor]] = {}
-        ends, starts = Counter[torch.device](), []
-        for view in self._views:
-            if view is None or view.is_cpu:
-                starts.append(0)
-                continue
-            starts.append(ends[view.device])
-            ends[view.device] += view.numel()
-            views.setdefault(view.device, []).append(view)
-        return views, starts
+    def _read_bytes(self) -> dict[int, bytes]:
+        return {index: array.tobytes() for index, array in self._arrays.items()}
 
-    def _take_bytes(self) -> list[bytes]:
-        return [array.tobytes() for array in self._memory.values()]
+    def _read_devices(self) -> dict[torch.device, torch.Tensor]:
+        return {device: torch.cat(list(views.values())) for device, views in self._on_device.items()}
 
-    def _take_samples(self) -> dict[torch.device, torch.Tensor]:
-        return {device: torch.cat(views) for device, views in self._on_devices.items()}
-
-    def _same_on_devices(self) -> bool:
-        return all(torch.equal(new, self._samples[device]) for device, new in self._take_samples().items())
+    def _device_differences(self) -> list[torch.Tensor]:
+        return [(now != self._device_samples[device]).any() for device, now in self._read_devices().items()]
 
 
 def bits(tensor: torch.Tensor) -> torch.Tensor:
-    """A tensor's elements as integers, to be compared bit by bit."""
+    """View a tensor's elements as integers."""
     tensor = tensor.detach()
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
     return tensor.view(INTEGERS[tensor.element_size()])
 
 
-def _version(tensor: torch.Tensor | None) -> int:
-    """How often it was written to; what torch counts that of."""
-    return 0 if tensor is None or tensor.is_inference() else tensor._version
-
-
-def _memory(view: torch.Tensor) -> Any:
-    """The same elements as numpy's array: for so few, copying one takes less than an operation of torch's."""
-    return view.numpy()
-
-
 def samples(tensor: torch.Tensor) -> torch.Tensor | None:
-    """Some elements of a tensor, evenly spread, in its own memory; None when its memory is not in one piece."""
+    """Return a view of evenly spread elements as integers, or None if the tensor's memory has gaps."""
     whole = bits(tensor)
     dense = whole.permute(sorted(range(whole.dim()), key=whole.stride, reverse=True))
     if not dense.is_contiguous():
         return None
     flat = dense.view(-1)
     return flat[:: max(1, flat.numel() // SAMPLES)]
+
+
+def _samples_of_a_dense_part(tensor: torch.Tensor) -> torch.Tensor:
+    while (view := samples(tensor)) is None:
+        tensor = tensor.detach()[len(tensor) // 2]
+    return view
+
+
+def _identical(copy: torch.Tensor, tensor: torch.Tensor) -> bool:
+    same_layout = copy.shape == tensor.shape and copy.dtype == tensor.dtype
+    return same_layout and torch.equal(bits(copy), bits(tensor).to(copy.device))

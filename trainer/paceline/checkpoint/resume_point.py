@@ -77,9 +77,9 @@ def _are_others(restored: Restored, launch: Launch) -> bool:
     learner = launch.spec.knobs.learner
     if workers != launch.world_size or learner == 1:
         return workers != launch.world_size
-    from paceline.checkpoint import worker_states  # Imported late: it needs torch, and a coordinator does not.
+    from paceline.checkpoint import snapshot
 
-    return worker_states.learner(map(restored.worker_state, range(workers))) not in (learner, None)
+    return snapshot.learner_size(map(restored.worker_state, range(workers))) not in (learner, None)
 
 
 def _give_to_others(restored: Restored, launch: Launch) -> None:
@@ -88,22 +88,24 @@ def _give_to_others(restored: Restored, launch: Launch) -> None:
     Raises UsageError if a worker has steps to replay.
     """
     # Imported late: they need torch, and a coordinator does not.
-    from paceline.checkpoint import state_values, worker_states
+    from paceline.checkpoint import snapshot
 
     states = list[bytes]()
     together = launch.spec.knobs.waits_for_all
     for worker in range(restored.manifest.workers):
         states.append(restored.worker_state(worker))
-        state = state_values.decode(states[-1]) if states[-1] else {"numbers": restored.manifest.versions}
-        is_behind = together and tuple(state["numbers"]) != tuple(restored.manifest.versions)
-        if worker_states.REACHED in state or is_behind:
+        if not states[-1]:
+            continue
+        saved = snapshot.WorkerSnapshot.decode(states[-1])
+        is_behind = together and tuple(saved.steps) != tuple(restored.manifest.versions)
+        if saved.replay_until is not None or is_behind:
             raise UsageError(
                 f"the checkpoint {restored.place} was saved with {restored.manifest.workers} workers, of which "
                 f"worker-{worker} has steps to make again, because a worker or a server was lost: go on with the same "
                 "replicas and processes of each until the next checkpoint"
             )
     if not together:
-        restored.common_state = worker_states.common(states)
+        restored.common_state = snapshot.merge(states)
 
 
 def _demand_own(place: CheckpointPlace) -> None:

@@ -11,8 +11,8 @@ from typing import Any, Protocol
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from paceline.checkpoint import worker_states
-from paceline.data.epochs import DataPosition, Epochs, Pass
+from paceline.data.epochs import Epochs
+from paceline.data.position import DataPosition, Pass, Run, add_ended
 from paceline.data.random_state import CommonRandom
 from paceline.data.remainder import Division, Remainder
 from paceline.data.sampling import mix
@@ -145,18 +145,18 @@ class DataSet:
 class DataSets:
     """The data sets of a training, in the order of their first use; none is kept alive."""
 
-    def __init__(self, store: CommonStore) -> None:
+    def __init__(self, store: CommonStore, on_position_reached: Callable[[], None] = lambda: None) -> None:
         self._store, self._steps, self._count = store, 0, 0
         self.rank, self.division = store.rank, Division(store.rank, store.world_size)
         self._epochs: dict[int, Epochs] = {}
         self._gone: list[int] = []  # since the last one was made
-        self.ended: list[worker_states.Run] = []  # of those that are gone, where they are
+        self.ended: list[Run] = []  # of those that are gone, where they are
         self._known: dict[int, tuple[weakref.ref[Any], dict[str, list[DataSet]]]] = {}
         self._read: list[int] = []  # their numbers, the one that was asked last first
         self._described: dict[str, list[DataSet]] = {}  # those that cannot be referred to weakly, as a list
         self._goals: dict[int, DataPosition] = {}  # where to go on, by the number of the data set
         self._asker: int | None = None
-        self._reached: Callable[[], None] = lambda: None
+        self._reached = on_position_reached
         register_optimizer_step_post_hook(self._stepped)
 
     def get(self, held: object, about: str, generator: torch.Generator | None, loader: object | None = None) -> DataSet:
@@ -168,7 +168,9 @@ class DataSets:
         found = next((data_set for data_set in known if not data_set.is_apart_from(loader)), None)
         if found is None:
             self._let_go()
-            epochs = Epochs(lambda: self._steps, self._epochs.values)
+            epochs = Epochs(
+                lambda: self._steps, self._epochs.values, partial(self._has_reached, self._count), self._abandon_others
+            )
             found = DataSet(self._count, about, generator, epochs, self._store, lambda: self.division)
             known.append(found)
             self._epochs[self._count] = found.epochs
@@ -186,7 +188,7 @@ class DataSets:
                 continue
             place = self._epochs.pop(number).place()
             if place is not None:
-                worker_states.add_ended(self.ended, number, asdict(place))
+                add_ended(self.ended, number, asdict(place))
             if number in self._read:
                 self._read.remove(number)
 
@@ -274,12 +276,13 @@ class DataSets:
         """Whether no data set has still to come to where it is to go on, as the second of two in a `zip`."""
         return not self._goals
 
-    def go_on(self, places: Mapping[int, DataPosition], asker: int | None, reached: Callable[[], None]) -> None:
-        """Go on at these places; `reached` is called once this data set is where it was.
+    def seek(self, positions: Mapping[int, DataPosition], leading: int | None) -> None:
+        """Fast-forward the datasets to these positions, and call `on_position_reached` when the `leading` one is there.
 
-        Others may come later to where they were, as one that is read beside it.
+        Others, such as the second one in a `zip`, may arrive later.
         """
-        self._goals, self._asker, self._reached = dict(places), asker, reached
+        self._goals = dict(positions)
+        self._asker = leading
         for number in self._epochs:
             self._send(number)
 
@@ -288,7 +291,7 @@ class DataSets:
         if number in self._goals and self._goals[number].is_drawn:
             self._epochs[number].draw_after(self._goals.pop(number).epoch)
         elif number in self._goals:
-            self._epochs[number].go_on(self._goals[number], partial(self._has_reached, number), self._abandon_others)
+            self._epochs[number].seek(self._goals[number])
 
     def _has_reached(self, number: int) -> None:
         place = self._goals.pop(number)

@@ -6,127 +6,23 @@ on one worker alone and in the middle of another iteration.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
 
+from paceline.data import loop_inference
+from paceline.data.position import DataPosition, Pass
 from paceline.data.remainder import WHOLE, Remainder, Uneven
-from paceline_core.errors import UsageError
-
-
-@dataclass(eq=False)
-class Pass:
-    """One iteration over a data set."""
-
-    epoch: int
-    outer: "Pass | None" = None  # the iteration during which this one began
-    steps: int = 0
-    steps_within: int | None = None  # at its end
-    open: bool = True
-    given: int = 0  # batches handed out: the next one's place in the epoch
-    given_here: int = 0  # those that this process handed out
-    length: int = 0  # batches of the epoch, known at its end
-    given_at: float = math.inf  # when the newest was (time.perf_counter), until a gradient comes after it
-    computed: int = 0  # batches after which gradients came before the next was handed out
-    number: int = 0  # of iterations that began with this epoch
-    size: int | None = None  # items of the data set in each batch; None where its loader divides them itself
-    begins_anew: bool = True  # whether the data can be read again from its beginning
-    rest: Remainder = WHOLE  # what other numbers of workers have left of the epoch, which it divides
-    computes: bool = False  # whether a batch was handed out while gradients are computed: not to evaluate
-    is_exhausted: bool = False  # not left early
-    goes_on: bool = False  # it, or a part of it, was made in the run that this one goes on from
-    counts: list[int] = field(default_factory=list)  # batches handed out where it began, and at its first three steps
-
-    @property
-    def is_left_before_a_step(self) -> bool:
-        """Whether steps came after it had been left early; one step with all of its batches ends it as any other."""
-        return not self.open and self.steps_within == 0 and not self.is_exhausted
-
-    @property
-    def turned(self) -> int:
-        """Of an iteration that has ended: where in it a cycle is that gives as many of its batches for each step."""
-        if self.steps_within is None or not self.length:
-            return 0
-        again = (self.steps - self.steps_within) * self.given_here // max(1, self.steps_within - self.goes_on)
-        return (self.given + again) % self.length
-
-
-@dataclass(frozen=True)
-class DataPosition:
-    """Where a data set is."""
-
-    epoch: int
-    given: int | None  # batches handed out in it; None: its iteration has ended
-    looks: Mapping[int, int] = field(default_factory=dict)  # iterations without a step before the one of each epoch
-    size: int | None = None  # as of a Pass
-    base: int = 0  # as of a Remainder
-    missed: tuple[int, ...] = ()
-    uneven: Mapping[int, Uneven] = field(default_factory=dict)  # of this epoch, and of later ones that were begun
-    # batches that the script has asked for, beside those given, before it computes with the last one; None: not known
-    ahead: int | None = None
-    is_drawn: bool = False  # whether the iteration was left before the first step, as by next(iter(loader)) for each
-    is_kept: bool = False  # whether steps were made after its end, and before the script asked for another
-    turned: int = 0  # the next batch of a cycle that gives them again since
-
-    @classmethod
-    def of_state(cls, saved: Mapping[str, Any]) -> "DataPosition":
-        """As `dataclasses.asdict` has written it."""
-        uneven = {epoch: Uneven.of_state(it) for epoch, it in saved.get("uneven", {}).items()}
-        return cls(**{**saved, "uneven": uneven})
-
-    @property
-    def rest(self) -> Remainder:
-        """What of the epoch is divided."""
-        return Remainder(self.base, tuple(self.missed), self.uneven.get(self.epoch))
-
-    def of_others(self, workers: int) -> "DataPosition":
-        """Where another number of workers goes on from so many, who have handed out equally much.
-
-        They have handed out the beginning of the epoch's order, for each takes every `workers`-th item of it. Raises
-        UsageError where that is not so.
-        """
-        if self.given is None:
-            return self
-        self._demand_divisible(self.given > 0)
-        rest = self.rest.after(self.given * (self.size or 0), workers)
-        return replace(self, given=0, base=rest.base, missed=rest.missed)
-
-    def of_uneven(self, places: Sequence[tuple[int, int | None]]) -> "DataPosition":
-        """Where another number of workers goes on from these, of which each was at a place of its own.
-
-        `places`: of each the epoch, and batches handed out in it (None: all). This position is that of the one that was
-        furthest behind. Raises UsageError as `of_others`.
-        """
-        begins = [epoch + (given is None) for epoch, given in places]
-        self._demand_divisible(any(given for _, given in places) or len(set(begins)) > 1)
-
-        def given_in(epoch: int) -> tuple[int | None, ...]:
-            return tuple(
-                None if epoch < first else (given or 0) * (self.size or 0) if epoch == its else 0
-                for first, (its, given) in zip(begins, places, strict=True)
-            )
-
-        uneven = dict(self.uneven)
-        for epoch in range(min(begins), max(begins) + 1):
-            if any(given != 0 for given in given_in(epoch)):
-                rest = self.rest if epoch == self.epoch else Remainder(uneven=self.uneven.get(epoch))
-                uneven[epoch] = Uneven(rest, given_in(epoch))
-        if self.given is None and min(begins) == self.epoch + 1:
-            return replace(self, uneven=uneven)
-        return DataPosition(min(begins), 0, self.looks, self.size, uneven=uneven)
-
-    def _demand_divisible(self, is_divided: bool) -> None:
-        if is_divided and self.size is None:
-            raise UsageError(
-                "the checkpoint was saved by another number of workers, in an epoch of a loader whose sampler divides "
-                "the samples itself: leave that to paceline.shard(), or go on with as many workers"
-            )
 
 
 class Epochs:
     """The epochs of one data set; `steps` counts the optimizer steps of this process, `all_sets` are those of each."""
 
-    def __init__(self, steps: Callable[[], int], all_sets: Callable[[], Iterable["Epochs"]] = tuple) -> None:
+    def __init__(
+        self,
+        steps: Callable[[], int],
+        all_sets: Callable[[], Iterable["Epochs"]] = tuple,
+        on_position_reached: Callable[[], None] = lambda: None,
+        on_resumed_iteration_end: Callable[[], None] = lambda: None,
+    ) -> None:
         self._steps, self._seen, self._all_sets = steps, steps(), all_sets
         self._left_for: Pass | None = None  # the iteration of another data set that the script trains with since
         self._current: Pass | None = None  # the one that handed out the newest batch: steps are made with it
@@ -135,9 +31,9 @@ class Epochs:
         self._looks: dict[int, int] = {}
         self._uneven: Mapping[int, Uneven] = {}  # of epochs that others have begun
         self._goal: DataPosition | None = None  # where to go on
-        self._reached: Callable[[], None] = lambda: None
+        self._reached = on_position_reached
         self._went_on: Pass | None = None  # the one that was where it was to go on
-        self._ended: Callable[[], None] = lambda: None
+        self._ended = on_resumed_iteration_end
         self._passed = 0  # epochs that the script's loop did not go through
         self._ahead: int | None = None  # as of a DataPosition
         self._is_asked_for = False  # whether the script has called iter() to go on, and not asked for a batch yet
@@ -147,9 +43,8 @@ class Epochs:
         """A new iteration."""
         self._is_asked_for = False
         epoch, before = self.next_epoch(), self._current
-        if self._ahead is None and before is not None and before.steps and before.steps_within is not None:
-            is_late = before.is_exhausted and before.steps > before.steps_within
-            self._ahead = int(is_late and before.computed < before.given_here)  # else it was the step of the last few
+        if self._ahead is None and before is not None:
+            self._ahead = loop_inference.prefetch_after_epoch(before)
         self._current = Pass(epoch, before if before and before.open else None, number=self._begun[epoch])
         if not any(around.open and around.steps for around in _around(self._current)):
             self._begun[epoch] += 1
@@ -240,10 +135,12 @@ class Epochs:
         looks = self._looks | {it.epoch: self._begun[it.epoch]}
         return DataPosition(it.epoch, 0, looks, uneven=self._uneven_from(it.epoch))  # the epoch to come
 
-    def go_on(self, place: DataPosition, reached: Callable[[], None], ended: Callable[[], None]) -> None:
-        """Go on at a place; `reached` is called there, and `ended` at the end of the iteration that came there."""
-        self._goal, self._reached, self._looks, self._uneven = place, reached, dict(place.looks), place.uneven
-        self._ended, self._ahead = ended, place.ahead
+    def seek(self, position: DataPosition) -> None:
+        """Skip epochs and batches from now on, until `position` is reached."""
+        self._goal = position
+        self._looks = dict(position.looks)
+        self._uneven = position.uneven
+        self._ahead = position.ahead
 
     def draw_after(self, epoch: int) -> None:
         """Go on after this epoch, of a script that does not go through the epochs before."""
@@ -358,29 +255,13 @@ class Epochs:
         if made and it is not None and (it.open or it.steps or self._is_for_later(it)) and not self._trains_elsewhere():
             it.steps += made
             self._note(it)
-            self._look_ahead(it)
+            self._ahead = loop_inference.prefetch_after_step(it, self._ahead)
             self._trains = True
 
     def _is_for_later(self, it: Pass) -> bool:
         """Whether steps are made with batches of an iteration that had ended before the first: not of an evaluation."""
         others = (other for other in self._all_sets() if other is not self)
-        return it.computes and not (it.is_exhausted and any(other.open() for other in others))
-
-    def _look_ahead(self, it: Pass) -> None:
-        """A script that fetches ahead asks for more batches before its first step than before the second.
-
-        So does one whose first steps are left out, as by a GradScaler: but it has computed with each batch.
-        """
-        it.counts = it.counts or [0]
-        if not it.open or len(it.counts) == 4 or it.given == it.counts[-1]:
-            return
-        it.counts.append(it.given)
-        if it.counts[1] == it.counts[0] + 1:
-            self._ahead = 0
-        elif len(it.counts) == 4:
-            begins, first, second, third = it.counts
-            found = first - begins - (second - first) if third - second == second - first else 0
-            self._ahead = max(0, min(found, third - begins - it.computed))
+        return loop_inference.trains_after_end(it, any(other.open() for other in others))
 
     def _note(self, trained: Pass) -> None:
         """This iteration is the one of its epoch with which steps are made."""

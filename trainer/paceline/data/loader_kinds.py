@@ -1,6 +1,5 @@
 """The kinds of loaders, and how this worker gets its part of each: by index, by batch, or as the script divided it."""
 
-import copy
 import hashlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
@@ -18,6 +17,7 @@ from torch.utils.data import (
     Subset,
 )
 
+from paceline._torch.introspection import copy_loader
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.drawn_items import DrawnItems
 from paceline.data.random_state import owners_of
@@ -93,7 +93,9 @@ class Indexed:
     def __init__(self, loader: DataLoader[Any], data_set: DataSet) -> None:
         self.data_set, self.begins_anew = data_set, True
         self._drawn = DrawnItems(_drawn_by(loader), data_set)
-        self._loader = _copy(loader, **{"sampler" if loader.batch_sampler is None else "batch_sampler": self._drawn})
+        self._loader = copy_loader(
+            loader, **{"sampler" if loader.batch_sampler is None else "batch_sampler": self._drawn}
+        )
         self._open = 0
         self._refuse_epochs_without_a_batch(loader)
 
@@ -114,7 +116,7 @@ class Indexed:
     ) -> Generator[Any]:
         """The batches of an epoch; persistent processes serve one iteration at a time."""
         self._drawn.epoch, self._drawn.before, self._drawn.rest = epoch, before, rest
-        loader = _copy(self._loader, persistent_workers=False) if self._open else self._loader
+        loader = copy_loader(self._loader, persistent_workers=False) if self._open else self._loader
         self._open += 1
         try:
             source = iter(loader)
@@ -178,7 +180,7 @@ class Stream:
             )
         plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
         # persistent processes would go on with the random state that the iteration before has left
-        self._loader = _copy(loader, persistent_workers=False) if plain else loader
+        self._loader = copy_loader(loader, persistent_workers=False) if plain else loader
         # an object may begin anew in __iter__ and give itself, which a generator does not
         is_iterator = type(loader).__module__ in ("builtins", "itertools") and iter(loader) is loader
         self._once, self._used = is_iterator, False
@@ -237,13 +239,6 @@ class Stream:
             yield batch
             with common.drawing():
                 batch = next(source, end)
-
-
-def _copy(loader: Any, **changes: Any) -> Any:
-    """A loader of the same kind with other attributes, which DataLoader does not let one set."""
-    copied = copy.copy(loader)
-    copied.__dict__.update(changes, _iterator=None)
-    return copied
 
 
 def _is_known_again(data: object) -> bool:

@@ -1,19 +1,19 @@
 """This worker's part of the data, as the object that paceline.shard returns."""
 
-import gc
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
-from itertools import cycle, islice
+from itertools import islice
 from typing import Any, Protocol
 
 import torch
 
+from paceline._torch.introspection import is_held_by_cycle
 from paceline.data.datasets import DataSet
-from paceline.data.epochs import Pass
 from paceline.data.loader_kinds import BatchSource, nothing
+from paceline.data.position import Pass
 from paceline.data.random_state import kept
 from paceline.data.remainder import Remainder
 from paceline.telemetry.worker.injected_delay import InjectedDelay
@@ -93,7 +93,7 @@ class ShardedLoader:
 
     def __iter__(self) -> Iterator[Any]:
         self._source.data_set.epochs.asked_for_iteration()
-        made = self._iterate(lambda: any(type(it) is cycle for it in gc.get_referrers(held())))
+        made = self._iterate(lambda: is_held_by_cycle(held()))
         held = weakref.ref(made)
         return made
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 import torch
 
+from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.model import optimizers
 from paceline.model.signature import ITEM_BYTES, TRAINABLE, Signature, TensorInfo
 from paceline_core.errors import UsageError
@@ -75,21 +76,6 @@ def warn_of_frozen(parameters: Iterable[torch.Tensor]) -> None:
             "give it [p for p in model.parameters() if p.requires_grad], and what you unfreeze later",
             frozen, whole,
         )  # fmt: skip
-
-
-def transient_buffers(model: torch.nn.Module) -> set[str]:
-    """The names of buffers that are not part of the state dict."""
-    return {
-        f"{prefix}.{name}".lstrip(".")
-        for prefix, module in model.named_modules()
-        for name in module._non_persistent_buffers_set
-    }
-
-
-def uncompiled(model: torch.nn.Module) -> torch.nn.Module:
-    """The module that torch.compile() was given, whose names are the user's; another module as it is."""
-    inner = getattr(model, "_orig_mod", model)
-    return inner if isinstance(inner, torch.nn.Module) else model
 
 
 def refuse_modules(model: torch.nn.Module, world_size: int, sends_gradients: bool = True) -> None:

@@ -11,6 +11,8 @@ from typing import Any
 import numpy
 import torch
 
+from paceline._torch.tensors import norm_each
+
 PART = 10_000  # BLAS computes a dot product of up to this many elements without starting threads.
 DOTTED = (torch.float32, torch.float64)
 HALVES = (torch.float16, torch.bfloat16)  # Their norms are computed in float32.
@@ -43,7 +45,7 @@ def all_finite(gradients: Sequence[Any]) -> bool:
             else:
                 groups.setdefault((values.device, values.dtype), []).append(values)
         for (_, dtype), members in groups.items():
-            norms = torch._foreach_norm(members, 2, torch.float32 if dtype in HALVES else None)
+            norms = norm_each(members, torch.float32 if dtype in HALVES else None)
             if not all(map(math.isfinite, torch.stack(norms).tolist())):
                 return False
     return not arrays or _arrays_finite(arrays)

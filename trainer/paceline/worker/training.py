@@ -1,297 +1,283 @@
-"""The training that this process takes part in: what stands behind the public functions."""
+"""The lifecycle of a worker process, behind the public API: join, feed data, and leave or fail."""
 
 import atexit
 import logging
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from multiprocessing import parent_process
 from types import TracebackType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
-from paceline.backends.all_reduce.backend import Ring
-from paceline.backends.native.backend import DdpScript
-from paceline.backends.parameter_server.client.backend import Session
+from paceline._torch.exit_code import Exits
+from paceline.backends import factory
+from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.native.backend import NativeBackend
 from paceline.control.collectives.store_client import ScriptPlace, StoreClient
+from paceline.control.own_process import OwnProcess, metrics_address
 from paceline.data.datasets import DataSet, DataSets
-from paceline.data.epochs import Pass
 from paceline.data.legacy_shard import legacy_batch_source
 from paceline.data.loader_kinds import batch_source
+from paceline.data.loop_inference import LoopTracker
+from paceline.data.position import Pass
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
-from paceline.recovery.resume import OwnState
+from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
 from paceline.telemetry.worker.step_metrics import LastStep
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.worker import script_end
-from paceline.worker.exit_code import Exits
-from paceline.worker.own_process import OwnProcess, metrics_address
 from paceline.worker.preemption import Preemption
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError
 from paceline_core.launch import Launch, Slowed
 
 ENDED_EARLY = (
-    "the script ended before it came to the place in its data at which the checkpoint was made: it has trained "
-    "nothing. What counts epochs, as early stopping, counts those that pass too: let the loop begin where the training "
-    "goes on, with `for epoch in paceline.epochs(batches, n)`"
+    "the script ended before it reached the checkpoint's data position, so it trained nothing. Code that counts "
+    "epochs, such as early stopping, also counts the skipped ones; loop with `for epoch in paceline.epochs(batches, n)`"
 )
 COUNTS_BATCHES = (
-    "the script asked for more batches than are left of an epoch, because the training went on from a checkpoint: loop "
-    "over the batches, `for x, y in batches`, and not over `range(len(batches))`, within "
-    "`for epoch in paceline.epochs(batches, n)`"
+    "the script requested more batches than remain in the resumed epoch; loop with `for x, y in batches` instead of "
+    "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`"
 )
 log = logging.getLogger("paceline")
 
 
 class Training:
-    """One worker's training, from the first call of the API to the end of the script."""
+    """One worker's part in a training, from the first API call to the end of the script."""
 
     def __init__(self, launch: Launch) -> None:
-        self.launch, self._measuring = launch, Measuring.of(launch)
-        self.clock, self.injected_delay = self._measuring.clock, self._measuring.injected_delay
-        self._side: Session | Ring | DdpScript | None = None
-        self.store_client = StoreClient(launch)
-        self._data_sets = DataSets(self.store_client)
-        self.own_state = OwnState(self._data_sets)
-        self.store_client.place = self._exchanges
-        self._failed = self._ended = self._warned = False
-        self.rehearses, self._rehearsal = launch.rehearses, ExitStack()
-        self._has_passed = False  # whether the script has begun to read its data
-        self._samples = 0  # in the batch that this worker was given last
-        self._own = OwnProcess()
-        self._preemption: Preemption | None = None
+        self.launch = launch
+        self._telemetry = telemetry = WorkerTelemetry.of(launch)
+        self.clock = telemetry.clock
+        self.injected_delay = telemetry.injected_delay
         self.recomputes = launch.spec.knobs.repeats
-        self._web = serve(
-            metrics_address(launch.metrics), self._measuring.metrics, {"/trace": self._measuring.trace.to_json}
-        )
-        self._excepthook, sys.excepthook = sys.excepthook, self._crashed
+        self.rehearses = launch.rehearses
+        self.store_client = StoreClient(launch, call_site=self._collective_called)
+        self._data_sets = DataSets(self.store_client, self._position_reached)
+        self._script = ScriptState(LoopTracker(self._data_sets, self.clock))
+        self._context = WorkerContext(launch, telemetry, self._script, self._hold)
+        self.backend = Backend(self._context)
+        self._preemption: Preemption | None = None
+        self._dry_run = ExitStack()
+        self._has_joined = False
+        self._has_read_data = False
+        self._has_failed = False
+        self._has_ended = False
+        self._warned_of_fork = False
+        self._own = OwnProcess()
+        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, {"/trace": telemetry.trace.to_json})
+        self._excepthook = sys.excepthook
+        sys.excepthook = self._crashed
         self._exits = Exits()
         script_end.watch(launch.name)
         atexit.register(self._end)
-        if parent_process() is not None:  # a forked process of multiprocessing ends without what atexit knows
+        if parent_process() is not None:  # A process that multiprocessing has forked skips atexit.
             multiprocessing.util.Finalize(None, self._end, exitpriority=0)
 
-    @torch.inference_mode(mode=False)  # tensors that are made within it could not be written to later
-    def begin(
-        self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None
-    ) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
-        """Join the training with this model and optimizer. Raises UsageError when called twice."""
+    # The public API.
+
+    @torch.inference_mode(mode=False)  # Tensors created in inference mode could not be updated later.
+    def distribute(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
+        """Add a model and its optimizer. The first call joins the training."""
         self._own.demand("paceline.distribute()")
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
-        if isinstance(self._side, DdpScript):
-            raise UsageError("the script has initialized torch.distributed itself: call paceline.distribute() instead")
         warn_of_modules_outside(model, optimizer)
-        self.own_state.loaded.watch(optimizer)
-        if isinstance(self._side, Ring):
-            self._side.add(model, optimizer)
-        elif isinstance(self._side, Session):
-            self._side.add(model, optimizer, total_steps)
-        elif self.launch.spec.ring:
-            self._side = Ring(self.launch, model, optimizer, self._measuring, total_steps, self.own_state)
-        else:
-            session = Session(self.launch, self._measuring, self.own_state, lambda: self._samples)
-            session.add(model, optimizer, total_steps)
-            self._side = session
-        if self._preemption is None and self.launch.spec.checkpoint is not None:
-            self._preemption = Preemption(self.launch, self._side.tell_rest)
-            self.own_state.hold = self._preemption.hold
-        return model, optimizer
+        self._script.loaded.watch(optimizer)
+        if self._has_joined:
+            self.backend.add(model, optimizer, total_steps)
+            return
+        self.backend = factory.connect(self._context, model, optimizer, total_steps)
+        self._has_joined = True
+        if self.launch.spec.checkpoint is not None:
+            self._preemption = Preemption(self.launch, self.backend.abort)
 
-    def store(self) -> Any:
-        """The store for a script that initializes torch.distributed itself, in which this worker takes part by it."""
-        if self._side is None:
-            self._side = DdpScript(self.launch, self._measuring)
-        if not isinstance(self._side, DdpScript):
-            raise UsageError("paceline.distribute() has initialized torch.distributed: use it as it is")
-        return self._side.store
-
-    def measure(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
-        """Measure a script's own DistributedDataParallel."""
-        if isinstance(self._side, DdpScript):
-            self._side.measure(wrapper)
+    def torch_store(self) -> Any:
+        """Return the store for a script that initializes torch.distributed itself. The first call joins."""
+        if not self._has_joined:
+            self.backend = NativeBackend(self._context)
+            self._has_joined = True
+        return self.backend.torch_store()
 
     def shard(self, loader: Any) -> ShardedLoader:
-        """This worker's part of a loader's batches; what is such a part already stays as it is."""
+        """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
             return loader
-        source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
-        held = source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
-        return ShardedLoader(loader, held, self)
+        make_source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
+        source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
+        return ShardedLoader(loader, source, self)
+
+    def register(self, objects: Mapping[str, Any]) -> None:
+        """Include objects in snapshots."""
+        self._script.register(objects)
+        self.backend.resume.object_added()
 
     def completed_steps(self) -> int:
-        """How many steps the script had made where the training goes on. Raises UsageError before distribute()."""
-        if self._side is None:
+        """Return the restored step count."""
+        if not self._has_joined:
             raise UsageError("call paceline.distribute() before paceline.completed_steps()")
-        return self.own_state.completed_steps()
-
-    def count_samples(self, count: int) -> None:
-        """So many samples were handed out."""
-        self._samples = count
-        self._measuring.metrics.add(metrics.SAMPLES, count)
+        return self.backend.resume.completed_steps()
 
     def report(self, values: dict[str, Any]) -> None:
-        """Pass values on to the live table and the run's log."""
-        if self._side is None:
-            raise UsageError("call paceline.distribute() before paceline.report()")
+        """Send values to the live table and the step log."""
         if self.store_client.is_alone:
             return
-        if self._own:
-            self._side.reporter.report(values)
-        elif not self._warned:
-            self._warned = True
-            log.warning("paceline.report() is left out in a process that the script's own has forked")
+        if self._own or not self._has_joined:
+            self.backend.report(values)
+        elif not self._warned_of_fork:
+            self._warned_of_fork = True
+            log.warning("paceline.report() is ignored in a forked process")
+
+    # What ShardedLoader needs.
+
+    def count_samples(self, count: int) -> None:
+        """Record the size of the batch that the script receives."""
+        self._script.loop.batch_size = count
+        self._telemetry.metrics.add(metrics.SAMPLES, count)
 
     def is_over(self) -> bool:
-        """Whether the training has made all the updates that it was to."""
-        return isinstance(self._side, Session) and self._side.is_over
+        """Return True if the training needs no more batches."""
+        return self.backend.is_finished()
+
+    def last_step(self) -> LastStep | None:
+        """Return the outcome of the last step."""
+        return self.backend.last_step()
+
+    def accepted_steps(self) -> int:
+        """Return the number of this process's steps that the servers accepted."""
+        return self.backend.accepted_steps
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
-        """Where a loop of so many epochs over a data set begins."""
+        """Return the epoch at which a loop of `count` epochs starts."""
         first = self._data_sets.first_epoch(data_set, count)
         if first:
-            self.own_state.passes_epochs()
+            self.backend.resume.epochs_skipped()
         return first
 
     @contextmanager
     def rehearsal(self) -> Iterator[None]:
-        """Within it nothing that the script does with a batch counts: no step, no report, no value for others.
+        """Let the script process one batch without effect: no step, report or collective counts.
 
-        Of a script that fetches ahead the step comes later, but before it begins to read once more.
+        A prefetching script steps only after the context, so the dry run then lasts until its next iteration starts.
         """
-        if not isinstance(self._side, Session | Ring):
-            yield
-            return
-        done = self._rehearsal.enter_context(self._side.rehearsal())
-        self.store_client.is_alone = True
+        run = self._dry_run.enter_context(self.backend.dry_run())
+        self.store_client.is_alone = run is not None
         try:
             yield
         finally:
             self.store_client.is_alone = False
-            if done.has_stepped:
-                self._rehearsal.close()
+            if run is None or run.has_stepped:
+                self._dry_run.close()
 
-    def last_step(self) -> LastStep | None:
-        """What came of the last step."""
-        return self._side.last if self._side else None
-
-    def accepted_steps(self) -> int:
-        """How many steps of this process have counted, where servers may reject some."""
-        return self._side.accepted if isinstance(self._side, Session) else 0
-
-    def asks(self, data_set: DataSet, it: Pass | None) -> None:
-        """The script asks an iteration for another batch, or begins one (None)."""
-        if it is None:
-            self._has_passed = True
-            self._rehearsal.close()
+    def asks(self, data_set: DataSet, iteration: Pass | None) -> None:
+        """Handle a request for the next batch of an iteration, or the start of one (None)."""
+        if iteration is None:
+            self._has_read_data = True
+            self._dry_run.close()
         self._data_sets.asked(data_set.number)
-        self.own_state.asks(data_set.number, it)
+        self.backend.resume.batch_requested(data_set.number, iteration)
 
-    def leaves(self, it: Pass) -> None:
-        """An iteration has ended."""
-        self.own_state.leaves(it)
+    def leaves(self, iteration: Pass) -> None:
+        """Handle the end of an iteration."""
+        self.backend.resume.iteration_ended(iteration)
 
-    def _exchanges(self) -> ScriptPlace:
-        """The script gives a value to all others: note it, and tell where the script is."""
-        data, in_steps = self._data_sets.place()
-        if in_steps:
-            self.own_state.exchanges()
-        return ScriptPlace(data, in_steps, self.own_state.waits_for_data, self._data_sets.has_clear_place())
+    def _position_reached(self) -> None:
+        self.backend.resume.position_reached()
 
-    def no_sync(self) -> AbstractContextManager[None]:
-        """Accumulate gradients without sending them."""
-        if self._side is None or isinstance(self._side, DdpScript):
-            raise UsageError("call paceline.distribute() before paceline.no_sync()")
-        return self._side.no_sync()
+    def _collective_called(self) -> ScriptPlace:
+        resume = self.backend.resume
+        position, in_epoch = self._data_sets.place()
+        if in_epoch:
+            resume.collective_called()
+        return ScriptPlace(position, in_epoch, resume.is_before_position, self._data_sets.has_clear_place())
+
+    def _hold(self, checkpoint: int, is_last: bool) -> None:
+        if self._preemption is not None:
+            self._preemption.hold(checkpoint, is_last)
+
+    # The end of the script.
 
     def _crashed(self, _: type[BaseException], error: BaseException, __: TracebackType | None) -> None:
-        told = error
         if self._own:
-            self._fail()
-            told = self._explain(error)
-            failure.write(told, self.launch.termination_log)
-        self._excepthook(type(told), told, told.__traceback__)
+            self._abort()
+            error = self._explain(error)
+            failure.write(error, self.launch.termination_log)
+        self._excepthook(type(error), error, error.__traceback__)
 
     def _end(self) -> None:
-        """The script has ended. Only when it ended well does this worker tell that it is done."""
-        if self._ended or not self._own:
+        """Leave the training at exit. Only a script that succeeded reports that it is done."""
+        if self._has_ended or not self._own:
             return
-        self._ended = True
-        self._rehearsal.close()
+        self._has_ended = True
+        self._dry_run.close()
         if self._preemption is not None:
             self._preemption.leave()
-        asked = self._exits.failed() or sys.exception()  # the latter ends a process of multiprocessing
-        if asked is not None:
-            self._give_up(asked)
+        error = self._exits.failed() or sys.exception()  # An exception is current in a process of multiprocessing.
+        if error is not None:
+            self._fail(error)
         elif self._has_ended_early():
-            self._give_up(UsageError(ENDED_EARLY))
-            log.error(ENDED_EARLY)
-            sys.stdout.flush()
-            os._exit(1)  # Python would tell that all is well
-        if self._side is not None and not self._failed:
+            self._fail_at_exit(UsageError(ENDED_EARLY), ENDED_EARLY)
+        if self._has_joined and not self._has_failed:
             self._write_trace()
             try:
-                self._side.leave()
-            except OSError as error:
-                self._give_up(error)
-                log.error("the weights could not be written: %s", error)
-                sys.stdout.flush()
-                os._exit(1)  # Python would tell that all is well
-        self.store_client.close(leave=self._side is None and not self._failed)
+                self.backend.leave()
+            except OSError as problem:
+                self._fail_at_exit(problem, f"the weights could not be written: {problem}")
+        self.store_client.close(leave=not self._has_joined and not self._has_failed)
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
-            log.warning("--slow data: had no effect, because the data did not come through paceline.shard()")
+            log.warning("--slow data had no effect, because the data did not come through paceline.shard()")
 
     def _has_ended_early(self) -> bool:
-        """Whether the script has trained nothing, as it did not come to where it was to go on.
+        """Return True if a resumed script trained nothing. That is harmless in a replacement that nobody waits for."""
+        is_harmless = self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all
+        return self.backend.resume.would_end_early and not (is_harmless or self._has_failed or self.is_over())
 
-        One that takes a lost worker's place where others do not wait for it is none of their concern.
-        """
-        alone = self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all
-        return self.own_state.is_short_of_its_place and not (alone or self._failed or self.is_over())
+    def _fail(self, error: BaseException) -> None:
+        """Record the message passed to sys.exit, or the error that the script handled. The parent reports the code."""
+        self._abort()
+        cause = error.__context__ if isinstance(error, SystemExit) and not isinstance(error.code, str) else error
+        if cause is not None:
+            failure.write(self._explain(cause), self.launch.termination_log)
 
-    def _give_up(self, asked: BaseException) -> None:
-        """The script ended itself as failed: tell the text that it gave, or else the error that it caught."""
-        self._fail()
-        told = asked.__context__ if isinstance(asked, SystemExit) and not isinstance(asked.code, str) else asked
-        if told is not None:  # the exit code alone is told by the parent
-            failure.write(self._explain(told), self.launch.termination_log)
+    def _fail_at_exit(self, error: BaseException, message: str) -> NoReturn:
+        self._fail(error)
+        log.error("%s", message)
+        sys.stdout.flush()
+        os._exit(1)  # An atexit handler has no other way to change the exit code.
 
-    def _fail(self) -> None:
-        """The script has failed: leave what is known of it, before anything that may take long."""
-        self._failed = True
+    def _abort(self) -> None:
+        self._has_failed = True
         if self._preemption is not None:
             self._preemption.leave()
-        if self._side is None:
-            return
-        self._side.tell_rest()
-        self._write_trace()
+        if self._has_joined:
+            self.backend.abort()
+            self._write_trace()
 
     def _write_trace(self) -> None:
-        """It only shows how the time went: a full disk does not make the training a failed one."""
         try:
-            self._measuring.trace.write(self.launch.output)
-        except OSError as problem:
+            self._telemetry.trace.write(self.launch.output)
+        except OSError as problem:  # The trace is only informational, so a full disk does not fail the training.
             log.warning("the trace could not be written: %s", problem)
 
     def _explain(self, error: BaseException) -> BaseException:
-        """What to tell of an error that ended the script."""
-        found = self._side.explain(error) if isinstance(self._side, Ring | DdpScript) else error
-        passes = self.own_state.waits_for_data and self._has_passed and not self.rehearses
-        if isinstance(found, StopIteration) and self.own_state.goes_on and not passes:
-            counts = UsageError(COUNTS_BATCHES)
-            counts.__cause__ = found
-            return counts
-        if not passes or isinstance(found, PacelineError):
-            return found
-        needs = BatchNeeded(
-            f"{type(found).__name__}: {found}: the script went through epochs that were made before the checkpoint, of "
-            "which it had no batch; it is started once more, and is given one of each, which counts nowhere"
-        )
-        needs.__cause__ = found
-        return needs
+        """Return the error to report for one that ended the script."""
+        error = self.backend.explain(error)
+        resume = self.backend.resume
+        in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.rehearses
+        if in_skipped_epoch and not isinstance(error, PacelineError):
+            explained: PacelineError = BatchNeeded(
+                f"{type(error).__name__}: {error}: the script failed in an epoch that the resume skips and that has no "
+                "batches; it will be restarted, and get one dry-run batch in each such epoch"
+            )
+        elif isinstance(error, StopIteration) and resume.snapshot is not None:
+            explained = UsageError(COUNTS_BATCHES)
+        else:
+            return error
+        explained.__cause__ = error
+        return explained

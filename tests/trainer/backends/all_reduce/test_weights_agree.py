@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce import weight_checksum
 from paceline.telemetry.server.checksum_comparison import KEPT_STEPS, ChecksumComparison
 from paceline_core.errors import WeightsDiffer
@@ -88,38 +89,38 @@ def test_a_checksum_tells_any_single_bit(dtype: torch.dtype, count: int) -> None
 
 def test_weights_that_changed_since_the_step_are_seen() -> None:
     parameters = [torch.nn.Parameter(torch.ones(2)), torch.nn.Parameter(torch.ones(3))]
-    unchanged = weight_checksum.Unchanged(parameters)
-    assert unchanged
+    watcher = TensorWatcher.quick(parameters)
+    assert not watcher.has_changed()
     with torch.no_grad():
         parameters[1].add_(1)
-    assert not unchanged
-    unchanged.note()
-    assert unchanged
+    assert watcher.has_changed()
+    watcher.reset()
+    assert not watcher.has_changed()
     parameters[0].data.copy_(torch.zeros(2))
-    assert not unchanged
-    unchanged.note()
+    assert watcher.has_changed()
+    watcher.reset()
     parameters[1].data.zero_()
-    assert not unchanged
-    unchanged.note()
+    assert watcher.has_changed()
+    watcher.reset()
     parameters[1].data = parameters[1].data.clone()
-    assert not unchanged
-    unchanged.note()
-    assert unchanged
+    assert watcher.has_changed()
+    watcher.reset()
+    assert not watcher.has_changed()
     parameters[1].data = parameters[1].data[:1]  # at the same place, as of a layer that is pruned
-    assert not unchanged
+    assert watcher.has_changed()
 
 
 def test_a_model_without_elements_is_unchanged() -> None:
-    assert weight_checksum.Unchanged([torch.nn.Parameter(torch.zeros(0))])
+    assert not TensorWatcher.quick([torch.nn.Parameter(torch.zeros(0))]).has_changed()
 
 
 def test_what_was_looked_at_is_not_kept_alive() -> None:
     parameter = torch.nn.Parameter(torch.ones(1000))
-    unchanged = weight_checksum.Unchanged([parameter])
+    watcher = TensorWatcher.quick([parameter])
     held = weakref.ref(parameter.untyped_storage())
     parameter.data = torch.ones(1000)
     assert held() is None
-    assert not unchanged
+    assert watcher.has_changed()
 
 
 def test_the_same_steps_on_every_worker() -> None:

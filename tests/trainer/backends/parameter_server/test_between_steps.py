@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline._torch.tensor_watcher import TensorChanges
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline_core.errors import UsageError
 from tests.support.together import Worker, saved, together
 
@@ -273,18 +273,18 @@ def test_buffers_come_from_the_lowest_worker_that_is_there(tmp_path: Path) -> No
 
 def test_changes_are_noticed_whoever_writes() -> None:
     tensors = [torch.arange(1000.0), torch.ones(4, 5).t(), torch.zeros(3, dtype=torch.bfloat16), torch.tensor(5), None]
-    it = TensorChanges(lambda: tensors)
-    assert it.found().all == []
+    it = TensorWatcher(lambda: tensors)
+    assert it.changes().all == []
     tensors[2].data.fill_(float("nan"))  # type: ignore[union-attr]
-    assert it.found() == ([2], [])
-    it.remember()
-    assert it.found().all == [], "NaN is what it was"
+    assert it.changes() == ([2], [])
+    it.reset()
+    assert it.changes().all == [], "NaN is what it was"
     tensors[0][501] = 1.0  # type: ignore[index]
     tensors[3] = torch.tensor(5)
-    assert it.found() == ([], [0, 3])
-    it.remember()
+    assert it.changes() == ([], [0, 3])
+    it.reset()
     tensors[0].data[502] = 1.0  # type: ignore[union-attr]
-    assert it.found() == ([0], []), "once noticed, a tensor is compared whole"
+    assert it.changes() == ([0], []), "once noticed, a tensor is compared whole"
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
@@ -360,8 +360,8 @@ def test_frozen_weights_may_move_after_the_lowest_worker_has_ended(tmp_path: Pat
 
 def test_who_takes_a_place_compares_whole_what_others_have_seen_change() -> None:
     tensor = torch.zeros(1000)
-    it = TensorChanges(lambda: [tensor])
+    it = TensorWatcher(lambda: [tensor])
     it.compare_whole([0])
-    it.remember()
+    it.reset()
     tensor.data[503] = 1.0
-    assert it.found() == ([0], [])
+    assert it.changes() == ([0], [])

@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.backends.parameter_server.client.backend import Session
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.backends.parameter_server.client.session import ServerSession
 from paceline_core.errors import UsageError
 from paceline_core.launch import Role
 from tests.support.inprocess import Served, launch
 from tests.support.runs import Run
+from tests.support.sessions import new_session
 
 STEPS = 6
 Step = Callable[[nn.Module, torch.optim.Optimizer, int], None]
@@ -67,11 +67,11 @@ def network(dtype: torch.dtype, channels_last: bool = False) -> nn.Module:
     return model.to(memory_format=torch.channels_last) if channels_last else model
 
 
-def distributed(model: nn.Module, optimizer: torch.optim.Optimizer, use: Step) -> Session:
+def distributed(model: nn.Module, optimizer: torch.optim.Optimizer, use: Step) -> ServerSession:
     server = Served()
     try:
         worker = launch(Role.WORKER, server.address)
-        session = Session(worker, Measuring.of(worker))
+        session = new_session(worker)
         session.add(model, optimizer)
         for step in range(STEPS):
             use(model, optimizer, step)

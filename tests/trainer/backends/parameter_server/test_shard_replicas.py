@@ -14,13 +14,9 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.backends.parameter_server.client.backend import Session
 from paceline.backends.parameter_server.replication.replica_holder import ShardCopy
 from paceline.backends.parameter_server.replication.replication import Replication
 from paceline.backends.parameter_server.server.gradient_norm import REPLICATED
-from paceline.data.datasets import DataSets
-from paceline.recovery.resume import OwnState
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
@@ -28,7 +24,7 @@ from paceline_core.launch import Role
 from tests.support.inprocess import ID, Served, launch
 from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
-from tests.support.together import NobodyElse
+from tests.support.sessions import new_session
 from tests.trainer.backends.parameter_server.test_between_steps import (
     empties_a_row,
     loads,
@@ -65,7 +61,7 @@ class Servers:
         for it in sockets:
             it.close()
         worker = launch(Role.WORKER, addresses, **asked)
-        self.session = Session(worker, Measuring.of(worker), OwnState(DataSets(NobodyElse())))
+        self.session = new_session(worker)
 
     def replication(self, ordinal: int) -> Replication:
         found = self.served[ordinal].service.replication

@@ -64,16 +64,25 @@ def _with_our_rendezvous(run: Run) -> Run:
         run(module)
         _measure(module.DistributedDataParallel)
         # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
-        sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers["env"] = _rendezvous
+        handlers = getattr(sys.modules["torch.distributed.rendezvous"], "_rendezvous_handlers", None)
+        if handlers is None:
+            print("paceline: this torch has no _rendezvous_handlers, so DDP scripts cannot join", file=sys.stderr)
+        else:
+            handlers["env"] = _rendezvous
 
     return exec_module
 
 
+def _training() -> Any:
+    import paceline
+
+    return paceline._training()
+
+
 def _rendezvous(url: str, timeout: Any = None, **_: Any) -> Iterator[tuple[Any, int, int]]:
     del url, timeout
-    from paceline.backends.native import backend
-
-    yield backend.rendezvous()
+    training = _training()
+    yield training.torch_store(), training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
 
 
@@ -83,9 +92,8 @@ def _measure(ddp_class: Any) -> None:
     @wraps(original_init)
     def init(self: Any, *arguments: Any, **keywords: Any) -> None:
         original_init(self, *arguments, **keywords)
-        from paceline.backends.native import backend
-
-        backend.measure(self)
+        if (training := _training()) is not None:
+            training.backend.observe_ddp(self)
 
     ddp_class.__init__ = init
 

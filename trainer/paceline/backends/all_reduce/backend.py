@@ -1,105 +1,114 @@
-"""All-reduce: every worker holds the whole model, and gradients are averaged over all of them in each step.
-
-In a synchronous ring every worker shows the same step time: the slow one is the one that waits least. A worker's wait
-is the time from its last own gradient to the moment when the mean of all is there.
-"""
+"""The backend in which every worker holds the whole model, and gradients are averaged over all workers in each step."""
 
 import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 
-from paceline.backends.all_reduce.member import RingMember, meet, timeout
+from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
 from paceline.backends.all_reduce.worker_checkpoints import RingCheckpointing
+from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
+from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.signature import Signature
-from paceline.recovery.dry_run import Rehearsed, rehearsal
-from paceline.recovery.resume import OwnState
+from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.recovery.ring.data_shares import DataShares
 from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.recovery.ring.registered_modules import RegisteredModules
 from paceline.telemetry.worker.phase_hooks import Observer
-from paceline.telemetry.worker.reporter import Reporter
 from paceline.telemetry.worker.step_metrics import LastStep
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, UsageError
 from paceline_core.launch import Launch
 
 log = logging.getLogger("paceline")
 
 
-class Ring:
-    """One worker's part in the ring: one or more pairs of a model and an optimizer."""
+class AllReduceBackend(Backend):
+    """One worker of a ring. The constructor forms the ring; the first model must then be passed to `add` too."""
 
     def __init__(
-        self,
-        launch: Launch,
-        model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer,
-        measuring: Measuring,
-        total_steps: int | None,
-        own_state: OwnState,
+        self, context: WorkerContext, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None
     ) -> None:
-        self.launch = launch
+        super().__init__(context)
+        launch, telemetry = self.launch, self.telemetry
         self._pairs: list[RingOptimizer] = []
-        self._rests = False  # nothing is reduced, whatever the script does
+        self.groups = self._pairs
+        self.publishes_snapshots = launch.replaced
+        self._in_dry_run = False
         self._models = [model]
         self._reducer_of: dict[torch.Tensor, Reducer] = {}
-        parameters, signature = trained_parameters(optimizer), describe(model, optimizer)
+        parameters = trained_parameters(optimizer)
+        signature = describe(model, optimizer)
         device = parameters[0].device
-        backend = self._backend = _backend(launch, device)
-        _demand_reducible(model, parameters, backend)
-        observer = Observer(model, parameters, measuring.clock, measuring.injected_delay, self._expect(model))
-        self._member = RingMember(launch, observer, signature, measuring, gradient_bytes(parameters), total_steps)
-        self._store = meet(launch)
-        self._own_state = own_state
-        self._recovery = it = RingRecovery(
-            launch, self._store, backend, timeout(launch), RegisteredModules(self._registered),
-            DataShares(own_state.data_sets, launch.ordinal, launch.world_size), own_state.keep_soon,
-        )  # fmt: skip
-        self._member.join(self._store, it.connections, device, backend, it.generation)
-        it.socket_queues = self._member.socket_queues
-        own_state.last_gradient, own_state.last_forward = lambda: observer.last_ready, lambda: observer.last_forward
-        own_state.when_asked(it.asked)
-        self._checkpointing = RingCheckpointing(
-            launch, self._store, own_state, self._member.reporter, self._pairs, measuring.clock, it.joins
+        self._library = _backend(launch, device)
+        _demand_reducible(model, parameters, self._library)
+        self._store = RendezvousStore(launch)
+        self._member = RingMember(
+            launch,
+            Observer(model, parameters, telemetry.clock, telemetry.injected_delay, self._on_backward(model)),
+            signature,
+            telemetry,
+            gradient_bytes(parameters),
+            total_steps,
+            self._store,
+            generation=lambda: self._recovery.generation(),  # It is created below.
         )
-        own_state.when_restored(self._checkpointing.restore_again)
-        it.ask_after = lambda: self._checkpointing.ask_after
-        it.place_told = self._member.reporter.tell_place
-        self._checkpointing.another_has_come = it.another_has_come
-        if launch.replaced:
-            own_state.keep(self._keep_place, launch.world_size)
-        self._member.number = self._checkpointing.step
+        meet(launch, self._store)
+        self._recovery: RingRecovery = RingRecovery(
+            launch,
+            self._store,
+            self._library,
+            self._member,
+            self.resume,
+            RegisteredModules(self._registered_modules),
+            DataShares(self.script.loop.data_sets, launch.ordinal, launch.world_size),
+            next_save_check=lambda: self._checkpoints.ask_after,
+        )
+        self._member.join(self._recovery.connections, device, self._library)
+        self._checkpoints: RingCheckpointing = RingCheckpointing(
+            context, self._store, self.resume, self._member.reporter, self._pairs, self._recovery
+        )
+        self._member.number = self._checkpoints.step
         if self._member.number:
             self._member.reporter.went_on(self._member.number)
-        self._join(model, optimizer, signature)
 
-    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        """Train another pair too. Raises UsageError, ModelMismatch."""
+    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
+        """Give all workers the same weights, and average this model's gradients from now on."""
+        del total_steps
         if any(pair.optimizer is optimizer for pair in self._pairs):
-            raise UsageError("paceline.distribute() was called before with this optimizer: call it once for each")
-        _demand_reducible(model, trained_parameters(optimizer), self._backend)
-        again = any(each is model for each in self._models)
-        if not again:
+            raise UsageError(ALREADY_DISTRIBUTED)
+        _demand_reducible(model, trained_parameters(optimizer), self._library)
+        if model not in self._models:
             self._models.append(model)
-            self._member.observer.watch(model, self._expect(model))
-        number = next(i for i, each in enumerate(self._models) if each is model)
-        self._join(model, optimizer, describe(model, optimizer, number, again))
-
-    @property
-    def last(self) -> LastStep | None:
-        """What came of the last step."""
-        return self._member.steps.last
-
-    @property
-    def reporter(self) -> Reporter:
-        """Who tells the coordinator of this worker."""
-        return self._member.reporter
+            self._member.observer.watch(model, self._on_backward(model))
+        is_known = any(pair.model is model for pair in self._pairs)
+        signature = describe(model, optimizer, self._models.index(model), is_known)
+        self._check_same_model(signature)
+        group = self._recovery.new_group()
+        is_replacement = self._recovery.takes_over(len(self._pairs))
+        step = self._checkpoints.add(model, optimizer, signature, self._reducer_of)
+        names = [info.name for info in signature.parameters]
+        gradients, waiting = self.launch.spec.gradients, self._member.waiting
+        pair = make_ring_optimizer(
+            model, optimizer, names, self._reducer_of, group, gradients, self, waiting, is_replacement
+        )
+        pair.number = step
+        pair.is_repeatable = self.launch.replaced
+        self._pairs.append(pair)
+        snapshot = self.resume.snapshot
+        replayed = self._recovery.joined(pair, snapshot.ring_counts if snapshot else [])
+        self._checkpoints.ask_after = self._recovery.next_question(self._checkpoints.ask_after)
+        if is_replacement:
+            self._member.reporter.repeats = self._member.reporter.repeats or replayed > 0
+            log.warning(REJOINED, self.launch.ordinal, step, replayed)
+        self._checkpoints.added()
+        self.resume.object_added()
+        self.telemetry.clock.end_step()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -111,119 +120,124 @@ class Ring:
             self._pause(False)
 
     @contextmanager
-    def rehearsal(self) -> Iterator[Rehearsed]:
-        """Within it no gradient is reduced, and no step is made."""
-        self._rests = True
+    def dry_run(self) -> Iterator[DryRun]:
+        """Reduce no gradients and make no steps."""
+        self._in_dry_run = True
         self._pause(True)
         try:
-            with rehearsal(self._models, [pair.optimizer for pair in self._pairs], self._member.observer) as done:
-                yield done
+            with dry_run(self._models, [pair.optimizer for pair in self._pairs], self._member.observer) as run:
+                yield run
         finally:
-            self._rests = False
+            self._in_dry_run = False
             self._pause(False)
             for reducer in dict.fromkeys(each for pair in self._pairs for each in pair.reducers):
                 reducer.forget()
 
-    def tell_rest(self) -> None:
-        """The script has failed: tell what is known of its last steps."""
-        self._member.reporter.tell_rest()
+    def report(self, values: dict[str, Any]) -> None:
+        """Send reported values to the coordinator."""
+        self._member.reporter.report(values)
 
-    def leave(self) -> None:
-        """Write the weights (worker 0), and tell that this worker is done."""
-        self._checkpointing.leave()
-        if self._recovery.is_first:
-            self._member.save(self._models)
-        if self._member.ends_uncompared() and all(pair.unchanged for pair in self._pairs):
-            self._tell_weights()
-        self._member.leave()
+    def last_step(self) -> LastStep | None:
+        """Return the outcome of the last step."""
+        return self._member.steps.last
 
     def explain(self, error: BaseException) -> BaseException:
-        """What to tell of an error that ended the script. In a step that is made again it is not the script's own."""
+        """Name the worker that broke the ring. An error in a replayed step is not the script's fault either."""
         if any(pair.repeats and pair.is_within for pair in self._pairs) and not isinstance(error, PacelineError):
             lost = PeerLost(
-                f"worker-{self.launch.ordinal} cannot take the lost one's place alone: the optimizer fails without "
-                f"gradients, as in a step that is made again: {error}"
+                f"worker-{self.launch.ordinal} cannot be replaced alone: the optimizer fails without gradients, which "
+                f"a replayed step does not have: {error}"
             )
             lost.__cause__ = error
             return lost
         return self._member.explain(error)
 
+    def abort(self) -> None:
+        """Send the remaining step reports."""
+        self._member.reporter.tell_rest()
+
+    def leave(self) -> None:
+        """Finish a checkpoint in progress, write the weights on the lowest rank, and disconnect."""
+        self._checkpoints.leave()
+        if self._recovery.is_first:
+            self._member.save(self._models)
+        if self._member.ends_uncompared() and not any(pair.since_step.has_changed() for pair in self._pairs):
+            self._report_checksums()
+        self._member.leave()
+
+    # The events of a step, from RingOptimizer.
+
     def before_update(self, pair: RingOptimizer) -> None:
-        """The gradients are final."""
-        self._checkpointing.step_begins(pair)
+        """Handle the start of an update, when the gradients are final."""
+        self._checkpoints.step_begins(pair)
         self._member.steps.sample_norm(pair.parameters, pair.optimizer)
-        self._member.clock.enter("apply")
+        self.telemetry.clock.enter("apply")
 
     def not_finite(self, pair: RingOptimizer, name: str, own: str | None) -> None:
-        """The mean gradient of a parameter is not finite, and perhaps this worker's own of one. Raises NotFinite."""
+        """Handle a non-finite mean gradient. `own` names a parameter whose local gradient is not finite."""
         self._member.not_finite(self._pairs.index(pair), pair.number + 1, name, own)
 
     def after_update(self, pair: RingOptimizer, skipped: bool) -> None:
-        """A step has ended, of whichever pair."""
+        """Record a step, and save a checkpoint if one is due."""
         if pair.repeats:
-            self._repeated(pair)
+            self._replay_step(pair)
             return
         self._recovery.stepped(pair)
         pair.number += 1
         self._member.step_ended(pair.gradient_bytes, skipped)
         if self._member.weights_due():
-            self._tell_weights()
-        self._checkpointing.step_ended(pair)
+            self._report_checksums()
+        self._checkpoints.step_ended(pair)
 
-    def _join(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, signature: Signature) -> None:
-        """Make the pair's model the same everywhere, and reduce its gradients from now on."""
-        self._compare(signature)
-        group, joins = self._recovery.new_group(), self._recovery.takes_over(len(self._pairs))
-        number = self._checkpointing.add(model, optimizer, signature, self._reducer_of)
-        names = [info.name for info in signature.parameters]
-        gradients = self.launch.spec.gradients
-        made = make_ring_optimizer(
-            model, optimizer, names, self._reducer_of, group, gradients, self, self._member.waiting,
-            joins,
-        )  # fmt: skip
-        made.number, made.is_repeatable = number, self.launch.replaced
-        self._pairs.append(made)
-        repeats = self._recovery.joined(made, self._own_state.shared)
-        self._checkpointing.ask_after = self._recovery.next_question(self._checkpointing.ask_after)
-        if joins:
-            self._member.reporter.repeats = self._member.reporter.repeats or repeats > 0
-            log.warning(
-                "worker-%d goes on where it was lost: after step %d, with %d to repeat",
-                self.launch.ordinal, number, repeats,
-            )  # fmt: skip
-        self._checkpointing.added()
-        self._member.clock.end_step()
+    # ResumeHost.
 
-    def _repeated(self, pair: RingOptimizer) -> None:
-        """A step was left out that had been made, and told, before. Raises PeerLost."""
-        if self._own_state.waits_for_data:
-            raise PeerLost(
-                f"worker-{self.launch.ordinal} cannot take the lost one's place alone: the script makes a step before "
-                "it asks paceline.shard() for a batch"
-            )
+    def untrained_tensors(self) -> list[torch.Tensor]:
+        """Return the frozen parameters and buffers of all models."""
+        return [tensor for number in range(len(self._pairs)) for tensor in self._checkpoints.untrained(number)]
+
+    def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
+        """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""
+        self._checkpoints.write(checkpoint)
+        self._member.reporter.send_state(checkpoint, state)
+
+    def publish_snapshot(self, step: int, state: bytes) -> None:
+        """Send a snapshot to the coordinator, or an empty one if a replacement could not use it."""
+        modules = self.script.modules().values()  # A replacement gets their state from the other workers.
+        is_useless = self.script.depends_on_weights(modules) or self._recovery.obstacle() is not None
+        supersedes = self._recovery.has_divided_anew()  # A replay from an older snapshot would read other data.
+        self._member.reporter.keep_place(step, len(self._pairs), b"" if is_useless else state, supersedes)
+
+    def snapshot_published(self) -> None:
+        """Admit a waiting replacement, which starts from that snapshot."""
+        self._recovery.admit_waiting_worker()
+
+    def reload_model(self) -> None:
+        """Load the checkpoint again if the script has changed the model."""
+        self._checkpoints.restore_again()
+
+    def training_batch_requested(self) -> None:
+        """Mark the point at which a replacement would join."""
+        self._recovery.asked()
+
+    def _replay_step(self, pair: RingOptimizer) -> None:
+        """Pass over a step that the lost worker had already made and reported."""
+        self.resume.check_replay(self.launch.ordinal)
         pair.number += 1
         self._member.step_repeated()
-        self._checkpointing.step_repeated(pair)
+        self.resume.step_ended(self._pairs.index(pair))
         self._recovery.stepped(pair)
         self._member.reporter.repeats = any(each.repeats for each in self._pairs)
 
-    def _registered(self) -> dict[str, torch.nn.Module]:
-        """The modules that the script gave to paceline.state() and that are no part of what is trained."""
-        trained = {id(p) for model in self._models for p in [*model.parameters(), *model.buffers()]}
+    def _registered_modules(self) -> dict[str, torch.nn.Module]:
+        """Return the modules passed to paceline.state() that share no tensor with a trained model."""
+        trained = {id(tensor) for model in self._models for tensor in [*model.parameters(), *model.buffers()]}
         return {
             name: module
-            for name, module in self._own_state.modules().items()
-            if not any(id(p) in trained for p in [*module.parameters(), *module.buffers()])
+            for name, module in self.script.modules().items()
+            if not any(id(tensor) in trained for tensor in [*module.parameters(), *module.buffers()])
         }
 
-    def _keep_place(self, step: int, optimizers: int, state: bytes) -> None:
-        """Tell where this worker is, as long as another could go on there."""
-        own = self._own_state  # whose modules come from the others
-        unrepeatable = own.unrepeatable(own.modules().values()) or self._recovery.obstacle() is not None
-        supersedes = self._recovery.has_divided_anew()  # who repeated steps from before would read other data in them
-        self._member.reporter.keep_place(step, optimizers, b"" if unrepeatable else state, supersedes)
-
-    def _compare(self, signature: Signature) -> None:
+    def _check_same_model(self, signature: Signature) -> None:
         key = f"paceline/model-{len(self._pairs)}"
         if self.launch.ordinal == 0:
             self._store.set(key, json.dumps(signature.to_json()))
@@ -232,21 +246,21 @@ class Ring:
         if difference:
             raise ModelMismatch(f"worker-{self.launch.ordinal} trains another model than worker-0: {difference}")
 
-    def _expect(self, model: torch.nn.Module) -> Callable[[], None]:
-        def backward_begins() -> None:
+    def _on_backward(self, model: torch.nn.Module) -> Callable[[], None]:
+        def backward_started() -> None:
             for pair in self._pairs:
                 if pair.model is model:
                     for reducer in pair.reducers:
                         reducer.expect()
 
-        return backward_begins
+        return backward_started
 
     def _pause(self, paused: bool) -> None:
         for pair in self._pairs:
             for reducer in pair.reducers:
-                reducer.paused = paused or self._rests
+                reducer.paused = paused or self._in_dry_run
 
-    def _tell_weights(self) -> None:
+    def _report_checksums(self) -> None:
         for index, pair in enumerate(self._pairs):
             names = [name if index == 0 else f"{name} (model {index + 1})" for name in pair.names]
             self._member.tell_weights(index, names, pair.parameters)

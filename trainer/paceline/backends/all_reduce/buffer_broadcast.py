@@ -7,7 +7,6 @@ Where a ring is made anew (paceline/worker/all_reduce/recovery), who lacks the s
 them from a worker that has them.
 """
 
-import copy
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -18,10 +17,11 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
+from paceline._torch.tensor_watcher import TensorWatcher
+from paceline._torch.tensors import buffer_table, copy_each
 from paceline_core.errors import PeerLost
 
 SMALL_BYTES = 64 * 1024
-SAMPLES = 64  # elements of a large buffer that are compared
 SEARCH_STEPS = 1000  # between two searches for buffers that were registered meanwhile
 
 
@@ -166,8 +166,7 @@ class Buffers:
             (p.name, p.like.shape) for p in self._places
         ]:
             return "buffers were registered while the training ran"
-        pairs = zip(self._detectors, self._large, strict=True)
-        if self._large_changed or any(detector.differs(place.tensor()) for detector, place in pairs):
+        if self._large_changed or any(watcher.changed_flag(self._device) for watcher in self._watchers):
             return "a large buffer has changed"
         return None
 
@@ -186,7 +185,7 @@ class Buffers:
 
     def were_set_alike(self) -> None:
         """Every worker has set them to the same."""
-        self._detectors = [_ChangeDetector(p.tensor()) for p in self._large]
+        self._watchers = [_watch(buffer) for buffer in self._large]
 
     def drain(self) -> None:
         """The group is broken: wait until nothing is on its way any more."""
@@ -238,7 +237,7 @@ class Buffers:
         self._coming = _Packed(small, self._device) if small else None
         self._noted = _Packed(small, self._device) if small else None
         self._large = [p for p in places if p.nbytes > SMALL_BYTES]
-        self._detectors = [_ChangeDetector(p.tensor()) for p in self._large]
+        self._watchers = [_watch(buffer) for buffer in self._large]
         self._changed = None
 
     def _search(self) -> None:
@@ -261,8 +260,9 @@ class Buffers:
 
     def _send_changed(self) -> None:
         """What changed since the step before, as that step's question to all workers found; and ask anew."""
-        pairs = zip(self._detectors, self._large, strict=True)
-        changed = torch.stack([detector.compare(place.tensor(), self._device) for detector, place in pairs])
+        changed = torch.stack([watcher.changed_flag(self._device) for watcher in self._watchers])
+        for watcher in self._watchers:
+            watcher.reset()
         self._large_changed = self._large_changed or changed.device.type != "cpu" or bool(changed.any())
         if self._changed is not None:
             work, counts = self._changed
@@ -294,55 +294,25 @@ class _Packed:
         """Copy the buffers as they now are."""
         pairs = [(v, t) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
         if pairs:
-            torch._foreach_copy_([v for v, _ in pairs], [t for _, t in pairs])
+            copy_each([v for v, _ in pairs], [t for _, t in pairs])
 
     def unpack(self) -> None:
         """Set the buffers."""
         pairs = [(t, v) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
         if pairs:
-            torch._foreach_copy_([t for t, _ in pairs], [v for _, v in pairs])
+            copy_each([t for t, _ in pairs], [v for _, v in pairs])
 
 
-class _ChangeDetector:
-    """What is kept of a large buffer to see that it changed: which tensor it was, its version, and some elements.
-
-    The version alone does not tell: batch_norm leaves it as it is.
-    """
-
-    def __init__(self, tensor: torch.Tensor | None) -> None:
-        self._note(tensor)
-
-    def compare(self, tensor: torch.Tensor | None, device: torch.device) -> torch.Tensor:
-        """1 on `device` if it changed since the last time, else 0; without waiting for the device."""
-        reference, version, samples = self._tensor, self._version, self._samples
-        self._note(tensor)
-        # `reference` is to memory: a tensor object that names a buffer may be another at each call
-        same = reference == self._tensor and version == self._version
-        if not same or samples is None or self._samples is None:
-            return torch.tensor(int(not same), dtype=torch.int64, device=device)
-        return (samples != self._samples).any().to(device, torch.int64)
-
-    def differs(self, tensor: torch.Tensor | None) -> bool:
-        """Whether it has changed since the last time, which stays the one to compare with."""
-        return bool(copy.copy(self).compare(tensor, torch.device("cpu")))
-
-    def _note(self, tensor: torch.Tensor | None) -> None:
-        if tensor is None:
-            self._tensor, self._version, self._samples = 0, 0, None
-            return
-        self._tensor = tensor.data_ptr()
-        self._version = 0 if tensor.is_inference() else tensor._version
-        step = max(1, tensor.numel() // SAMPLES)
-        flat = tensor.view(-1) if tensor.is_contiguous() else tensor.select(0, 0).reshape(-1)
-        self._samples = flat[::step].clone()
+def _watch(buffer: Place) -> TensorWatcher:
+    return TensorWatcher(lambda: [buffer.tensor()], sampled=lambda: [0])
 
 
 def _places(model: torch.nn.Module) -> Iterator[Place]:
     seen = set()
     for prefix, module in model.named_modules():
-        for key, tensor in module._buffers.items():
+        for key, tensor in buffer_table(module).items():
             if tensor is not None and tensor.numel() and id(tensor) not in seen:
                 seen.add(id(tensor))
                 yield Place(
-                    f"{prefix}.{key}".lstrip("."), module._buffers, key, torch.empty_like(tensor, device="meta")
+                    f"{prefix}.{key}".lstrip("."), buffer_table(module), key, torch.empty_like(tensor, device="meta")
                 )

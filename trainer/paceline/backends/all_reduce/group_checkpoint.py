@@ -10,13 +10,14 @@ from typing import Any
 
 import torch
 
+from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.backends.parameter_server import optimizer_state
 from paceline.checkpoint import part_writer, saved_tensors
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.model import optimizers
-from paceline.model.description import describe, trained_parameters, uncompiled
+from paceline.model.description import describe, trained_parameters
 from paceline.model.signature import Signature
 from paceline_core.buckets import Slice
 from paceline_core.errors import UsageError

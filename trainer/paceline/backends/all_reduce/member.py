@@ -3,7 +3,6 @@
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,19 +11,19 @@ import torch
 import torch.distributed as dist
 
 from paceline._torch.gloo_sockets import SocketQueues
+from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce import weight_checksum
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.server_line import ServerLine
 from paceline.files.patient_log import patiently
 from paceline.model import weight_files, weights
-from paceline.model.description import uncompiled
 from paceline.model.signature import Signature
 from paceline.telemetry import failure
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.reporter import Reporter
 from paceline.telemetry.worker.step_metrics import LastStep, StepMetrics
 from paceline.telemetry.worker.step_record import StepRecords
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core import finiteness, limits
 from paceline_core.errors import NotFinite, PacelineError, PeerLost
@@ -41,33 +40,30 @@ class RingMember:
         launch: Launch,
         observer: Observer,
         signature: Signature,
-        measuring: Measuring,
+        telemetry: WorkerTelemetry,
         gradient_bytes: int,
         total_steps: int | None,
+        store: RendezvousStore,
+        generation: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.launch, self.clock, self._injected_delay = launch, measuring.clock, measuring.injected_delay
-        self._measuring, self.observer, self._total = measuring, observer, total_steps
+        self._store = store
+        self._generation = generation  # Returns the generation of the current ring.
+        self.launch, self.clock, self._injected_delay = launch, telemetry.clock, telemetry.injected_delay
+        self._telemetry, self.observer, self._total = telemetry, observer, total_steps
         self.waiting = Waiting(observer)
+        self.socket_queues = SocketQueues((), self._waits)
         self.number = 0  # of the last step
         self._not_finite: dict[int, tuple[int, int]] = {}  # by pair: last step whose mean gradient was not, how many
         self._moved = 0.0  # bytes of gradients, each way
-        step_metrics = StepMetrics(measuring.metrics, observer.device, gradient_bytes)
-        self.reporter = Reporter(launch, signature, total_steps, step_metrics, measuring.clocks_compared)
-        self.steps = StepRecords(measuring, self.reporter, observer)
+        step_metrics = StepMetrics(telemetry.metrics, observer.device, gradient_bytes)
+        self.reporter = Reporter(launch, signature, total_steps, step_metrics, telemetry.clocks_compared)
+        self.steps = StepRecords(telemetry, self.reporter, observer)
 
-    def join(
-        self,
-        store: RendezvousStore,
-        connections: Iterable[int],
-        device: torch.device,
-        backend: str,
-        generation: Callable[[], int] = lambda: 0,
-    ) -> None:
-        """The process group is there, with these connections. `generation`: of the group that there is now."""
-        self._store, self._generation = store, generation
-        self.socket_queues = SocketQueues(connections, self._waits)
+    def join(self, connections: Iterable[int], device: torch.device, backend: str) -> None:
+        """Start watching the sockets of the new process group, and answering the coordinator's questions."""
+        self.socket_queues.add(connections)
         self._responder = ServerLine(self.launch, "diagnosis", self._asked)
-        self._measuring.describe(device, backend, self.launch.node)
+        self._telemetry.describe(device, backend, self.launch.node)
 
     def not_finite(self, pair: int, step: int, name: str, own: str | None) -> None:
         """The mean gradient of a parameter is not finite: its update is left out on every worker.
@@ -90,7 +86,7 @@ class RingMember:
     def step_ended(self, gradient_bytes: int, skipped: bool = False) -> None:
         """An optimizer that reduced so many bytes of gradients made its step, or left it out."""
         now = time.perf_counter()
-        ready = self.observer.last_ready or now
+        ready = self.clock.last_gradient or now
         self.number += 1
         # of the gradients, each worker sends and receives this share in a ring
         shared = gradient_bytes * 2 * (self.launch.world_size - 1) / self.launch.world_size
@@ -105,9 +101,7 @@ class RingMember:
     def step_repeated(self) -> None:
         """A step has ended that was told before, by another process."""
         self.number += 1
-        self.clock.end_step()
-        self.observer.device.end_step()
-        self.observer.step_ended()
+        self.observer.discard_step()
 
     def weights_due(self) -> bool:
         """Whether the workers' weights are compared after the step that ended."""
@@ -181,15 +175,8 @@ class RingMember:
         return self.number + 1 if self.waiting.active else 0
 
 
-def meet(launch: Launch) -> RendezvousStore:
-    """The coordinator's store, when every worker is there. Raises PeerLost."""
+def meet(launch: Launch, store: RendezvousStore) -> None:
+    """Wait until every worker has reached the coordinator. Raises PeerLost."""
     if launch.servers[0].startswith("127.0.0.1:"):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    store = RendezvousStore(launch)
     store.meet()
-    return store
-
-
-def timeout(launch: Launch) -> timedelta:
-    """How long torch.distributed waits for another worker."""
-    return timedelta(seconds=launch.step_limit)

@@ -18,8 +18,9 @@ from typing import Any, Protocol
 
 import torch
 
+from paceline._torch import autograd
 from paceline.backends.all_reduce.reduction_bucket import ReductionBucket, SparseBucket, fill
-from paceline.worker.own_process import OwnProcess
+from paceline.control.own_process import OwnProcess
 from paceline_core.errors import PeerLost, UsageError
 
 OTHER_SETTINGS = (
@@ -65,8 +66,6 @@ class Reducer:
         self._most_bytes, self._overlap = most_bytes, overlap
         self.passes, self.paused = 0, False
         self._begun_with: Any = None  # the node of the model's output, in a pass that it has begun
-        self.before_next: Callable[[], None] | None = None  # called once, before the next reduction ends
-        self.common: Callable[[], int | None] | None = None  # a checksum of settings, compared in each reduction
         self._watches = self._keeps = False
         self._count, self._adds = group.size(), True
         self._first = True  # no pass has ended in this process
@@ -102,7 +101,7 @@ class Reducer:
         """A backward pass has begun that may end without a hook of its own: of nested passes, or of layers not used."""
         self._forget_failed()
         if not self._queued and not self.paused:
-            self._begun_with = torch._C._current_autograd_node()
+            self._begun_with = autograd.current_node()
             self._queue()
 
     def settle(self, since: int) -> int:
@@ -123,9 +122,7 @@ class Reducer:
 
     def reduce(self) -> None:
         """Make every gradient the mean of all workers'. Raises PeerLost where one has other settings."""
-        if self.before_next is not None:
-            self.before_next()
-            self.before_next = None
+        self._group.verify_rejoin()
         self._waits.begin()
         with torch.no_grad():
             if self._sum():
@@ -320,9 +317,9 @@ class Reducer:
         if self.passes < self._reached or self._next >= end:
             return
         self._own.demand("backward() of the model that is trained, or step() of its optimizer,")
-        if self.common is not None and not self._next:
+        if not self._next:
             for bucket in self._buckets[:1]:
-                bucket.common = self.common()
+                bucket.common = self._group.settings_checksum()
         while self._next < end:
             bucket = self._buckets[self._next]
             try:
@@ -343,10 +340,10 @@ class Reducer:
     def _queue(self) -> None:
         ended = self._pass_ended
         self._queued, self._end = True, weakref.ref(ended)
-        torch.autograd.Variable._execution_engine.queue_callback(ended)
+        autograd.after_backward(ended)
 
     def _pass_ended(self) -> None:
-        if torch._C._current_autograd_node() is not None:
+        if autograd.current_node() is not None:
             # a pass within another, as of reentrant checkpointing: the outer one goes on, and may end without us
             self._queued, self._pending, self._overlap = False, True, False
         elif self._queued:
@@ -355,31 +352,10 @@ class Reducer:
             self._notes_each = has_some and any(self._left)  # a bucket without all its gradients does not tell the last
             if self._notes_each:
                 self._waits.gradient_ready(self._parameters[0])
-            if has_some or not _computes_for_some_alone(self._begun_with):
+            # torch.autograd.grad may run on one worker alone, so it must not start a reduction.
+            if has_some or not autograd.is_partial_backward(self._begun_with):
                 self.reduce()
             self._begun_with = None
-
-
-def _computes_for_some_alone(begun_with: Any) -> bool:
-    """Whether this pass, which began with a node, leaves out leaves of its graph: as torch.autograd.grad does.
-
-    It computes what one worker alone may want: forces, say, or what an input weighs. One without a gradient for
-    anything that is trained may also be a plain backward() through other layers than those of the other workers.
-    """
-    seen, rest = {begun_with}, [begun_with]
-    while rest:
-        node = rest.pop()
-        if node is None:
-            continue
-        following = {it for it, _ in node.next_functions}
-        rest += following - seen
-        seen |= following
-        try:
-            if not following and not torch._C._will_engine_execute_node(node):
-                return True
-        except RuntimeError:  # of a leaf that it computes for: "we are currently running autograd.grad()"
-            return True
-    return False
 
 
 def _register(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from paceline._torch.tensors import copy_each, norm_each
 from paceline.model.finite_gradients import surely_finite
 
 HALVES = (torch.float16, torch.bfloat16)
@@ -69,12 +70,12 @@ class ReductionBucket:
         gradients = self._gradients
         present: list[Any] = [g for g in gradients if g is not None]
         if len(present) == len(gradients):
-            torch._foreach_copy_(buffer.targets, [*present, self._ones])
+            copy_each(buffer.targets, [*present, self._ones])
         else:
             buffer.flat.zero_()
             here = [i for i, g in enumerate(gradients) if g is not None]
             if here:
-                torch._foreach_copy_([buffer.views[i] for i in here], present)
+                copy_each([buffer.views[i] for i in here], present)
             buffer.presence.copy_(torch.tensor([g is not None for g in gradients], dtype=torch.bool, device="cpu"))
         if self.common is not None:
             self.common %= EXACT // self.world_size  # so that the sum is exact
@@ -121,7 +122,7 @@ class ReductionBucket:
         if self.watches:
             self._own_norms = () if surely_finite(buffer.flat) or not self.adds else _norms(gradients)
         if len(present) == len(gradients):
-            torch._foreach_copy_(present, buffer.views)
+            copy_each(present, buffer.views)
             return []
         # whoever lacks a gradient asks who has one; the others need not wait for their device
         nowhere = [i for i, share in enumerate(buffer.presence.tolist()) if share == 0]
@@ -180,7 +181,7 @@ class SparseBucket:
     def write(self) -> list[int]:
         """Make the mean the gradient; [0] when no worker has one."""
         parameter, mean, self._sum = self.parameters[0], self._sum.coalesce(), None
-        if parameter.grad is None and mean._nnz() == 0:
+        if parameter.grad is None and mean.indices().shape[1] == 0:
             return [0]
         mean.values().div_(self.world_size)
         parameter.grad = mean if parameter.grad is None or parameter.grad.is_sparse else mean.to_dense()
@@ -193,7 +194,7 @@ def _norms(gradients: Sequence[torch.Tensor | None]) -> list[tuple[int, torch.Te
     if not present:
         return []
     dtype = torch.float32 if present[0][1].dtype in HALVES else None
-    norms = torch._foreach_norm([g for _, g in present], 2, dtype)
+    norms = norm_each([g for _, g in present], dtype)
     return [(place, norm) for (place, _), norm in zip(present, norms, strict=True)]
 
 

@@ -1,6 +1,5 @@
 """A model and its optimizer in a ring: what happens before and after each step of this optimizer."""
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import is_not
@@ -9,10 +8,10 @@ from typing import Any, Protocol
 import torch
 from torch.distributed import ReduceOp
 
-from paceline._torch.step_calls import is_part
+from paceline._torch.optimizer_hooks import on_step
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.reducer import Reducer
-from paceline.backends.all_reduce.weight_checksum import Unchanged
 from paceline.checkpoint import state_values
 from paceline.model.description import ADDED_LATE, gradient_bytes, trained_parameters
 from paceline.model.finite_gradients import first_not_finite
@@ -64,7 +63,7 @@ class RingOptimizer:
 
     def __post_init__(self) -> None:
         self.gradient_bytes = gradient_bytes(self.parameters)
-        self.unchanged = Unchanged(self.parameters)
+        self.since_step = TensorWatcher.quick(self.parameters)
         self.look()
         self._evaluates = False  # whether the step in progress calls a closure
         self._left_out: list[torch.Tensor | None] | None = None  # gradients that are not finite, during the step
@@ -72,16 +71,13 @@ class RingOptimizer:
         if self.checks_gradients:
             for reducer in self.reducers:
                 reducer.watch()
-        self.optimizer.register_step_pre_hook(self._before)
-        self.optimizer.register_step_post_hook(self._after)
+        on_step(self.optimizer, self._before, self._after)
 
     def look(self) -> None:
         """What was reduced so far belongs to earlier steps."""
         self._seen = [reducer.passes for reducer in self.reducers]
 
     def _before(self, _: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        if is_part(sys._getframe(1), self.optimizer):
-            return None
         self.waiting.script_ended()
         closure = arguments[1] if len(arguments) > 1 else named.get("closure")
         self._evaluates = callable(closure)
@@ -109,7 +105,7 @@ class RingOptimizer:
 
     def were_set_alike(self) -> None:
         """Every worker has set its weights and buffers to the same, as from a checkpoint: none has to be sent."""
-        self.unchanged.note()
+        self.since_step.reset()
         self.buffers.were_set_alike()
 
     def given_state(self) -> None:
@@ -131,13 +127,11 @@ class RingOptimizer:
         self.waiting.end()
 
     def _after(self, *_: Any) -> None:
-        if is_part(sys._getframe(1), self.optimizer):
-            return
         if self.buffers and (self._evaluates or not self.is_repeatable):
             if self._evaluates:  # the model ran within this step
                 self.buffers.begin()
             self._end_exchange()
-        self.unchanged.note()
+        self.since_step.reset()
         if self._settings is not None:
             self.changes_settings = self.changes_settings or self._settings != _settings(self.optimizer)
             self._settings = None
@@ -195,7 +189,7 @@ class RingOptimizer:
         name_of = dict(zip([*self.parameters, *new], [*self.names, *names], strict=True))
         self.parameters = trained_parameters(self.optimizer)
         self.names = [name_of[p] for p in self.parameters]
-        self.unchanged = Unchanged(self.parameters)
+        self.since_step = TensorWatcher.quick(self.parameters)
 
     def _evaluated(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """The closure with the mean gradients and, where the optimizer goes by the loss, the mean loss."""

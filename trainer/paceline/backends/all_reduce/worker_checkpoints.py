@@ -5,27 +5,29 @@ evaluate others. Whether more optimizers will step with this batch is not known 
 state of the script is taken (paceline/recovery/resume.py), and the last copies are written.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import torch
 
-from paceline._torch.tensor_watcher import TensorChanges
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce import group_checkpoint
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
+from paceline.backends.base import WorkerContext
 from paceline.checkpoint import part_writer, state_values
-from paceline.checkpoint.late_changes import LateChanges
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
+from paceline.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
-from paceline.recovery.resume import MOST_CHANGED_BYTES, OwnState
-from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.recovery.capture import MAX_CHANGED_BYTES
+from paceline.recovery.resume import Resume
+from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.telemetry.worker.reporter import Reporter
 from paceline_core.errors import UsageError
-from paceline_core.launch import Launch
 
 MOST_COPIES = 16  # for one checkpoint, where a script makes so many steps with a batch
 
@@ -38,37 +40,40 @@ class RingCheckpointing:
 
     def __init__(
         self,
-        launch: Launch,
+        context: WorkerContext,
         store: RendezvousStore,
-        own_state: OwnState,
+        resume: Resume,
         reporter: Reporter,
         pairs: Sequence[RingOptimizer],
-        clock: PhaseClock,
-        joins: bool,
+        recovery: RingRecovery,
     ) -> None:
-        self._launch, self._store, self._own_state, self._pairs, self._clock = launch, store, own_state, pairs, clock
+        self._launch = launch = context.launch
+        self._clock = context.telemetry.clock
+        self._loop = context.script.loop
+        self._store = store
+        self._resume = resume
+        self._pairs = pairs
+        self._recovery = recovery
         self._signatures: list[Signature] = []
-        self._others: list[Collection[torch.Tensor]] = []  # of each pair, what those before it train
-        self._filled: dict[int, Filled] = {}  # each pair that went on from the checkpoint, by its number
+        self._others: list[Collection[torch.Tensor]] = []  # Per group, the parameters that earlier groups train.
+        self._filled: dict[int, Filled] = {}  # The groups that were loaded from the checkpoint.
         root = lookup.root(launch)
-        if root is not None and not joins and store.check([folder_probe.KEY]):
+        if root is not None and not recovery.joins and store.check([folder_probe.KEY]):
             folder_probe.check_shared(launch, store.get(folder_probe.KEY).decode())
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
-        self._restored = None if joins else self._verified()
-        state = reporter.fetch_state()[0] if self._restored or joins else b""
-        self._send_state = reporter.send_state
-        own_state.untrained = lambda: [it for number in range(len(pairs)) for it in self._untrained(number)]
-        own_state.holds_untrained = False
-        self._numbers = numbers = own_state.begin(pairs, self._taken, state)
+        self._restored = None if recovery.joins else self._verified()
+        if self._restored or recovery.joins:
+            resume.start(reporter.fetch_state()[0])
+        self._numbers = resume.snapshot.steps if resume.snapshot else []
         if self._restored is not None:
-            self._demand_common(self._restored, numbers)
-        self.ask_after = self.step + 1  # the next step after which to ask whether to save
-        self._last = False  # whether no step is to be made after the checkpoint
-        self.another_has_come: Callable[[], None] = lambda: None  # to join the ring
-        self._copies: list[Part | str] = []  # of each pair, while a checkpoint is due
-        self._late: list[LateChanges] = []  # of each pair, where this worker saves what is not trained
-        self._states: list[Watched] = []  # of each pair's optimizer
-        self._stepped = set[int]()  # pairs that have updated since
+            self._demand_common(self._restored, self._numbers)
+        self.ask_after = self.step + 1  # The next step after which to ask the coordinator whether to save.
+        self._last = False  # The training ends with the checkpoint.
+        # These are filled while a checkpoint is due, with one entry per group.
+        self._copies: list[Part | str] = []
+        self._late: list[UntrainedWatcher] = []
+        self._states: list[TensorWatcher] = []
+        self._stepped = set[int]()
 
     @property
     def step(self) -> int:
@@ -84,21 +89,21 @@ class RingCheckpointing:
         `others` are the parameters that pairs before it train. Raises UsageError, ModelMismatch, CheckpointDamaged.
         """
         number = len(self._signatures)
-        self._own_state.demand_known(number)
+        self._resume.check_group(number)
         self._signatures.append(signature)
         self._others.append(others)
         if self._writer is not None:
             _demand_plain(optimizer)
         if self._restored is None or self._restored.lacks(number):
-            return sum(self._numbers[number : number + 1])
+            return self._resume.restored_steps(number)
         group_checkpoint.restore(self._restored, number, model, optimizer, signature, others)
-        self._filled[number] = Filled(model, optimizer)
+        self._filled[number] = Filled(model, optimizer, TensorWatcher(partial(_all_tensors, model, optimizer)))
         return self._restored.version(number)
 
     def restore_again(self) -> None:
         """The script is where it was: what it has done on its way there, as between epochs, it had done before."""
         filled, self._filled = self._filled, {}
-        if self._restored is not None and any(it.has_changed() for it in filled.values()):
+        if self._restored is not None and any(it.watcher.has_changed() for it in filled.values()):
             for number, it in filled.items():
                 signature, others = self._signatures[number], self._others[number]
                 group_checkpoint.restore(self._restored, number, it.model, it.optimizer, signature, others)
@@ -107,18 +112,17 @@ class RingCheckpointing:
     def added(self) -> None:
         """The newest pair is ready for its first step: all have its weights from worker 0."""
         if (it := self._filled.get(len(self._signatures) - 1)) is not None:
-            it.note()
-        self._own_state.settle()
+            it.watcher.reset()
 
     def step_begins(self, pair: RingOptimizer) -> None:
         """An optimizer is about to update."""
         number = self._pairs.index(pair)
         if not self._copies or (number in self._stepped and not self._steps_again(number)):
-            self._own_state.step_begins(number)
+            self._resume.step_started(number)
 
     def _steps_again(self, number: int) -> bool:
         """Whether it is with the batch of the step before: then the checkpoint waits for this one."""
-        return 0 < self._own_state.steps_with_batch(number) < MOST_COPIES
+        return 0 < self._loop.steps_with_batch(number) < MOST_COPIES
 
     def step_ended(self, pair: RingOptimizer) -> None:
         """An optimizer has updated: copy, if a checkpoint is due."""
@@ -130,16 +134,12 @@ class RingCheckpointing:
                 self._copy()
                 self._stepped.add(number)
             self._clock.enter("other")
-        self._own_state.step_ended(number, step if self._copies else 0, self._last)
-
-    def step_repeated(self, pair: RingOptimizer) -> None:
-        """A step was left out that had been made before: no checkpoint is made after it."""
-        self._own_state.step_ended(self._pairs.index(pair), 0)
+        self._resume.step_ended(number, step if self._copies else 0, self._last)
 
     def leave(self) -> None:
         """The script has ended: write what is on its way."""
         if self._writer is not None:
-            self._own_state.leave()
+            self._resume.script_ended()
             self._writer.close()
 
     def _verified(self) -> Restored | None:
@@ -164,7 +164,7 @@ class RingCheckpointing:
         asked = self._store.after(step)
         self.ask_after, self._last = asked.ask_after, asked.last
         if asked.meet:
-            self.another_has_come()
+            self._recovery.another_has_come()
         return asked.save
 
     def _copy(self) -> None:
@@ -172,20 +172,20 @@ class RingCheckpointing:
         for number in range(len(self._pairs)):
             copied = partial(group_checkpoint.share, self._launch, self._pairs, self._signatures, number)
             self._copies.append(part_writer.attempt(copied))
-        self._states = [Watched(partial(_state_tensors, pair.optimizer)) for pair in self._pairs]
+        self._states = [TensorWatcher(partial(_state_tensors, pair.optimizer)) for pair in self._pairs]
         if self._launch.ordinal == 0 and not any(isinstance(it, str) for it in self._copies):
-            self._late = [LateChanges(partial(self._untrained, number)) for number in range(len(self._pairs))]
+            self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._pairs))]
 
-    def _untrained(self, number: int) -> list[torch.Tensor]:
+    def untrained(self, number: int) -> list[torch.Tensor]:
+        """Return one group's frozen parameters and buffers."""
         return [*group_checkpoint.untrained(self._pairs[number].model, self._signatures[number]).values()]
 
-    def _taken(self, checkpoint: int, state: bytes | str) -> None:
-        """The script's state was taken, for a checkpoint of this step or for none: between two steps."""
+    def write(self, checkpoint: int) -> None:
+        """Write the copies for a checkpoint, now that the snapshot is complete."""
         if self._writer is not None and checkpoint:
             for number, copied in enumerate(self._copies):
                 self._writer.write(checkpoint, self._with_late_changes(number, self._with_late_state(number, copied)))
             self._copies, self._late, self._states, self._stepped = [], [], [], set()
-        self._send_state(checkpoint, state)
 
     def _with_late_state(self, number: int, copied: Part | str) -> Part | str:
         """The script may have loaded another state after the step, or cleared it."""
@@ -197,37 +197,22 @@ class RingCheckpointing:
     def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
         if isinstance(copied, str) or not self._late:
             return copied
-        late, is_computed = self._late[number], self._own_state.last_gradient() is not None
+        late, is_computed = self._late[number], self._loop.has_gradients
         renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number])
-        return part_writer.attempt(lambda: renewed(late.found(is_computed, MOST_CHANGED_BYTES)))
+        return part_writer.attempt(lambda: renewed(late.found(is_computed, MAX_CHANGED_BYTES)))
 
 
-class Watched:
-    """Tensors, and whether the script has written to them, or put others in their place."""
+@dataclass(frozen=True)
+class Filled:
+    """A model and optimizer that were loaded from a checkpoint, and a watcher of all their tensors."""
 
-    def __init__(self, tensors: Callable[[], list[torch.Tensor]]) -> None:
-        self._tensors, self._count, self._changes = tensors, len(tensors()), TensorChanges(tensors)
-
-    def note(self) -> None:
-        """As they are now nothing has changed."""
-        self._count = len(self._tensors())
-        self._changes.remember()
-
-    def has_changed(self) -> bool:
-        """Whether it has, since this was made."""
-        return len(self._tensors()) != self._count or bool(self._changes.found().all)
+    model: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    watcher: TensorWatcher
 
 
-class Filled(Watched):
-    """A model and its optimizer, as they were filled from a checkpoint."""
-
-    def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        self.model, self.optimizer = model, optimizer
-        super().__init__(self._all)
-
-    def _all(self) -> list[torch.Tensor]:
-        own = [*self.model.parameters(), *self.model.buffers(), *trained_parameters(self.optimizer)]
-        return own + _state_tensors(self.optimizer)
+def _all_tensors(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [*model.parameters(), *model.buffers(), *trained_parameters(optimizer), *_state_tensors(optimizer)]
 
 
 def _state_tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

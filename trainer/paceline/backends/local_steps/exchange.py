@@ -9,7 +9,6 @@ With `overlapSteps` the worker goes on while that is under way, and adds what th
 """
 
 import logging
-import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,21 +17,21 @@ from typing import Any
 
 import torch
 
-from paceline._torch.step_calls import is_part
-from paceline._torch.tensor_watcher import Changed, TensorChanges, samples
+from paceline._torch.tensor_watcher import Changed, TensorWatcher
+from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.backends.local_steps import change_codec
 from paceline.backends.local_steps.learner import Learner, LearnerExchange, LearnerGradients
 from paceline.backends.parameter_server.client.exchange import BegunPush, Exchange, ModelAndOptimizer
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.untrained_changes import Place, UntrainedChanges, place_of
-from paceline.model.description import ADDED_LATE, trained_parameters, transient_buffers, uncompiled
+from paceline.control.own_process import OwnProcess
+from paceline.model.description import ADDED_LATE, trained_parameters
 from paceline.model.signature import TRAINABLE
 from paceline.model.tensor_bytes import memory
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
-from paceline.worker.own_process import OwnProcess
 from paceline_core.buckets import Bucket
 from paceline_core.errors import UsageError
 from paceline_core.finiteness import NONFINITE
@@ -67,7 +66,7 @@ class LocalExchange:
         self,
         launch: Launch,
         pair: ModelAndOptimizer,
-        measuring: Measuring,
+        telemetry: WorkerTelemetry,
         observer: Observer,
         others: Collection[torch.Tensor],
         total_steps: int | None,
@@ -76,7 +75,7 @@ class LocalExchange:
         learner: Learner | None = None,
     ) -> None:
         assert launch.spec.knobs.local is not None, "made where workers make steps of their own"
-        self._local, self.pair, self._clock, self._total = launch.spec.knobs.local, pair, measuring.clock, total_steps
+        self._local, self.pair, self._clock, self._total = launch.spec.knobs.local, pair, telemetry.clock, total_steps
         self._called, self._samples = called, samples
         self.parameters = trained_parameters(pair.optimizer)
         self._buffers = averaged_buffers(pair)
@@ -87,7 +86,7 @@ class LocalExchange:
         # what rounding has left out, to be sent with the next change
         self._rounded = [] if is_exact else [torch.zeros_like(anchor) for anchor in self._anchor]
         exchange = partial(
-            Exchange, launch, replace(pair, optimizer=outer), measuring, observer, others, is_watched=False,
+            Exchange, launch, replace(pair, optimizer=outer), telemetry, observer, others, is_watched=False,
             encode=None if is_exact else self._encode,
         )  # fmt: skip
         self._learner = learner
@@ -103,7 +102,8 @@ class LocalExchange:
         self._is_early = False  # the steps that the script makes now were made before it had come to its place
         self.save_asked, self.save_last = 0, False
         self._owed = 0, False  # the same, of an answer that came before a step
-        self._changes = TensorChanges(lambda: self.parameters)
+        self._watcher = TensorWatcher(lambda: self.parameters)
+        self._since_step = TensorWatcher(lambda: self.parameters, self._sampled_parameters)
         self._constrains = False  # whether the script has changed the parameters after the last two steps, too
         self._install()
 
@@ -169,7 +169,7 @@ class LocalExchange:
         self._own.demand("step() of the optimizer")
         if isinstance(self.gradients, LearnerGradients):
             self.gradients.settle()
-        constrained, has_written = self._constrains, self._has_written()
+        constrained, has_written = self._constrains, self._since_step.was_overwritten()
         self._constrains = has_written and self.steps > 0
         if self._under_way is not None and not self._made and self._decides(lambda: has_written and not constrained):
             self._take_over(self._under_way, installs=False)
@@ -194,7 +194,7 @@ class LocalExchange:
             return LastStep(self._exchange.version, 0, True, "")
         self._made, self.steps = self._made + 1, self.steps + 1
         self._weight += max(1, self._samples()) if self._local.by_samples else 1
-        self._note()
+        self._since_step.reset()
         (self.save_asked, self.save_last), self._owed = self._owed, (0, False)
         is_last, last = self.steps == self._total, LastStep(self._exchange.version, 0, True, "")
         if self._under_way is not None:
@@ -223,16 +223,13 @@ class LocalExchange:
         self._exchange.take_anew()
         self._install()
 
-    def fetch_optimizer_state(self) -> None:
-        """The script's optimizer holds its own state."""
-
     def given_state(self) -> None:
         """The same."""
 
     def leave(self) -> None:
         """Bring the steps since the last exchange, or what the script has set after them (best weights), and leave."""
         is_between = self._made > 0 or self._under_way is not None
-        is_set = self._decides(lambda: not (self._constrains and is_between) and self._has_written())
+        is_set = self._decides(lambda: not (self._constrains and is_between) and self._since_step.was_overwritten())
         if self._under_way is not None:
             self._take_over(self._under_way, installs=not is_set)
         if is_set and (self._made or self._decides(self._is_set)):
@@ -252,32 +249,15 @@ class LocalExchange:
     def _all(self) -> Changed:
         return Changed(list(range(len(self._anchor))), [])
 
-    def _has_written(self) -> bool:
-        """Whether the script has made others of the parameters since its optimizer's last step.
-
-        Not where it has put them back, as after an evaluation with averages of them, or has moved or converted them.
-        """
-        if [parameter._version for parameter in self.parameters] == self._versions:
-            return False
-        now = self._some()
-        if [held.dtype for held in now] != [held.dtype for held in self._noted]:
-            return False
-        return any(not torch.equal(held.to(was.device), was) for held, was in zip(now, self._noted, strict=True))
-
-    def _note(self) -> None:
-        """Remember the parameters as the optimizer's step, or an exchange, has left them."""
-        self._versions = [parameter._version for parameter in self.parameters]
-        self._noted = [held.clone() for held in self._some()]
-
-    def _some(self) -> list[torch.Tensor]:
-        """Some elements of some parameters: who loads weights, or swaps averages in, changes all."""
-        trained = [parameter for parameter in self.parameters if parameter.requires_grad] or self.parameters
-        some = [*trained[:: max(1, len(trained) // NOTED)], trained[-1]]
-        return [parameter if (held := samples(parameter)) is None else held for parameter in some]
+    def _sampled_parameters(self) -> list[int]:
+        """Choose a few trained parameters to watch: loading weights or swapping in averages changes all of them."""
+        everything = range(len(self.parameters))
+        trained = [index for index in everything if self.parameters[index].requires_grad] or everything
+        return [*trained[:: max(1, len(trained) // NOTED)], trained[-1]]
 
     def _is_set(self) -> bool:
         """Whether the script has made other parameters of those that came of the last exchange."""
-        changed = self._changes.found()
+        changed = self._watcher.changes()
         if changed.certain:
             return True
         return any(not torch.equal(self._anchor[i], self.parameters[i].detach().to("cpu")) for i in changed.possible)
@@ -383,8 +363,8 @@ class LocalExchange:
             else:
                 for anchor, parameter, change in zip(self._anchor, self.parameters, since, strict=False):
                     parameter.copy_(anchor).add_(change)
-        self._changes.remember()
-        self._note()
+        self._watcher.reset()
+        self._since_step.reset()
 
     def _mend(self) -> None:
         """What this worker's steps had made was no number: nor may be what its optimizer remembers of them."""
@@ -393,24 +373,6 @@ class LocalExchange:
             for value in state.values():
                 if isinstance(value, torch.Tensor) and value.is_floating_point():
                     torch.nan_to_num_(value, nan=0.0, posinf=0.0, neginf=0.0)
-
-
-def follow_steps(optimizer: torch.optim.Optimizer, begins: Callable[[], None], ends: Callable[[], None]) -> None:
-    """Call these before and after each step() of an optimizer, once also where one calls that of the class above it.
-
-    A step that raises ends without the second.
-    """
-
-    def before(*_: Any) -> None:
-        if not is_part(sys._getframe(1), optimizer):
-            begins()
-
-    def after(*_: Any) -> None:
-        if not is_part(sys._getframe(1), optimizer):
-            ends()
-
-    optimizer.register_step_pre_hook(before)
-    optimizer.register_step_post_hook(after)
 
 
 def outer_optimizer(

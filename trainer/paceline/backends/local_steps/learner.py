@@ -12,9 +12,10 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch.distributed import ReduceOp, distributed_c10d
+from torch.distributed import ReduceOp
 from torch.distributed.distributed_c10d import PrefixStore
 
+from paceline._torch.process_groups import gloo_group, nccl_group
 from paceline._torch.tensor_watcher import Changed
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.direct_sum import connect
@@ -41,20 +42,18 @@ class Learner:
         self._launch, self.is_voice, self._limit = launch, self._rank == 0, timedelta(seconds=launch.step_limit)
         self._keys = RendezvousStore(launch)  # held here, for torch does not hold what is of Python in it
         self._store = PrefixStore(f"learner-{number}/{launch.incarnation}", self._keys)
-        gloo: Any = distributed_c10d.ProcessGroupGloo
-        options = gloo._Options()
-        options._devices = [gloo.create_device(hostname=HERE)]
-        options._timeout = timedelta(seconds=launch.start_limit)
-        self._group = gloo(self._store, self._rank, launch.spec.knobs.learner, options)
-        self._group._set_default_timeout(LONG)
+        size = launch.spec.knobs.learner
+        connect_timeout = timedelta(seconds=launch.start_limit)
+        self._group = gloo_group(self._store, self._rank, size, HERE, connect_timeout, LONG)
         self._model, self._parameters, self._sparse = model, parameters, with_sparse_gradients(model)
         devices = {parameter.device for parameter in parameters}
         by_nccl = not launch.shares_gpu and not self._sparse and [it.type for it in devices] == ["cuda"]
-        self._gradients = _Gradients(self._make_nccl() if by_nccl else self._group, _give_up, self._limit)
-        if not by_nccl:
-            self._gradients.star = connect(
-                self._rank, launch.spec.knobs.learner, HERE, self._store, "first", options._timeout, self._limit
-            )
+        if by_nccl:
+            group = nccl_group(PrefixStore("gradients", self._store), self._rank, size, self._limit)
+            self._gradients = _Gradients(group, _give_up, self._limit)
+        else:
+            self._gradients = _Gradients(self._group, _give_up, self._limit)
+            self._gradients.star = connect(self._rank, size, HERE, self._store, "first", connect_timeout, self._limit)
 
     def reducer(self, names: Sequence[str], waits: Waits) -> Reducer:
         """What averages the gradients."""
@@ -90,14 +89,6 @@ class Learner:
         total = torch.tensor([value], dtype=torch.float64, device=CPU)
         self._group.allreduce([total]).wait()
         return float(total.item())
-
-    def _make_nccl(self) -> Any:
-        from torch.distributed import ProcessGroupNCCL  # only where torch was built with it
-
-        options = ProcessGroupNCCL.Options()
-        options._timeout = self._limit
-        store = PrefixStore("gradients", self._store)
-        return ProcessGroupNCCL(store, self._rank, self._launch.spec.knobs.learner, options)
 
 
 class _Gradients(RingGroup):

@@ -1,165 +1,138 @@
-"""A plain script with torch's own DistributedDataParallel, and no call of Paceline: it is only brought together
-with the others and measured.
-"""
+"""The backend for a script that uses torch's DistributedDataParallel. It only provides the rendezvous and measures."""
 
-import sys
-from types import FrameType
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from paceline._torch import autograd
 from paceline._torch.gloo_sockets import connections_since, sockets
-from paceline._torch.step_calls import callers, is_part
-from paceline.backends.all_reduce import weight_checksum
+from paceline._torch.introspection import is_called_from
+from paceline._torch.optimizer_hooks import on_any_step
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.member import RingMember, meet
+from paceline.backends.base import Backend, WorkerContext
+from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import gradient_bytes, model_alone
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
-from paceline.telemetry.worker.reporter import Reporter
 from paceline.telemetry.worker.step_metrics import LastStep
-from paceline.telemetry.worker.telemetry import Measuring
 from paceline_core.errors import UsageError
-from paceline_core.launch import Launch
 
 SAVES_ITSELF = (
-    "spec.checkpoint and --resume are for scripts that call paceline.distribute(); one with torch's own "
-    "DistributedDataParallel saves and goes on by itself: leave them out"
+    "spec.checkpoint and --resume need a script that calls paceline.distribute(); a script that uses "
+    "DistributedDataParallel must save and resume by itself, so remove them"
 )
+PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
 
-AVERAGES = "PostLocalSGDOptimizer.step"  # of torch: between two averages each worker has weights of its own
 
+class NativeBackend(Backend):
+    """One worker of a DDP script. Its steps are those of the optimizers that update the first DDP model."""
 
-class DdpScript:
-    """One worker of the training; its steps are those of optimizers that update parameters of the first DDP model."""
-
-    def __init__(self, launch: Launch, measuring: Measuring) -> None:
-        if launch.spec.checkpoint is not None or launch.resume is not None:
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        if self.launch.spec.checkpoint is not None or self.launch.resume is not None:
             raise UsageError(SAVES_ITSELF)
-        self.launch, self._measuring = launch, measuring
-        self.store = meet(launch)
-        self._before = sockets()
+        self._store = RendezvousStore(self.launch)
+        meet(self.launch, self._store)
+        self._other_sockets = sockets()
         self._member: RingMember | None = None
         self._model = torch.nn.Module()
+        self._trains_model: dict[int, bool] = {}  # By the optimizer's id.
+        self._weights_should_agree = True
 
-    def measure(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
-        """Measure the steps of this model."""
+    def torch_store(self) -> RendezvousStore:
+        """Return the coordinator's store."""
+        return self._store
+
+    def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
+        """Measure the steps of the first DDP model."""
         if self._member is not None:
             return
         self._model = model = wrapper.module
-        self._named = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        self._named = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
         self._parameters = list(self._named.values())
-        self._known: dict[int, bool] = {}  # whether an optimizer updates one of them, by its identity
-        self._are_alike = True  # on all workers
-        self._bytes = gradient_bytes(self._parameters)
-        connections = connections_since(self._before)
-        self._begin(model, model_alone(model)).join(
-            self.store, connections, self._parameters[0].device, torch.distributed.get_backend()
-        )
+        self._gradient_bytes = gradient_bytes(self._parameters)
+        connections = connections_since(self._other_sockets)
+        member = self._create_member(model_alone(model))
+        member.join(connections, self._parameters[0].device, torch.distributed.get_backend())
         for parameter in self._parameters:
-            parameter.register_post_accumulate_grad_hook(self._gradient_ready)
-        self._unchanged = weight_checksum.Unchanged(self._parameters)
-        register_optimizer_step_pre_hook(self._before_step)
-        register_optimizer_step_post_hook(self._after_step)
-        self._measuring.clock.end_step()
+            parameter.register_post_accumulate_grad_hook(member.waiting.gradient_ready)
+        self._since_step = TensorWatcher.quick(self._parameters)
+        on_any_step(self._before_step, self._after_step)
+        self.telemetry.clock.end_step()
 
-    @property
-    def last(self) -> LastStep | None:
-        """What came of the last step."""
+    def report(self, values: dict[str, Any]) -> None:
+        """Send reported values to the coordinator."""
+        self._joined().reporter.report(values)
+
+    def last_step(self) -> LastStep | None:
+        """Return the outcome of the last step."""
         return self._member.steps.last if self._member else None
 
-    @property
-    def reporter(self) -> Reporter:
-        """Who tells the coordinator of this worker."""
-        return self._joined().reporter
+    def explain(self, error: BaseException) -> BaseException:
+        """Name the worker that broke the ring."""
+        return self._member.explain(error) if self._member else error
 
-    def tell_rest(self) -> None:
-        """The script has failed: tell what is known of its last steps."""
+    def abort(self) -> None:
+        """Send the remaining step reports."""
         if self._member is not None:
             self._member.reporter.tell_rest()
 
     def leave(self) -> None:
-        """Write the weights (worker 0), and tell that this worker is done."""
+        """Write the weights on worker 0, and disconnect."""
         member = self._joined()
         if member.number:
             if self.launch.ordinal == 0:
                 member.save([self._model])
-            if self._are_alike and member.ends_uncompared() and self._unchanged:
+            if self._weights_should_agree and member.ends_uncompared() and not self._since_step.has_changed():
                 member.tell_weights(0, list(self._named), self._parameters)
         member.leave()
 
-    def explain(self, error: BaseException) -> BaseException:
-        """What to tell of an error that ended the script."""
-        return self._member.explain(error) if self._member else error
-
     def _joined(self) -> RingMember:
-        """Also without a model: a script may reduce by itself."""
-        if self._member is None:
-            member = self._begin(self._model, Signature("", (), (), (), (), (), (), {}))
-            member.join(self.store, (), torch.device("cpu"), "")
-        assert self._member is not None, "it was made"
+        """Return the ring member. A script that calls the collectives itself joins without a model."""
+        if self._member is not None:
+            return self._member
+        member = self._create_member(Signature("", (), (), (), (), (), (), {}))
+        member.join((), torch.device("cpu"), "")
+        return member
+
+    def _create_member(self, signature: Signature) -> RingMember:
+        parameters: list[torch.Tensor] = [*self._model.parameters()]
+        parameters = parameters or [torch.empty(0, dtype=torch.float32, device="cpu")]
+        telemetry = self.telemetry
+        on_backward = self._backward_started if autograd.can_time_backward() else None
+        observer = Observer(self._model, parameters, telemetry.clock, telemetry.injected_delay, on_backward)
+        nbytes = gradient_bytes(parameters)
+        self._member = RingMember(self.launch, observer, signature, telemetry, nbytes, None, self._store)
         return self._member
 
-    def _begin(self, model: torch.nn.Module, signature: Signature) -> RingMember:
-        parameters: list[torch.Tensor] = [*model.parameters()] or [torch.empty(0, dtype=torch.float32, device="cpu")]
-        clock, injected_delay = self._measuring.clock, self._measuring.injected_delay
-        observer = Observer(model, parameters, clock, injected_delay, self._backward_begins)
-        self._member = RingMember(self.launch, observer, signature, self._measuring, gradient_bytes(parameters), None)
-        return self._member
+    def _backward_started(self) -> None:
+        autograd.after_backward(self._gradients_computed)
 
-    def _backward_begins(self) -> None:
-        torch.autograd.Variable._execution_engine.queue_callback(self._own_part_done)
-
-    def _own_part_done(self) -> None:
-        """Every gradient is there. DDP's own callback, queued with the last of them, waits for the others' now."""
-        if torch._C._current_autograd_node() is None:
+    def _gradients_computed(self) -> None:
+        """Time DDP's own callback, which is queued after this one and waits for the other workers."""
+        if autograd.current_node() is None:
             self._joined().waiting.begin()
-            torch.autograd.Variable._execution_engine.queue_callback(self._joined().waiting.end)
-
-    def _gradient_ready(self, parameter: torch.Tensor) -> None:
-        self._joined().waiting.gradient_ready(parameter)
+            autograd.after_backward(self._joined().waiting.end)
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._trains(optimizer, sys._getframe(1)):
+        self._weights_should_agree = self._weights_should_agree and not is_called_from(PERIODIC_AVERAGING)
+        if self._is_model_step(optimizer):
             member = self._joined()
             member.waiting.script_ended()
             member.steps.sample_norm(self._parameters)
             member.clock.enter("apply")
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._trains(optimizer, sys._getframe(1)):
+        if self._is_model_step(optimizer):
             member = self._joined()
-            self._unchanged.note()
-            member.step_ended(self._bytes)
-            if self._are_alike and member.weights_due():
+            self._since_step.reset()
+            member.step_ended(self._gradient_bytes)
+            if self._weights_should_agree and member.weights_due():
                 member.tell_weights(0, list(self._named), self._parameters)
 
-    def _trains(self, optimizer: torch.optim.Optimizer, step: FrameType) -> bool:
-        """Whether this is a step of the model. `step`: torch's wrapper of it, which calls the hooks.
-
-        One within another is not: ZeroRedundancyOptimizer hands out the weights after it.
-        """
-        key = id(optimizer)
-        if key not in self._known:
-            own = {id(p) for p in self._parameters}
-            self._known[key] = any(id(p) in own for group in optimizer.param_groups for p in group["params"])
-        self._are_alike = self._are_alike and not any(it.f_code.co_qualname == AVERAGES for it in callers(step))
-        return self._known[key] and not is_part(step)
-
-
-def rendezvous() -> tuple[Any, int, int]:
-    """What torch asks of env://: a store, this worker's rank, and how many there are."""
-    import paceline
-
-    training = paceline._training()
-    assert training is not None, "this is asked in a worker only"
-    return training.store(), training.launch.ordinal, training.launch.world_size
-
-
-def measure(wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
-    """Measure the steps of a DistributedDataParallel, unless the script has called paceline.distribute()."""
-    import paceline
-
-    training = paceline._training()
-    if training is not None:
-        training.measure(wrapper)
+    def _is_model_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        if id(optimizer) not in self._trains_model:
+            trained = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+            self._trains_model[id(optimizer)] = not trained.isdisjoint(self._parameters)
+        return self._trains_model[id(optimizer)]

@@ -1,26 +1,16 @@
 """A torch.distributed store over Paceline's authenticated wire, for rendezvous without an open port."""
 
 import base64
-import math
 import os
 import threading
-import time
 from collections.abc import Mapping
-from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from paceline.recovery.journal import journal
-from paceline.transport import endpoint
-from paceline.transport.channel import Channel
-from paceline.transport.frames import FrameKind, Header
-from paceline.transport.retries import persist
-from paceline_core.errors import PacelineError
+from paceline.control.collectives.store_connection import MARGIN_SECONDS, StoreConnection
 from paceline_core.launch import Launch
-
-MARGIN_SECONDS = 15.0
 
 
 class AfterStep(NamedTuple):
@@ -38,21 +28,12 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
     def __init__(self, launch: Launch) -> None:
         super().__init__()
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")  # gloo asks for all addresses at once
-        self._launch, self._lock, self._journal = launch, threading.Lock(), journal(launch)
+        self._lock = threading.Lock()
         self._seconds = launch.start_limit
         self._number = 0  # of the last question
         self.least_wait = 0.0  # whatever time-out is given
-        self._channel: Channel | None = persist(lambda: self._connect(self._seconds), launch.timeouts.retry)
-        self._since = time.monotonic()  # when the connection was open
-
-    def _connect(self, patience: float) -> Channel:
-        launch, training = self._launch, bytes.fromhex(self._launch.training_id)
-        channel = endpoint.connect(
-            launch.servers[0], training, launch.first_server, launch.tls, patience, self._seconds.plus(MARGIN_SECONDS),
-            launch.spec.coordinator_returns,
-        )  # fmt: skip
-        channel.introduce(self._header(FrameKind.HELLO), {"role": "worker", "channel": "store"}, self._journal.parts)
-        return channel
+        self._connection = StoreConnection(launch, launch.start_limit)
+        self._connection.open()
 
     def set(self, key: str, value: str | bytes) -> None:
         """Set a key."""
@@ -105,12 +86,12 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         Raises PeerLost, naming those that did not come.
         """
         self._ask({"op": "meet"})
-        self._journal.answered({"op": "met"}, None)
+        self._connection.journal.answered({"op": "met"}, None)
 
     def broken(self, step: int, too_late: bool) -> None:
         """Tell that the ring broke in this step. Raises PeerLost, naming who did it, if the coordinator finds out."""
-        if self._channel is not None:
-            self._channel.patience(MARGIN_SECONDS)
+        if self._connection.channel is not None:
+            self._connection.channel.patience(MARGIN_SECONDS)
         self._ask({"op": "broken", "step": step, "too_late": too_late})
 
     def gradients(self, pair: int, step: int, name: str | None) -> None:
@@ -151,33 +132,12 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
 
     def close(self) -> None:
         """End the connection."""
-        if self._channel is not None:
-            self._channel.close()
+        self._connection.close()
 
     def _ask(self, value: Mapping[str, Any]) -> Any:
         with self._lock:
             self._number += 1
-            self._journal.asks(value)
-            answer = persist(lambda: self._try(value), self._launch.timeouts.retry, since=lambda: self._since)
-            self._journal.answered(value, answer)
-            return answer
-
-    def _try(self, value: Mapping[str, Any]) -> Any:
-        try:
-            if self._channel is None:
-                self._since = math.inf
-                self._channel = self._connect(self._launch.return_limit)
-                self._since = time.monotonic()
-            self._channel.send_json(replace(self._header(FrameKind.STORE), step=self._number), value)
-            return self._channel.control(FrameKind.VALUE).get("value")
-        except PacelineError:
-            if self._channel is not None:
-                self._channel.close()
-            self._channel = None
-            raise
-
-    def _header(self, kind: FrameKind) -> Header:
-        return Header(kind, bytes.fromhex(self._launch.training_id), self._launch.ordinal, self._launch.incarnation)
+            return self._connection.request(value, self._number)
 
 
 def _text(value: str | bytes) -> str:

@@ -5,20 +5,18 @@ given the weights as they were there: small buffers are copied at each ask, and 
 whether it has changed since.
 """
 
-import sys
 from collections.abc import Mapping
 from typing import Any
 from zlib import crc32
 
 import torch
-from torch.amp.grad_scaler import GradScaler
 
-from paceline._torch.step_calls import callers
+from paceline._torch.grad_scaler import current_scale
+from paceline._torch.tensor_watcher import TensorWatcher
+from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce import group_checkpoint
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
-from paceline.backends.all_reduce.weight_checksum import Unchanged
 from paceline.checkpoint import state_values
-from paceline.model.description import uncompiled
 from paceline.recovery.ring.process_group import RingGroup
 from paceline_core.errors import PeerLost
 
@@ -33,15 +31,16 @@ class PairRecovery:
         self.pair, self.group = pair, group
         trained = set(pair.parameters)
         frozen = [p for p in uncompiled(pair.model).parameters() if p not in trained]
-        self._at_ask = [Unchanged(each) for each in (pair.parameters, frozen) if each]
-        self._frozen_at_step = Unchanged(frozen)
+        self._at_ask = [TensorWatcher.quick(each) for each in (pair.parameters, frozen) if each]
+        self._frozen_at_step = TensorWatcher.quick(frozen)
         self._passes = self._passes_at_step = pair.reducers[0].passes  # when the script asked for a batch, and before
         self._stepped = False  # since then
         self._given: Given | None = None
         self._begins = False  # whether the script was where this process goes on
         self._taken = False  # what was given, at the end of the last step that was made again
         self._was_changed = False  # of what was given: the weights, after that step
-        self._common_after = 0  # the last step that not all have made in this ring
+        self._common_after: int | None = None  # The last step before the rebuild; None if there was no rebuild.
+        self._to_verify: Given | None = None
         self._scale: float | None = None  # a GradScaler's, in the newest step of all
         pair.optimizer.register_step_pre_hook(self._note_scale)
 
@@ -58,7 +57,7 @@ class PairRecovery:
             self._come_to_its_place(given)
         self._begins = True
         for each in self._at_ask:
-            each.note()
+            each.reset()
         self.pair.buffers.note()
         self._stepped, self._passes = False, self.pair.reducers[0].passes
         return comes
@@ -70,7 +69,7 @@ class PairRecovery:
         """
         self._stepped, self._was_changed = True, False
         self._passes_at_step = self.pair.reducers[0].passes
-        self._frozen_at_step.note()
+        self._frozen_at_step.reset()
         if self._given is not None and not self.pair.repeats and not self._given["changed"]:
             self._take(self._given)
             self._taken = True
@@ -78,7 +77,7 @@ class PairRecovery:
     @property
     def changed(self) -> bool:
         """Whether weights are others than the last step made them."""
-        return self._was_changed or not self.pair.unchanged or not self._frozen_at_step
+        return self._was_changed or self.pair.since_step.has_changed() or self._frozen_at_step.has_changed()
 
     def obstacle(self) -> str | None:
         """Why what this worker does could not be repeated, if so."""
@@ -97,7 +96,7 @@ class PairRecovery:
         """Why another could not begin where this worker's script asked for its batch, if so."""
         if self._stepped:
             return "a step was made after the batch was asked for"
-        if not all(self._at_ask):
+        if any(watcher.has_changed() for watcher in self._at_ask):
             return "weights were changed after the batch was asked for"
         if self.pair.reducers[0].passes - self._passes_at_step > 1:
             # only the last means are kept, and the script may have made something of those before
@@ -134,21 +133,19 @@ class PairRecovery:
     def compare_settings(self, updates: int) -> None:
         """From the next reduction on, after so many updates: what began anew with a newcomer's script may differ."""
         self._common_after, self._scale = updates, None
-        self.pair.reducers[0].common = self._checksum
 
-    def _checksum(self) -> int | None:
+    def settings_checksum(self) -> int | None:
         """Of the settings; None where they are not compared, which is the same on all workers."""
+        if self._common_after is None:
+            return None
         since = self.pair.number - self._common_after
         if since > COMPARED_OFTEN and since % COMPARED_SELDOM:
             return None
         return crc32(repr((self._scale, _settings(self.pair.optimizer))).encode())
 
     def _note_scale(self, *_: Any) -> None:
-        """A GradScaler tells the optimizer nothing of itself: it is looked for among the calls that led here."""
-        if self.pair.reducers[0].common is None or self.pair.number < self._common_after:
-            return
-        scaling = (it for it in callers(sys._getframe()) if it.f_code is GradScaler.step.__code__)
-        self._scale = next((it.f_locals["self"].get_scale() for it in scaling), None)
+        if self._common_after is not None and self.pair.number >= self._common_after:
+            self._scale = current_scale(self.pair.optimizer)
 
     def _come_to_its_place(self, given: Given) -> None:
         """Raises PeerLost."""
@@ -166,13 +163,16 @@ class PairRecovery:
         buffers.set_noted(buffers.noted() if given["buffers changed"] else given["buffers"])
         self._passes_at_step, self._was_changed = given["passes at step"], given["changed"]
         self._given, self.group.refuses = None, None
-        self.pair.reducers[0].before_next = lambda: self._demand_the_same(given)
+        self._to_verify = given
 
-    def _demand_the_same(self, given: Given) -> None:
+    def verify_rejoin(self) -> None:
         """Where gradients are reduced next, the others' group broke: all must be as it was there. Raises PeerLost.
 
         So a script is found that changes weights between asking for a batch and here: it has changed them twice.
         """
+        given = self._to_verify
+        if given is None:
+            return
         held = _tensors(self.pair)
         small = {id(t) for t in self.pair.buffers.small()}  # these follow each worker's own data
         other = {n: t for n, t in given["tensors"].items() if id(held[n]) not in small}
@@ -185,6 +185,7 @@ class PairRecovery:
                 f"worker-{self.group.rank()} cannot take the lost one's place alone: "
                 f"the script has changed {differ[0]} after it asked for a batch"
             )
+        self._to_verify = None
 
     def _placed(self, given: Given) -> dict[torch.Tensor, dict[str, Any]]:
         group_of = {id(p): group for group in self.pair.optimizer.param_groups for p in group["params"]}
@@ -202,8 +203,8 @@ class PairRecovery:
         self._take_weights(given)
         pair.optimizer.state.clear()
         pair.optimizer.state.update({p: state for p, state in self._placed(given).items() if state})
-        pair.unchanged.note()
-        self._frozen_at_step.note()
+        pair.since_step.reset()
+        self._frozen_at_step.reset()
 
     @torch.no_grad()
     def _take_weights(self, given: Given) -> None:

@@ -1,9 +1,8 @@
 """The process group of one model and its optimizer: another takes its place when the ring is made anew."""
 
 import os
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -13,6 +12,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from paceline._torch.gloo_sockets import connections_since, sockets
 from paceline._torch.gloo_work import RingWork, Transfer
+from paceline._torch.process_groups import DefaultGroup, lazy_connections
 from paceline.backends.all_reduce.direct_sum import Star, connect, is_small
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline_core.errors import PacelineError
@@ -21,7 +21,6 @@ from paceline_core.launch import Launch
 GLOO = "gloo"
 CONNECT_SECONDS, CONNECT_SECONDS_EACH = 7.5, 0.05  # among workers that are all there; for each of them
 FIRST_CONNECT = timedelta(seconds=60)  # for small sums, when all processes have just begun
-CONNECTS_LATER = "TORCH_GLOO_LAZY_INIT"  # of the environment
 TRANSPORT, ENCRYPTED = "GLOO_DEVICE_TRANSPORT", "TCP_TLS"  # the same
 PIECE_BYTES = 64 << 20  # of what a newcomer is given, that are sent at a time
 GLOO_CONNECTS = 5  # times the time-out that it is given
@@ -40,7 +39,11 @@ class RingGroup:
         recover: Callable[[RuntimeError], None],
         limit: timedelta,
         has_ended: Callable[[], bool] | None = None,
+        settings_checksum: Callable[[], int | None] = lambda: None,
+        verify_rejoin: Callable[[], None] = lambda: None,
     ) -> None:
+        self.settings_checksum = settings_checksum  # It is compared between the workers in each reduction.
+        self.verify_rejoin = verify_rejoin  # It is called before a reduction ends, and may raise PeerLost.
         self.made, self.recover, self.limit = made, recover, limit
         self.star: Star | None = None  # for small sums, where there is one
         self._has_ended = has_ended  # whether a connection has; None where the library always tells
@@ -118,27 +121,22 @@ class GroupMaker:
         self.generation = 0
         self.members = list(range(launch.world_size))  # in the order of their ranks
         self._host: str | None = None  # gloo's own address here, where that is known
-        self._hook: Any = None  # torch's, for errors that nobody catches
-        self._hook_before: Any = None  # which that calls
+        self._default = DefaultGroup()
         store.least_wait = limit.total_seconds()  # for keys: that ends by itself when another ring is to be made
 
     def make_default(self) -> set[int]:
         """torch's default group; gives the descriptors of its connections."""
         before = sockets()
-        dist.distributed_c10d._world.group_count = 0  # part of a group's keys; one that was not made was counted
-        if sys.excepthook is self._hook:  # else each group's would call that of the one before
-            sys.excepthook = self._hook_before
-        self._hook_before = sys.excepthook
-        with _connecting_later() if self.generation else nullcontext():  # when the script comes to use it, if ever
-            dist.init_process_group(
+        # After a rebuild, the script has not used the default group, and may never need its connections.
+        with lazy_connections() if self.generation else nullcontext():
+            self._default.initialize(
                 self._backend,
-                store=PrefixStore(f"generation-{self.generation}", self._store),
-                rank=self.members.index(self._launch.ordinal),
-                world_size=len(self.members),
-                timeout=self._limit / GLOO_CONNECTS if self.generation else self._limit,
+                PrefixStore(f"generation-{self.generation}", self._store),
+                self.members.index(self._launch.ordinal),
+                len(self.members),
+                self._limit / GLOO_CONNECTS if self.generation else self._limit,
             )
         dist.set_timeout(self._limit)
-        self._hook = sys.excepthook
         return set() if self.generation else self._connections("default", before)
 
     def make(self, number: int) -> tuple[Any, Star | None, set[int]]:
@@ -178,17 +176,3 @@ class GroupMaker:
             return self._limit
         seconds = CONNECT_SECONDS + CONNECT_SECONDS_EACH * len(self.members)
         return min(self._limit, timedelta(seconds=seconds / GLOO_CONNECTS))
-
-
-@contextmanager
-def _connecting_later() -> Iterator[None]:
-    """gloo's workers connect only when they first send in the group: the script has not used the default one so far."""
-    before = os.environ.get(CONNECTS_LATER)
-    os.environ[CONNECTS_LATER] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[CONNECTS_LATER]
-        else:
-            os.environ[CONNECTS_LATER] = before

@@ -14,14 +14,17 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
-from paceline._torch.gloo_sockets import SocketQueues
+from paceline._torch import process_groups
+from paceline.backends.all_reduce.member import RingMember
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.checkpoint import state_values
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.recovery.resume import Resume
 from paceline.recovery.ring.agreement import Agreement, Position, Shares, What
 from paceline.recovery.ring.data_shares import DataShares
 from paceline.recovery.ring.group_recovery import PairRecovery
@@ -41,11 +44,26 @@ class RingRecovery:
     """One worker's. `pairs` grows with each call of paceline.distribute(); a process that `joins` takes a place."""
 
     def __init__(
-        self, launch: Launch, store: RendezvousStore, backend: str, limit: Any, modules: RegisteredModules,
-        shares: DataShares, tell_place: Callable[[Callable[[], None] | None], None],
-    ) -> None:  # fmt: skip
-        self._launch, self._store, self._backend, self._limit = launch, store, backend, limit
-        self._maker = GroupMaker(launch, store, backend, limit)
+        self,
+        launch: Launch,
+        store: RendezvousStore,
+        backend: str,
+        member: RingMember,
+        resume: Resume,
+        modules: RegisteredModules,
+        shares: DataShares,
+        next_save_check: Callable[[], int],
+    ) -> None:
+        self._launch = launch
+        self._store = store
+        self._backend = backend
+        self._limit = timedelta(seconds=launch.step_limit)
+        self._reporter = member.reporter
+        self.socket_queues = member.socket_queues
+        self._resume = resume
+        self._next_save_check = next_save_check
+        self._has_waiting_worker = False
+        self._maker = GroupMaker(launch, store, backend, self._limit)
         self._groups: list[RingGroup] = []
         self._pairs: list[PairRecovery] = []
         self._modules, self._shares = modules, shares
@@ -53,13 +71,9 @@ class RingRecovery:
         self._asks = 0  # for a batch, since the last step
         self._kept_out = 0  # steps since another has come
         self._has_divided_anew = False
-        self._able = launch.replaced and backend == GLOO
+        self._able = launch.replaced and backend == GLOO and process_groups.can_rebuild()
         self.joins = launch.replaced and store.takes_place()
         self._agreement: Agreement | None = None
-        self.socket_queues: SocketQueues
-        self.ask_after: Callable[[], int] = lambda: 0
-        self.place_told: Callable[[], None] = lambda: None  # returns when the coordinator has the newest
-        self._tell_place = tell_place
         self.connections = self._begin()
 
     def _begin(self) -> set[int]:
@@ -79,7 +93,15 @@ class RingRecovery:
     def new_group(self) -> RingGroup:
         """A process group for another pair: what the script itself sends does not come between."""
         has_ended = self.socket_queues.has_ended if self._backend == GLOO else None
-        number, group = len(self._groups), RingGroup(None, self.recover, self._limit, has_ended)
+        number = len(self._groups)
+        group = RingGroup(
+            None,
+            self.recover,
+            self._limit,
+            has_ended,
+            settings_checksum=lambda: self._pairs[number].settings_checksum(),
+            verify_rejoin=lambda: self._pairs[number].verify_rejoin(),
+        )
         self._groups.append(group)
         with self._joining_again(number):
             self._make_another(number)
@@ -170,9 +192,14 @@ class RingRecovery:
 
         Who has come goes on from the place that is told there.
         """
-        self._tell_place(self._let_in)
+        self._has_waiting_worker = True
+        self._resume.request_snapshot()
 
-    def _let_in(self) -> None:
+    def admit_waiting_worker(self) -> None:
+        """Rebuild the ring with a worker that waits to join, if there is one and the data can be resharded."""
+        if not self._has_waiting_worker:
+            return
+        self._has_waiting_worker = False
         shares = self._shares_told()
         why: str | None = "the data cannot be divided anew, as where a script fetches batches ahead"
         if shares is not None and shares.divides:
@@ -183,7 +210,7 @@ class RingRecovery:
                 log.warning("another worker has come, and is not let in: %s", why)
             return
         self._kept_out = 0
-        self.place_told()  # who has come goes on from it
+        self._reporter.tell_place()  # who has come goes on from it
         self._make_anew(between_steps=True)
         if self._shares.take_effect(self._pairs[0].pair.reducers[0].passes):
             self._divided_anew()
@@ -191,7 +218,7 @@ class RingRecovery:
     def _divided_anew(self) -> None:
         self._share()
         self._has_divided_anew = True
-        self._tell_place(None)
+        self._resume.request_snapshot()
 
     def has_divided_anew(self) -> bool:
         """Whether the data was divided anew since this was asked last."""
@@ -231,9 +258,9 @@ class RingRecovery:
         """Why what this worker does could not be repeated, if so."""
         if not self._able:
             return f"backend {self._backend}"
-        if _collectives_of_script():
+        if process_groups.default_group_was_used():
             return "the script, or SyncBatchNorm, has used torch.distributed itself"
-        if len(dist.distributed_c10d._world.pg_map) > 1 + len(self._groups):
+        if process_groups.group_count() > 1 + len(self._groups):
             return "the script has process groups of its own"
         return next((why for it in self._pairs if (why := it.obstacle())), None)
 
@@ -245,7 +272,7 @@ class RingRecovery:
             [pair.reducers[0].passes for pair in pairs],
             [pair.reducers[0].means() is not None for pair in pairs],
             [pair.buffers.held for pair in pairs],
-            self.ask_after(),
+            self._next_save_check(),
             self._modules.digests(),
             self._obstacle_with_newcomer(),
             self._shares_told(),
@@ -373,12 +400,6 @@ class RingRecovery:
 def _breaks(error: RuntimeError | RingMadeAnew) -> bool:
     """Whether a group broke while it was made, so that another is to be made."""
     return isinstance(error, RingMadeAnew) or failure.broken_ring(error)
-
-
-def _collectives_of_script() -> int:
-    """Those of torch's default group; those of Paceline have groups of their own."""
-    group: Any = dist.distributed_c10d._get_default_group()
-    return int(group._get_sequence_number_for_group())
 
 
 def _first_line(error: Exception) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from paceline.backends.all_reduce.weight_checksum import Unchanged
+from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.checkpoint import state_values
 
 
@@ -19,7 +19,7 @@ class RegisteredModules:
 
     def __init__(self, find: Callable[[], Mapping[str, torch.nn.Module]]) -> None:
         self._find = find
-        self._noted: dict[str, Unchanged] = {}
+        self._noted: dict[str, TensorWatcher] = {}
         self._given: Mapping[str, Any] = {}
 
     def asks(self) -> None:
@@ -27,13 +27,13 @@ class RegisteredModules:
         for name, module in self._find().items():
             held = self._noted.get(name)
             if held is None:
-                self._noted[name] = Unchanged([*module.parameters(), *module.buffers()])
+                self._noted[name] = TensorWatcher.quick([*module.parameters(), *module.buffers()])
             else:
-                held.note()
+                held.reset()
 
     def changed(self) -> bool:
         """Whether one has changed since."""
-        return not all(self._noted.values())
+        return any(watcher.has_changed() for watcher in self._noted.values())
 
     def digests(self) -> dict[str, str]:
         """A SHA-256 of the state of each."""

@@ -30,6 +30,8 @@ class PhaseClock:
     def __init__(self) -> None:
         self.phase, self._since = "other", time.perf_counter()
         self._marks = [(self.phase, self._since)]
+        self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
+        self.last_forward: float | None = None  # When a model was last called with gradients enabled.
 
     def enter(self, phase: str, at: float | None = None) -> None:
         """Begin a phase, now or at an earlier moment (of time.perf_counter) that lies within the current one."""

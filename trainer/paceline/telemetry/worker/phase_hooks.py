@@ -25,8 +25,6 @@ class Observer:
         backward_begins: Callable[[], None] | None = None,
     ) -> None:
         self.clock, self._injected_delay = clock, injected_delay
-        self.last_ready: float | None = None  # when the last gradient was ready (time.perf_counter)
-        self.last_forward: float | None = None  # when a model was called last, but to evaluate
         self.device = DeviceClock.of(parameters[0].device)
         self._trained = sum(p.requires_grad for p in parameters)
         self._ready = 0
@@ -48,25 +46,32 @@ class Observer:
 
     def step_ended(self) -> None:
         """Begin anew."""
-        self.last_ready, self._ready = None, 0
+        self.clock.last_gradient = None
+        self._ready = 0
+
+    def discard_step(self) -> None:
+        """End a step without recording it, because it was replayed or a dry run."""
+        self.clock.end_step()
+        self.device.end_step()
+        self.step_ended()
 
     def gradient_ready(self, _: torch.Tensor) -> None:
         """A gradient is ready; the last one of a step ends its backward phase."""
-        self.last_ready = time.perf_counter()
+        self.clock.last_gradient = time.perf_counter()
         self._ready += 1
         if self._ready == self._trained:
             self.device.mark("ready")
 
     def backward_ended(self) -> None:
         """End the backward phase at the moment when the last gradient was ready; what came after is the script's."""
-        if self.clock.phase == "backward" and self.last_ready is not None:
-            self.clock.enter("other", at=self.last_ready)
+        if self.clock.phase == "backward" and self.clock.last_gradient is not None:
+            self.clock.enter("other", at=self.clock.last_gradient)
 
     def _forward(self, *_: Any) -> None:
         if not torch.is_grad_enabled():
             return
         self.backward_ended()
-        self.last_forward = time.perf_counter()
+        self.clock.last_forward = time.perf_counter()
         self.clock.enter("forward")
         self.device.mark("forward")
         self._injected_delay.pause(Slowed.COMPUTE)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from paceline.control.own_process import is_whole_replica
 from paceline.model.signature import Signature
 from paceline.recovery.journal import journal
 from paceline.telemetry.worker.reported_values import ReportedValues
@@ -18,7 +19,6 @@ from paceline.transport.channel import Channel
 from paceline.transport.frames import PLACE_LIMIT, REFUSED, SUPERSEDES, FrameKind, Header
 from paceline.transport.process_port import ProcessPort
 from paceline.transport.retries import persist
-from paceline.worker.own_process import is_whole_replica
 from paceline_core import metric_series
 from paceline_core.errors import PacelineError, ProtocolError, Unreachable
 from paceline_core.launch import Launch

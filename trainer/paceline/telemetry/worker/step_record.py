@@ -10,7 +10,7 @@ from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.reporter import Reporter
 from paceline.telemetry.worker.step_metrics import LastStep, StepRow
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 
 NORM_SECONDS = 5.0  # between two samples of the gradients' norm, which costs a pass over them
 
@@ -18,9 +18,9 @@ NORM_SECONDS = 5.0  # between two samples of the gradients' norm, which costs a 
 class StepRecords:
     """Notes steps as they end: as little as possible, because the training waits meanwhile."""
 
-    def __init__(self, measuring: Measuring, reporter: Reporter, observer: Observer) -> None:
-        self._metrics, self._clock = measuring.metrics, measuring.clock
-        self._injected_delay, self._trace = measuring.injected_delay, measuring.trace
+    def __init__(self, telemetry: WorkerTelemetry, reporter: Reporter, observer: Observer) -> None:
+        self._metrics, self._clock = telemetry.metrics, telemetry.clock
+        self._injected_delay, self._trace = telemetry.injected_delay, telemetry.trace
         self._reporter, self._observer = reporter, observer
         self._norm_at = 0.0
         self._norm: Any = None

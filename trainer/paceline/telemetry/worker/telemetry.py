@@ -16,7 +16,7 @@ from paceline_core.launch import Launch
 
 
 @dataclass(frozen=True)
-class Measuring:
+class WorkerTelemetry:
     """The metrics, the clock of phases, the trace, and the delay that makes a straggler."""
 
     metrics: Instruments
@@ -25,7 +25,7 @@ class Measuring:
     trace: ProcessTrace
 
     @classmethod
-    def of(cls, launch: Launch) -> "Measuring":
+    def of(cls, launch: Launch) -> "WorkerTelemetry":
         """Those of the worker that `launch` describes."""
         return cls(
             metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),

@@ -23,7 +23,7 @@ class Waiting:
         """Wait for gradients: if within backward, since this worker's last was ready."""
         clock = self._observer.clock
         self._observer.device.mark("ready")
-        clock.enter("wait", at=self._observer.last_ready if clock.phase == "backward" else None)
+        clock.enter("wait", at=clock.last_gradient if clock.phase == "backward" else None)
         self.active = self._for_gradients = True
 
     def begin_buffers(self) -> None:

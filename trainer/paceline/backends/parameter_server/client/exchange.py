@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from paceline._torch.grad_scaler import scaling, tell_scaler
-from paceline._torch.optimizer_patch import RemoteState
-from paceline._torch.tensor_watcher import Changed, TensorChanges
+from paceline._torch.grad_scaler import report_overflow, scaling
+from paceline._torch.optimizer_hooks import RemoteState
+from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.parameter_targets import Targets
@@ -23,7 +23,7 @@ from paceline.model.signature import Signature
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
-from paceline.telemetry.worker.telemetry import Measuring
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.buckets import Bucket, Slice
 from paceline_core.errors import UsageError
@@ -72,13 +72,11 @@ class Exchange:
     servers have said last that a gradient of this worker comes too late.
     """
 
-    is_between = is_over = False  # each step is exchanged, and the script says how many there are
-
     def __init__(
         self,
         launch: Launch,
         pair: ModelAndOptimizer,
-        measuring: Measuring,
+        telemetry: WorkerTelemetry,
         observer: Observer,
         others: Collection[torch.Tensor] = (),
         is_watched: bool = True,
@@ -87,7 +85,7 @@ class Exchange:
     ) -> None:
         self.launch, self.pair, self._observer, self._encode = launch, pair, observer, encode
         self._called, self._greatest_delay = called, launch.spec.knobs.greatest_delay
-        self._metrics, self._clock, self._injected_delay = measuring.metrics, measuring.clock, measuring.injected_delay
+        self._metrics, self._clock, self._injected_delay = telemetry.metrics, telemetry.clock, telemetry.injected_delay
         gradients = launch.spec.gradients
         self._plan = pair.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
         self.parameters = trained_parameters(pair.optimizer)
@@ -117,7 +115,7 @@ class Exchange:
             pair.optimizer.state = self._held
         self._join()
         self._is_watched = is_watched
-        self._changes = TensorChanges(lambda: self.parameters if is_watched else ())
+        self._watcher = TensorWatcher(lambda: self.parameters if is_watched else ())
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -133,7 +131,7 @@ class Exchange:
 
     def push(self, said: Mapping[str, Any] | None = None, changed: Changed | None = None) -> BegunPush:
         """The same, without waiting for what comes of it: the gradients' memory is not to be touched before `take`."""
-        changed = self._changes.found() if changed is None else changed
+        changed = self._watcher.changes() if changed is None else changed
         untrained, scaled = self.untrained.changed(), scaling(self.pair.optimizer)
         unscaled = "found_inf" in scaled and "unscale" not in scaled  # by the script, with GradScaler.unscale_
         absent, not_finite, late = self.gradients.finish(unscaled)
@@ -161,7 +159,7 @@ class Exchange:
         found = answers(push.commits)
         self._charge(push.began, found)
         if found[0].reason == NONFINITE:
-            tell_scaler(self.pair.optimizer)
+            report_overflow(self.pair.optimizer)
         self._say_if_ignored(found[0], push.changed)
         self._install(found)
         self.number, self._first = self.number + 1, False
@@ -190,8 +188,8 @@ class Exchange:
         self._drop_state()
         found = self._commit(self._header(FrameKind.JOIN, step=self.number), {}, {})
         self._install(found, joining=True)
-        self._changes.compare_whole(found[0].watched)  # as the others do, who have seen these change
-        self._changes.remember()
+        self._watcher.compare_whole(found[0].watched)  # as the others do, who have seen these change
+        self._watcher.reset()
 
     def fetch_optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]] | None:
         """The servers' state of each parameter; None while the optimizer itself holds one that was loaded.
@@ -222,7 +220,10 @@ class Exchange:
         if self.leaves_out:  # the script ended before it was where others wait for it: nothing here is newer
             self._close()
             return
-        changed, untrained = self._still_fitting(changed or self._changes.found()), self.untrained.changed_at_the_end()
+        changed, untrained = (
+            self._still_fitting(changed or self._watcher.changes()),
+            self.untrained.changed_at_the_end(),
+        )
         if not self.launch.spec.knobs.waits_for_all:  # this worker's parameters are not the newest
             changed = Changed(changed.certain, [])
         if self._lowest != self.launch.ordinal:
@@ -398,7 +399,7 @@ class Exchange:
         self.local_steps = max(answer.local for answer in found)
         if not joining:
             self._drop_state()
-            self._changes.remember()
+            self._watcher.reset()
 
     def _drop_state(self) -> None:
         if self._state_loaded:

@@ -15,6 +15,7 @@ import torch
 from xxhash import xxh3_64_intdigest
 
 from paceline._torch.tensor_watcher import bits, samples
+from paceline._torch.tensors import versions
 from paceline.model.finite_gradients import first_not_finite
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import memory, memory_of
@@ -38,16 +39,17 @@ class Stamp:
 
     def __init__(self, gradients: Sequence[torch.Tensor | None], pieces: Sequence[memoryview] | None) -> None:
         self._gradients = gradients
-        self._versions = [0 if g is None else g._version for g in gradients]
+        self._versions = versions(gradients)
         self._addresses = _addresses(gradients)
         self._pieces, self._hashes = pieces, [xxh3_64_intdigest(piece) for piece in pieces or ()]
         self._elements = _some_elements(gradients) if pieces is None else []
 
     def same(self, gradients: Sequence[torch.Tensor | None]) -> bool:
         """Whether they are these, unchanged."""
-        for before, now, version in zip(self._gradients, gradients, self._versions, strict=True):
-            if now is not before or (now is not None and now._version != version):
-                return False
+        if any(now is not before for before, now in zip(self._gradients, gradients, strict=True)):
+            return False
+        if versions(gradients) != self._versions:
+            return False
         if _addresses(gradients) != self._addresses:  # `.grad.data` was set: the tensor is the same
             return False
         if self._pieces is not None:

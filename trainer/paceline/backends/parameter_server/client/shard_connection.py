@@ -14,6 +14,7 @@ import torch
 
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
 from paceline.backends.parameter_server.client.parameter_targets import Targets
+from paceline.control.own_process import OwnProcess
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import memory
 from paceline.telemetry.worker.injected_delay import InjectedDelay
@@ -21,7 +22,6 @@ from paceline.transport import endpoint
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline.transport.retries import persist
-from paceline.worker.own_process import OwnProcess
 from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.launch import Launch, Slowed

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from paceline._torch.tensor_watcher import TensorChanges
-from paceline.model.description import uncompiled
+from paceline._torch.tensor_watcher import TensorWatcher
+from paceline._torch.tensors import table_of, uncompiled
 from paceline.model.signature import Signature, TensorInfo
 from paceline.model.tensor_bytes import memory
 from paceline_core.errors import UsageError
@@ -27,7 +27,7 @@ class UntrainedChanges:
         self._moving: set[int] = set()  # small buffers that changed once: taken as changed in each step
         self._left_out: set[int] = set()
         self._unsent: set[int] | None = None  # changed since what had changed was told; None: the script has waited
-        self._changes = TensorChanges(self._compared)
+        self._watcher = TensorWatcher(self._compared)
 
     def current(self) -> list[torch.Tensor | None]:
         """The tensors that stand under the names now."""
@@ -37,7 +37,7 @@ class UntrainedChanges:
         """Another optimizer trains these."""
         mine = enumerate(self.current())
         self._left_out |= {number for number, tensor in mine if tensor is not None and tensor in trained}
-        self._changes.remember()
+        self._watcher.reset()
 
     def everything(self) -> dict[int, memoryview]:
         """The bytes of all."""
@@ -47,7 +47,7 @@ class UntrainedChanges:
         """The numbers of those that have changed since the last exchange."""
         if not self._places:
             return []
-        found = self._changes.found().all
+        found = self._watcher.changes().all
         self._moving |= {n for n in found if n >= self._frozen and self._infos[n].nbytes <= SMALL_BYTES}
         return sorted(self._moving.union(found, self._unsent or ()))
 
@@ -59,7 +59,7 @@ class UntrainedChanges:
     def told(self) -> None:
         """What has changed so far is on its way, and the script goes on."""
         self._unsent = set()
-        self._changes.remember()
+        self._watcher.reset()
 
     def install(self, given: Mapping[int, bytes]) -> None:
         """Set them to what another worker has, and remember all as they are now."""
@@ -74,7 +74,7 @@ class UntrainedChanges:
                 if tensor is not None and number not in self._left_out and data:
                     new = torch.frombuffer(bytearray(data), dtype=getattr(torch, info.dtype))
                     tensor.copy_(new.view(info.shape))
-        self._changes.remember()
+        self._watcher.reset()
 
     def _compared(self) -> list[torch.Tensor | None]:
         tensors = self.current()
@@ -108,4 +108,4 @@ def place_of(model: torch.nn.Module, name: str) -> Place:
     """Where the parameter or buffer of this name is."""
     path, _, key = name.rpartition(".")
     module = model.get_submodule(path)
-    return (module._buffers if key in module._buffers else module._parameters), key
+    return table_of(module, key), key

@@ -6,11 +6,12 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from paceline.backends.parameter_server.replication.agreement import demand_whole_rounds
-from paceline.checkpoint import part_writer, state_values, worker_states
+from paceline.checkpoint import part_writer
 from paceline.checkpoint.commit import specification
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.snapshot import WorkerSnapshot, with_replay
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointPlace
 from paceline.recovery.snapshot_store import Places
@@ -43,11 +44,11 @@ def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[
             by_worker[worker] = kept.left[worker]
             continue
         state = _place(kept, worker, sum(versions))
-        decoded = state_values.decode(state)
-        if decoded.get(worker_states.MOST_STEPS) != 1:
+        decoded = WorkerSnapshot.decode(state)
+        if decoded.max_steps_per_batch != 1:
             raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not asked for a second batch")
-        snapshot_steps.append(decoded["numbers"])
-        by_worker[worker] = worker_states.with_reached(state, versions)
+        snapshot_steps.append(decoded.steps)
+        by_worker[worker] = with_replay(state, versions)
     demand_whole_rounds(versions, snapshot_steps)
     return by_worker
 
@@ -57,7 +58,7 @@ def _place(kept: WorkersKept, worker: int, updates: int) -> bytes:
     snapshot = kept.places.newest(worker, updates)
     if snapshot is None and kept.restored is not None:
         saved = kept.restored.worker_state(worker)
-        snapshot = saved if saved and worker_states.repeats(saved) else None
+        snapshot = saved if saved and WorkerSnapshot.decode(saved).replay_until is not None else None
     if not snapshot:
         raise PeerLost(f"of worker-{worker} no place is kept from which it could go on")
     return snapshot

@@ -24,8 +24,8 @@ from paceline.backends.parameter_server.server.leader_connection import GONE_SEC
 from paceline.backends.parameter_server.server.sequencer import ArrivalLog, Sequencer, machine
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.worker_connections import WorkerConnections
-from paceline.checkpoint import worker_states
 from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.snapshot import with_replay
 from paceline.checkpoint.storage import folder_probe
 from paceline.control.acceptor import Acceptor, Handler
 from paceline.control.key_value_store import KeyValueStore
@@ -328,7 +328,7 @@ class ParameterService:
         if not snapshot:
             self.fail(lost(worker))
             return
-        state = worker_states.with_reached(snapshot, self._steps_of(worker))
+        state = with_replay(snapshot, self._steps_of(worker))
         with self.membership.changed:  # A replacement's arrival is recorded under the same lock.
             if self.membership.retire(worker, incarnation):
                 taken = PlaceTaken(f"the others have gone on without worker-{worker}: another takes its place")

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from paceline._torch.tensors import multiply_each
 from paceline.backends.parameter_server import optimizer_state
 from paceline.model import optimizers
 from paceline.model.finite_gradients import HALVES, all_finite, first_not_finite
@@ -166,7 +167,7 @@ class Shard:
             group["lr"] = now["lr"] * factor
         self._settings[index] = settings
         if scale != 1.0 and (gradients := self._normed(index)):
-            torch._foreach_mul_(gradients, scale)
+            multiply_each(gradients, scale)
         optimizer.step()
         optimizer.zero_grad(set_to_none=True)
 

@@ -8,14 +8,14 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from paceline._torch.tensor_watcher import TensorChanges
+from paceline._torch.tensor_watcher import TensorWatcher
 
 
-class LateChanges:
+class UntrainedWatcher:
     """Those since a step's end, when this is made; `current` gives the tensors, None where one is gone."""
 
     def __init__(self, current: Callable[[], Sequence[torch.Tensor | None]]) -> None:
-        self._current, self._changes = current, TensorChanges(current)
+        self._current, self._watcher = current, TensorWatcher(current)
 
     def found(self, is_computed: bool, most: float = math.inf) -> dict[int, torch.Tensor]:
         """The tensors that have changed, by their numbers.
@@ -23,7 +23,7 @@ class LateChanges:
         Once the next step `is_computed` those alone that this does not change: buffers it may. Of more than `most`
         bytes only those that are known to hold something else, and not only to have been written to.
         """
-        found, tensors = self._changes.found(), self._current()
+        found, tensors = self._watcher.changes(), self._current()
         held = {number: it for number in found.all if (it := tensors[number]) is not None}
         if is_computed:
             held = {number: it for number, it in held.items() if isinstance(it, torch.nn.Parameter)}

@@ -1,0 +1,84 @@
+"""Private APIs and patches of torch.distributed, for rebuilding a ring and for the processes within a pod."""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+from paceline._torch import compat
+
+C10D = "torch.distributed.distributed_c10d"
+GROUP_COUNT = f"{C10D}:_world.group_count"
+REBUILD_APIS = (GROUP_COUNT, f"{C10D}:_world.pg_map", f"{C10D}:ProcessGroup._get_sequence_number_for_group")
+LAZY_INIT = "TORCH_GLOO_LAZY_INIT"
+
+
+def can_rebuild() -> bool:
+    """Return True if this torch lets a ring be rebuilt in place, and warn once if it does not."""
+    return all(compat.optional(name, "a lost worker restarts the whole training") is not None for name in REBUILD_APIS)
+
+
+def group_count() -> int:
+    """Return the number of process groups, including the default group."""
+    return len(dist.distributed_c10d._world.pg_map)
+
+
+def default_group_was_used() -> bool:
+    """Return True if a collective has run on the default group. Paceline's own collectives use other groups."""
+    group: Any = dist.group.WORLD
+    return bool(group._get_sequence_number_for_group())
+
+
+class DefaultGroup:
+    """torch's default process group, which is initialized again for each generation of a ring."""
+
+    def __init__(self) -> None:
+        self._torch_excepthook: Any = None
+        self._previous_excepthook: Any = None
+
+    def initialize(self, backend: str, store: Any, rank: int, size: int, timeout: timedelta) -> None:
+        """Call init_process_group as if it had never been called in this process."""
+        if compat.find(GROUP_COUNT) is not None:
+            dist.distributed_c10d._world.group_count = 0  # It is part of the store keys, and counts failed attempts.
+        if sys.excepthook is self._torch_excepthook:  # Each call wraps the hook, so undo the previous one.
+            sys.excepthook = self._previous_excepthook
+        self._previous_excepthook = sys.excepthook
+        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
+        self._torch_excepthook = sys.excepthook
+
+
+@contextmanager
+def lazy_connections() -> Iterator[None]:
+    """Make gloo groups that are created in this context connect only when they first send."""
+    previous = os.environ.get(LAZY_INIT)
+    os.environ[LAZY_INIT] = "1"
+    try:
+        yield
+    finally:
+        if previous is None:
+            del os.environ[LAZY_INIT]
+        else:
+            os.environ[LAZY_INIT] = previous
+
+
+def gloo_group(store: Any, rank: int, size: int, host: str, connect_timeout: timedelta, timeout: timedelta) -> Any:
+    """Create a gloo group that listens on `host` and is not registered with torch.distributed."""
+    feature = "local steps with several processes per replica"
+    options = compat.required(f"{C10D}:ProcessGroupGloo._Options", feature)()
+    gloo: Any = dist.distributed_c10d.ProcessGroupGloo
+    options._devices = [gloo.create_device(hostname=host)]
+    options._timeout = connect_timeout
+    group = gloo(store, rank, size, options)
+    group._set_default_timeout(timeout)
+    return group
+
+
+def nccl_group(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+    """Create an NCCL group that is not registered with torch.distributed."""
+    options = dist.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    return dist.ProcessGroupNCCL(store, rank, size, options)

@@ -1,0 +1,82 @@
+"""The interface between the worker's lifecycle and the way in which it trains."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from paceline.recovery.dry_run import DryRun
+from paceline.recovery.host import ResumeHost
+from paceline.recovery.resume import Resume
+from paceline.recovery.script_state import ScriptState
+from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
+from paceline_core.errors import UsageError
+from paceline_core.launch import Launch
+
+ALREADY_DISTRIBUTED = "paceline.distribute() was already called with this optimizer; call it once for each optimizer"
+REJOINED = "worker-%d rejoined at step %d, with %d steps to replay"
+
+
+@dataclass(frozen=True)
+class WorkerContext:
+    """What the worker's lifecycle provides to its backend."""
+
+    launch: Launch
+    telemetry: WorkerTelemetry
+    script: ScriptState
+    hold: Callable[[int, bool], None] = lambda *_: None  # See Resume.
+
+
+class Backend(ResumeHost):
+    """One worker's connection to the others. A plain instance stands for a worker that has not joined yet."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self.launch = context.launch
+        self.telemetry = context.telemetry
+        self.script = context.script
+        self.resume = Resume(context.script, self, context.hold)
+        self.accepted_steps = 0  # The steps that were applied, if the backend can reject some.
+
+    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
+        """Start training a model, by hooking into its optimizer's steps."""
+        raise UsageError("the script has initialized torch.distributed itself; remove that, or paceline.distribute()")
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context in which gradients accumulate locally."""
+        raise UsageError("call paceline.distribute() before paceline.no_sync()")
+
+    def dry_run(self) -> AbstractContextManager[DryRun | None]:
+        """Return a context in which gradients and steps have no effect. It yields None if that is unsupported."""
+        return nullcontext()
+
+    def report(self, values: dict[str, Any]) -> None:
+        """Send values that the script reports."""
+        raise UsageError("call paceline.distribute() before paceline.report()")
+
+    def last_step(self) -> LastStep | None:
+        """Return the outcome of the last step."""
+        return None
+
+    def is_finished(self) -> bool:
+        """Return True if the training needs no more steps."""
+        return False
+
+    def torch_store(self) -> Any:
+        """Return the store for the script's own call of init_process_group."""
+        raise UsageError("paceline.distribute() has already initialized torch.distributed; remove init_process_group()")
+
+    def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
+        """Handle a DistributedDataParallel that the script has created."""
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return the error to report for one that ended the script."""
+        return error
+
+    def abort(self) -> None:
+        """Send the remaining step reports of a worker that is failing or terminating."""
+
+    def leave(self) -> None:
+        """Send the final state and leave the training."""

@@ -1,0 +1,24 @@
+"""Choose the backend for a training's topology and strategy."""
+
+import torch
+
+from paceline.backends.all_reduce.backend import AllReduceBackend
+from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.local_steps.backend import LocalStepsBackend
+from paceline.backends.parameter_server.client.backend import ParameterServerBackend
+
+
+def connect(
+    context: WorkerContext, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None
+) -> Backend:
+    """Create the backend, and join the training with the first model."""
+    spec = context.launch.spec
+    backend: Backend
+    if spec.ring:
+        backend = AllReduceBackend(context, model, optimizer, total_steps)
+    elif spec.knobs.local is not None:
+        backend = LocalStepsBackend(context)
+    else:
+        backend = ParameterServerBackend(context)
+    backend.add(model, optimizer, total_steps)
+    return backend

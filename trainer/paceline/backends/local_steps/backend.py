@@ -1,0 +1,93 @@
+"""The backend in which the script's own optimizer makes the steps, and the servers merge the changes of each round."""
+
+from functools import partial
+from typing import Any
+
+import torch
+
+from paceline._torch.optimizer_hooks import on_step
+from paceline.backends.local_steps.exchange import LocalExchange, merging_optimizer
+from paceline.backends.local_steps.learner import Learner, LearnerGradients
+from paceline.backends.parameter_server.client.exchange import ModelAndOptimizer
+from paceline.backends.parameter_server.client.session import ServerSession
+from paceline.model.description import refuse_modules, trained_parameters
+from paceline_core.errors import UsageError
+
+
+class LocalStepsBackend(ServerSession[LocalExchange]):
+    """A worker that trains alone between rounds, or together with the other processes of its pod."""
+
+    _learner: Learner | None = None
+
+    def is_finished(self) -> bool:
+        """Return True once the servers have made `localSteps.updates` updates."""
+        return self.exchanges[0].is_over
+
+    def local_steps(self) -> int:
+        """Return the number of steps of the script's optimizer."""
+        return self.exchanges[0].steps
+
+    def publish_snapshot(self, step: int, state: bytes) -> None:
+        """Send a snapshot only at the end of a round, because the servers do not have the steps within one."""
+        if not self.exchanges[0].is_between:
+            self._publish(step, 0, state)
+
+    def _server_optimizer(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        if self.exchanges:
+            raise UsageError(
+                f"{self.launch.spec.mode} supports only one optimizer; give it all parameters, in groups, or choose "
+                "another strategy"
+            )
+        refuse_modules(model, self.launch.world_size, sends_gradients=False)
+        if self.learner_size > 1 and isinstance(optimizer, torch.optim.LBFGS):
+            raise UsageError(
+                "LBFGS depends on each process's own loss; with local steps, set workers.processesPerReplica to 1"
+            )
+        assert self.launch.spec.knobs.local is not None
+        return merging_optimizer(self.launch.spec.knobs.local, model, optimizer)
+
+    def _connect(self, pair: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> LocalExchange:
+        if self.learner_size > 1:
+            self._learner = Learner(self.launch, pair.model, trained_parameters(pair.optimizer))
+        if self._learner is None or self._learner.is_voice:
+            self._listen_for_calls()
+        return LocalExchange(
+            self.launch,
+            pair,
+            self.telemetry,
+            self._observer,
+            others,
+            total_steps,
+            called=lambda: self._called[pair.number],
+            samples=lambda: self.script.loop.batch_size,
+            learner=self._learner,
+        )
+
+    def _hook_steps(self, exchange: LocalExchange) -> None:
+        on_step(exchange.optimizer, partial(self._before_step, exchange), partial(self._after_step, exchange))
+
+    def _before_step(self, exchange: LocalExchange, *_: Any) -> None:
+        exchange.begins()
+        self.start_step(exchange, "apply")
+
+    def _after_step(self, exchange: LocalExchange, *_: Any) -> None:
+        counts = not exchange.leaves_out
+        self.finish_step(exchange)
+        if counts and not exchange.is_between:
+            self.resume.request_snapshot()
+
+    def _backward_started(self) -> None:
+        for exchange in self.exchanges:
+            if isinstance(exchange.gradients, LearnerGradients):
+                exchange.gradients.expect()
+
+    def _fetch_snapshot(self) -> tuple[bytes, bool]:
+        state, is_replacement = super()._fetch_snapshot()
+        if self._learner is None:
+            return state, is_replacement
+        # All processes of a learner resume from the snapshot of its first one.
+        return self._learner.tell(state), bool(self._learner.decide(lambda: is_replacement))
+
+    def _resume_exchange(self, exchange: LocalExchange) -> None:
+        exchange.steps = self.resume.snapshot.local_steps if self.resume.snapshot else 0
+        super()._resume_exchange(exchange)

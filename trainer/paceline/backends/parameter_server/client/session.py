@@ -1,0 +1,266 @@
+"""What the backends that train through parameter servers share: joining, measuring steps, replaying and leaving."""
+
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+import torch
+
+from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
+from paceline.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer
+from paceline.control.server_line import ServerLine
+from paceline.model.description import describe, trained_parameters, warn_of_frozen
+from paceline.recovery.dry_run import DryRun, dry_run
+from paceline.recovery.resume import Phase
+from paceline.telemetry.worker.phase_hooks import Observer
+from paceline.telemetry.worker.reporter import Reporter
+from paceline.telemetry.worker.step_metrics import LastStep, StepMetrics
+from paceline.telemetry.worker.step_record import StepRecords
+from paceline_core.errors import PeerLost, UsageError
+from paceline_core.modes import WITHOUT_SERVERS
+
+if TYPE_CHECKING:
+    from paceline.backends.local_steps.exchange import LocalExchange
+
+E = TypeVar("E", Exchange, "LocalExchange")
+log = logging.getLogger("paceline")
+
+
+class ServerSession(Backend, ABC, Generic[E]):
+    """One worker's session with the parameter servers: an exchange per optimizer, and one reporter for all."""
+
+    snapshots_untrained = True
+    # These are created with the first model.
+    reporter: Reporter
+    _observer: Observer
+
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        spec = self.launch.spec
+        self.exchanges: list[E] = []
+        self.groups = self.exchanges
+        self.is_exact = spec.knobs.waits_for_all
+        self.learner_size = spec.knobs.learner
+        self.publishes_snapshots = self.launch.replaced and spec.keeps_places
+        self.number = 0  # The steps of all optimizers together.
+        self.last: LastStep | None = None
+        self._called = defaultdict[int, int](lambda: -1)  # Per group, the newest version that the servers asked for.
+        self._calls: ServerLine | None = None
+        self._records: list[StepRecords] = []
+        self._is_replacement = False
+        self._replayed_batch = 0  # The batch request, counted from 1, of the last replayed step.
+        self._gradients_ready = 0.0
+
+    @abstractmethod
+    def _server_optimizer(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Return the optimizer that the servers run. Raises UsageError for an unsupported model or optimizer."""
+
+    @abstractmethod
+    def _connect(self, pair: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> E:
+        """Join the servers with one optimizer. `others` are the parameters that earlier optimizers train."""
+
+    @abstractmethod
+    def _hook_steps(self, exchange: E) -> None:
+        """Make the optimizer call `start_step` and `finish_step`."""
+
+    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None = None) -> None:
+        """Join with a model and its optimizer. Raises UsageError, ModelMismatch or PeerLost."""
+        number = len(self.exchanges)
+        self._check_not_trained_twice(model, optimizer)
+        self.resume.check_group(number)
+        server_optimizer = self._server_optimizer(model, optimizer)
+        warn_of_frozen(trained_parameters(optimizer))
+        models = list(dict.fromkeys([*(other.pair.model for other in self.exchanges), model]))
+        is_known = any(other.pair.model is model for other in self.exchanges)
+        signature = describe(model, server_optimizer, models.index(model), is_known)
+        if number == 0:
+            clock, delay = self.telemetry.clock, self.telemetry.injected_delay
+            self._observer = Observer(model, trained_parameters(optimizer), clock, delay, self._backward_started)
+        elif not is_known:
+            self._observer.watch(model)
+        others = {parameter for other in self.exchanges for parameter in other.parameters}
+        exchange = self._connect(ModelAndOptimizer(number, model, optimizer, signature), others, total_steps)
+        if number == 0:
+            self._start_reporter(exchange, total_steps)
+            self._start_resume()
+        for other in self.exchanges:
+            other.untrained.leave_out(set(exchange.parameters))
+        self.exchanges.append(exchange)
+        self._records.append(StepRecords(self.telemetry, self.reporter, self._observer))
+        self._resume_exchange(exchange)
+        self.resume.object_added()
+        self._hook_steps(exchange)
+        self.telemetry.clock.end_step()
+
+    def start_step(self, exchange: E, phase: str) -> None:
+        """Start an optimizer step, in this phase of the clock."""
+        if exchange.leaves_out:
+            return
+        self._gradients_ready = self.telemetry.clock.last_gradient or time.perf_counter()
+        self.reporter.repeats = False
+        if self.is_exact and 0 < self._replayed_batch == self.script.loop.training_requests:
+            # The script has computed this step's gradients with other weights than the remaining workers.
+            raise PeerLost(
+                f"worker-{self.launch.ordinal} cannot be replaced alone: it was lost between two steps with one batch"
+            )
+        self.resume.step_started(exchange.pair.number)
+        self._observer.backward_ended()
+        self.telemetry.clock.enter(phase)
+        self._records[exchange.pair.number].sample_norm(exchange.parameters, exchange.optimizer)
+
+    def finish_step(self, exchange: E) -> None:
+        """Exchange with the servers if that is due, and record the step."""
+        if exchange.leaves_out:
+            self._replay_step(exchange)
+            return
+        self.last = exchange.step()
+        self.accepted_steps += self.last.accepted
+        self.number += 1
+        self.resume.step_ended(exchange.pair.number, exchange.save_asked, exchange.save_last)
+        sent, received = map(sum, zip(*(each.traffic for each in self.exchanges), strict=True))
+        latency = time.perf_counter() - self._gradients_ready
+        self._records[exchange.pair.number].finish(self.number, self.last, latency, (sent, received))
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Send no gradients before the step."""
+        for exchange in self.exchanges:
+            exchange.gradients.paused = True
+        try:
+            yield
+        finally:
+            for exchange in self.exchanges:
+                exchange.gradients.paused = False
+
+    @contextmanager
+    def dry_run(self) -> Iterator[DryRun]:
+        """Send no gradients and make no steps."""
+        previous = [exchange.gradients.repeats for exchange in self.exchanges]
+        for exchange in self.exchanges:
+            exchange.gradients.repeats = True
+        pairs = [exchange.pair for exchange in self.exchanges]
+        try:
+            with dry_run([pair.model for pair in pairs], [pair.optimizer for pair in pairs], self._observer) as run:
+                yield run
+        finally:
+            for exchange, repeats in zip(self.exchanges, previous, strict=True):
+                exchange.gradients.repeats = repeats
+
+    def report(self, values: dict[str, Any]) -> None:
+        """Send reported values to shard 0."""
+        self.reporter.report(values)
+
+    def last_step(self) -> LastStep | None:
+        """Return the outcome of the last step."""
+        return self.last
+
+    def abort(self) -> None:
+        """Send the remaining step reports."""
+        self.reporter.tell_rest()
+
+    def leave(self) -> None:
+        """Send the final snapshot and any changes after the last step, and disconnect."""
+        if self.launch.spec.checkpoint is not None:
+            self.resume.script_ended()
+        for exchange in self.exchanges:
+            exchange.leave()
+        if self._calls is not None:
+            self._calls.close()
+        self.reporter.leave()
+
+    def untrained_tensors(self) -> list[torch.Tensor | None]:
+        """Return the frozen parameters and buffers of all models."""
+        return [tensor for exchange in self.exchanges for tensor in exchange.untrained.current()]
+
+    def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
+        """Send the snapshot for a checkpoint to shard 0."""
+        self.reporter.send_state(checkpoint, state)
+
+    def reload_model(self) -> None:
+        """Fetch the servers' parameters again, if they have been updated."""
+        for exchange in self.exchanges:
+            if exchange.number:
+                exchange.take_anew()
+
+    def _publish(self, step: int, replayed_groups: int, state: bytes) -> None:
+        snapshot = self.resume.snapshot
+        if snapshot is not None and snapshot.replay_until and self.resume.phase is Phase.REPLAYING:
+            return  # Servers that resumed from a checkpoint do not know where this worker's replay ends.
+        # A weight average would differ after a replay, which runs with the servers' newest weights.
+        trained = [part for exchange in self.exchanges for part in (exchange.pair.model, exchange.pair.optimizer)]
+        would_differ = self.is_exact and self.script.depends_on_weights(trained)
+        self.reporter.keep_place(step, replayed_groups, b"" if would_differ else state)
+
+    def _backward_started(self) -> None:
+        """Handle the start of a backward pass through the first model."""
+
+    def _listen_for_calls(self) -> None:
+        def record(call: Mapping[str, Any]) -> None:
+            self._called[int(call["pair"])] = int(call["version"])
+
+        if self._calls is None and self.launch.spec.knobs.calls_workers:
+            self._calls = ServerLine(self.launch, "calls", record)
+
+    def _start_reporter(self, exchange: E, total_steps: int | None) -> None:
+        telemetry = self.telemetry
+        telemetry.describe(exchange.parameters[0].device, "paceline", self.launch.node)
+        nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
+        metrics = StepMetrics(telemetry.metrics, self._observer.device, nbytes)
+        self.reporter = Reporter(self.launch, exchange.pair.signature, total_steps, metrics, telemetry.clocks_compared)
+
+    def _fetch_snapshot(self) -> tuple[bytes, bool]:
+        """Return this worker's snapshot, and whether it is a lost worker's rather than a checkpoint's."""
+        return self.reporter.fetch_state()
+
+    def _start_resume(self) -> None:
+        if self.launch.resume is None and self.launch.incarnation == 0:
+            return
+        state, self._is_replacement = self._fetch_snapshot()
+        self.resume.start(state)
+        if (snapshot := self.resume.snapshot) is not None:
+            self.number = snapshot.local_steps or sum(snapshot.steps)
+        if self.number:
+            self.reporter.went_on(self.number)
+
+    def _resume_exchange(self, exchange: E) -> None:
+        group, snapshot = exchange.pair.number, self.resume.snapshot
+        step = exchange.number = self.resume.restored_steps(group)
+        replay_until = (snapshot.replay_until or [])[group : group + 1] if snapshot else []
+        self._is_replacement = self._is_replacement or bool(replay_until)
+        if self._is_replacement:
+            exchange.takes_place(step, sum(replay_until), not self.is_exact and self.resume.is_before_position)
+            self.reporter.repeats = self.reporter.repeats or exchange.repeats > 0
+            log.warning(REJOINED, self.launch.ordinal, step, exchange.repeats)
+
+    def _replay_step(self, exchange: E) -> None:
+        """Pass over a step that the lost worker had already made and reported."""
+        if self.is_exact:
+            self.resume.check_replay(self.launch.ordinal)
+        self._replayed_batch = self.script.loop.training_requests
+        self.resume.step_started(exchange.pair.number)
+        before = exchange.number
+        self.last = exchange.step()
+        self.number += exchange.number - before
+        self.resume.step_ended(exchange.pair.number)
+        self._observer.discard_step()
+
+    def _check_not_trained_twice(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        if any(exchange.pair.optimizer is optimizer for exchange in self.exchanges):
+            raise UsageError(ALREADY_DISTRIBUTED)
+        names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
+        of_others = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
+        seen = set()
+        for parameter in trained_parameters(optimizer):
+            name = names.get(parameter, "a parameter")
+            if parameter in seen:
+                raise UsageError(f"{name} is given to the optimizer twice, so it would be updated twice; list it once")
+            if parameter in of_others:
+                raise UsageError(
+                    f"{name} is trained by two optimizers, but parameter servers allow only one; remove it from one of "
+                    f"them, or use topology {WITHOUT_SERVERS}"
+                )
+            seen.add(parameter)

@@ -1,0 +1,153 @@
+"""Capture a worker's snapshots, and apply one to a restarted script.
+
+A snapshot is captured when the script requests the next batch, so that it includes what the script does after a step,
+such as advancing a scheduler. If no request marks the end of the step, the parts that drawing a batch changes are
+captured when the step ends, and the rest when the next step starts.
+"""
+
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from paceline.checkpoint.random_states import draw_otherwise, random_states, set_random_states
+from paceline.checkpoint.snapshot import WorkerSnapshot
+from paceline.checkpoint.untrained_watcher import UntrainedWatcher
+from paceline.data.position import DataPosition
+from paceline.model.description import trained_parameters
+from paceline.recovery.host import OptimizerGroup, ResumeHost
+from paceline.recovery.script_state import ScriptState, group_settings, set_group_settings
+
+MAX_CHANGED_BYTES = 64 << 20  # The limit for tensors that the script changes after a step, for example by clipping.
+
+
+@dataclass(frozen=True)
+class DataState:
+    """The parts of a snapshot that drawing a batch changes."""
+
+    random: dict[str, Any]
+    objects: dict[str, Any]
+    positions: dict[int, DataPosition]
+
+    @classmethod
+    def capture(cls, script: ScriptState) -> "DataState":
+        """Copy the current state."""
+        return cls(random_states(), script.data_states(), script.loop.positions())
+
+
+class PendingSnapshot:
+    """The snapshot for a checkpoint, from the end of the checkpoint's step until it is complete."""
+
+    def __init__(self, host: ResumeHost, checkpoint: int, group: int, is_last: bool) -> None:
+        self.checkpoint = checkpoint
+        self.group = group  # The optimizer group whose step triggered the checkpoint.
+        self.is_last = is_last  # The training ends with this checkpoint.
+        self._host = host
+        parameters = [trained_parameters(each.optimizer) for each in host.groups] if host.is_exact else []
+        if sum(parameter.nbytes for own in parameters for parameter in own) > MAX_CHANGED_BYTES:
+            parameters = []
+        self._saved = [[parameter.detach().clone() for parameter in own] for own in parameters]
+        self._untrained = UntrainedWatcher(host.untrained_tensors) if host.snapshots_untrained else None
+
+    def complete(self, script: ScriptState, data: DataState | None) -> WorkerSnapshot:
+        """Capture the snapshot, with the tensors that the script has changed since the step."""
+        return replace(
+            capture(script, self._host, data),
+            changed_parameters=[
+                _changed(trained_parameters(group.optimizer), saved)
+                for group, saved in zip(self._host.groups, self._saved, strict=False)
+            ],
+            changed_untrained=self._changed_untrained(script),
+            loaded_optimizer_states=[_loaded_state(group) for group in self._host.groups],
+        )
+
+    def _changed_untrained(self, script: ScriptState) -> dict[int, torch.Tensor]:
+        if self._untrained is None:
+            return {}
+        changed = self._untrained.found(script.loop.has_gradients, MAX_CHANGED_BYTES)
+        if len(self._host.groups) > 1 and not script.loop.has_gradients:
+            # Servers hold a model's buffers as of its own optimizer's step. A GAN changes them before the last one's.
+            tensors = enumerate(self._host.untrained_tensors())
+            buffers = {n: each for n, each in tensors if each is not None and not isinstance(each, torch.nn.Parameter)}
+            changed |= buffers if _is_small(buffers) else {}
+        # Worker 0 alone stores large changes; its next step sends them to the others.
+        return changed if _is_small(changed) or script.loop.data_sets.rank == 0 else {}
+
+
+def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None) -> WorkerSnapshot:
+    """Capture a snapshot now, except for the `data` that was captured earlier."""
+    data = data or DataState.capture(script)
+    loop = script.loop
+    optimizers = [group.optimizer for group in host.groups]
+    return WorkerSnapshot(
+        rank=loop.data_sets.rank,
+        world_size=loop.data_sets.division.workers,
+        learner_size=host.learner_size,
+        steps=[group.number for group in host.groups],
+        local_steps=host.local_steps(),
+        max_steps_per_batch=loop.max_steps_per_batch,
+        ring_counts=[group.shared for group in host.groups],
+        dataset=loop.dataset,
+        between_iterations=loop.between_iterations,
+        positions=data.positions,
+        discarded=loop.data_sets.ended,
+        random=data.random,
+        random_at_epoch_end=script.random_at_epoch_end,
+        objects={name: value.state_dict() for name, value in script.objects.items()} | data.objects,
+        param_groups=[group_settings(optimizer) for optimizer in optimizers],
+        requires_grad=[[each.requires_grad for each in trained_parameters(optimizer)] for optimizer in optimizers],
+        initial_state_digests=list(script.loaded.told()),
+    )
+
+
+@torch.no_grad()
+def apply_to_model(snapshot: WorkerSnapshot, host: ResumeHost) -> None:
+    """Restore the optimizers' settings, and the changes that the script had made after the step."""
+    optimizers = [group.optimizer for group in host.groups]
+    for optimizer, settings in zip(optimizers, snapshot.param_groups, strict=False):
+        set_group_settings(optimizer, settings)
+    parameters = [trained_parameters(optimizer) for optimizer in optimizers]
+    for own, flags in zip(parameters, snapshot.requires_grad, strict=False):
+        for parameter, flag in zip(own, flags, strict=False):
+            parameter.requires_grad_(flag)
+    for optimizer, own, states in zip(optimizers, parameters, snapshot.loaded_optimizer_states, strict=False):
+        if states is not None:
+            optimizer.state = defaultdict(dict, {own[index]: state for index, state in states.items()})
+    for own, changed in zip(parameters, snapshot.changed_parameters, strict=False):
+        for index, value in changed.items():
+            own[index].copy_(value)
+    for index, tensor in enumerate(host.untrained_tensors()):
+        saved = snapshot.changed_untrained.get(index)
+        if tensor is not None and saved is not None and not torch.equal(tensor, saved.to(tensor.device)):
+            tensor.copy_(saved)
+
+
+def apply_random_state(snapshot: WorkerSnapshot, script: ScriptState) -> None:
+    """Restore the random generators. A worker that resumes from another's snapshot is reseeded."""
+    set_random_states(snapshot.random)
+    script.random_at_epoch_end = snapshot.random_at_epoch_end
+    data_sets = script.loop.data_sets
+    if snapshot.rank is None:
+        is_own = data_sets.rank < (snapshot.world_size or data_sets.division.workers)
+    else:
+        is_own = data_sets.rank == snapshot.rank
+    if not is_own:
+        draw_otherwise(data_sets.rank)
+
+
+def _changed(parameters: list[torch.Tensor], saved: list[torch.Tensor]) -> dict[int, torch.Tensor]:
+    pairs = enumerate(zip(parameters, saved, strict=False))
+    return {index: now.detach().clone() for index, (now, before) in pairs if not torch.equal(now, before)}
+
+
+def _loaded_state(group: OptimizerGroup) -> dict[int, dict[str, Any]] | None:
+    states = group.given_state()
+    if states is None:
+        return None
+    tensors = [value for state in states.values() for value in state.values() if isinstance(value, torch.Tensor)]
+    return {index: dict(state) for index, state in states.items()} if _is_small(dict(enumerate(tensors))) else None
+
+
+def _is_small(tensors: dict[int, torch.Tensor]) -> bool:
+    return sum(tensor.nbytes for tensor in tensors.values()) <= MAX_CHANGED_BYTES

@@ -1,0 +1,120 @@
+"""The state that a script holds besides its model: registered objects, optimizer settings and its loop position."""
+
+import copy
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch.amp.grad_scaler import GradScaler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from paceline.checkpoint import state_values
+from paceline.data.loop_inference import LoopTracker
+from paceline.recovery.loaded_states import LoadedStates
+from paceline_core.errors import UsageError
+
+UPDATED_AFTER_A_STEP = (LRScheduler, GradScaler, torch.nn.Module, torch.optim.Optimizer)
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved, such as a scheduler, a GradScaler or a module."""
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the state."""
+
+    def load_state_dict(self, state: Any) -> Any:
+        """Replace the state."""
+
+
+class ScriptState:
+    """What one script has told Paceline, from its first API call on."""
+
+    def __init__(self, loop: LoopTracker) -> None:
+        self.loop = loop
+        self.objects: dict[str, Stateful] = {}
+        self.loaded = LoadedStates()
+        self.random_at_epoch_end: dict[str, Any] | None = None
+
+    def register(self, objects: Mapping[str, Any]) -> None:
+        """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
+        for name, value in objects.items():
+            if not all(callable(getattr(value, method, None)) for method in ("state_dict", "load_state_dict")):
+                raise UsageError(
+                    f"paceline.state({name}=...): a {type(value).__qualname__} has no state_dict() and "
+                    "load_state_dict()"
+                )
+            try:
+                state_values.encode(value.state_dict())
+            except TypeError as error:
+                raise UsageError(f"paceline.state({name}=...): its state_dict(){error}") from None
+            self.objects[name] = value
+
+    def modules(self) -> dict[str, torch.nn.Module]:
+        """Return the registered objects that are modules."""
+        return {name: value for name, value in self.objects.items() if isinstance(value, torch.nn.Module)}
+
+    def data_states(self) -> dict[str, Any]:
+        """Copy the states of the objects that drawing a batch may change."""
+        objects = {name: value for name, value in self.objects.items() if not isinstance(value, UPDATED_AFTER_A_STEP)}
+        return {name: copy.deepcopy(value.state_dict()) for name, value in objects.items()}
+
+    def load(self, states: Mapping[str, Any]) -> None:
+        """Load the states of those objects that are registered."""
+        for name in states.keys() & self.objects.keys():
+            target = self.objects[name]
+            is_module = isinstance(target, torch.nn.Module)
+            with self.loaded.restoring():
+                target.load_state_dict(states[name] if is_module else _on_devices_of(states[name], target.state_dict()))
+
+    def may_hold_schedule(self) -> bool:
+        """Return True if a registered object could hold a learning rate schedule."""
+        return any(not isinstance(value, GradScaler | torch.nn.Module) for value in self.objects.values())
+
+    def depends_on_weights(self, excluded: Iterable[object]) -> bool:
+        """Return True if an object follows losses or weights, so that a replay would give it a different state.
+
+        Any object that holds tensors is assumed to, except the `excluded` ones.
+        """
+        excluded_ids = {id(value) for value in excluded}
+        return any(
+            isinstance(value, ReduceLROnPlateau) or (id(value) not in excluded_ids and _has_tensor(value.state_dict()))
+            for value in self.objects.values()
+        )
+
+
+def group_settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    """Return the settings of each parameter group, such as its learning rate."""
+    return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+
+
+def set_group_settings(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Apply the result of `group_settings`."""
+    for group, settings in zip(optimizer.param_groups, groups, strict=False):
+        for key, value in settings.items():
+            if isinstance(group.get(key), torch.Tensor):
+                group[key].copy_(value)  # Schedulers keep a reference to the tensor.
+            else:
+                group[key] = value
+
+
+def _on_devices_of(saved: Any, current: Any) -> Any:
+    """Move the tensors of a saved state to the devices of their counterparts in the current one."""
+    if isinstance(saved, torch.Tensor):
+        return saved.to(current.device) if isinstance(current, torch.Tensor) else saved
+    if isinstance(saved, dict) and isinstance(current, Mapping):
+        moved = copy.copy(saved)  # This keeps the type, such as OrderedDict.
+        for key, value in saved.items():
+            moved[key] = _on_devices_of(value, current.get(key))
+        return moved
+    if type(saved) in (list, tuple) and isinstance(current, list | tuple) and len(current) == len(saved):
+        return type(saved)(_on_devices_of(*both) for both in zip(saved, current, strict=True))
+    return saved
+
+
+def _has_tensor(value: Any) -> bool:
+    if isinstance(value, Mapping):
+        return any(map(_has_tensor, value.values()))
+    if isinstance(value, list | tuple | deque):
+        return any(map(_has_tensor, value))
+    return isinstance(value, torch.Tensor)
