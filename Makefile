@@ -1,4 +1,4 @@
-# Paceline. `make help` lists what there is.
+# Paceline. `make help` lists the targets.
 .DEFAULT_GOAL := help
 PYTHON ?= python3
 VENV := .venv
@@ -71,20 +71,20 @@ sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a
 bench: $(READY) ## measure against baselines; writes build/benchmarks/ (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks
 
-bench-operator: $(READY) ## pods a second beside JobSet, Jobs and Kubeflow, on an API server without nodes (needs root and Go)
+bench-operator: $(READY) ## compare pods per second with JobSet, Jobs and Kubeflow, on an API server without nodes (needs root and Go)
 	@tests/cluster/cluster install >/dev/null
 	@tests/cluster/cluster build
 	@tests/cluster/cluster rivals
 	@$(BIN)/python -m benchmarks operator "operator repair" "operator recovery"
 
-docs: $(READY) ## write reference.md, metrics.md, compatibility.md, the chart's README.md and the dashboards anew
+docs: $(READY) ## regenerate reference.md, metrics.md, compatibility.md, the chart's README.md and the dashboards
 	@$(BIN)/python docs/generate_reference.py
 	@$(BIN)/python docs/generate_metrics.py
 	@$(BIN)/python docs/generate_compatibility.py
 	@$(BIN)/python docs/generate_chart_readme.py
 	@$(BIN)/python -m charts.dashboards
 
-crd: $(READY) ## write manifests/crd.yaml and the chart's copy anew from the specification
+crd: $(READY) ## regenerate manifests/crd.yaml and the chart's copy from the specification
 	@$(BIN)/python -m paceline_operator.definition.crd
 
 release: $(READY) ## write VERSION everywhere, and build the packages in dist/; uploads nothing
@@ -104,10 +104,10 @@ tools: ## install what `make test-cluster` needs, to run single tests by hand (n
 cluster: $(READY) ## a real Kubernetes on this machine with Paceline in it and a first training (needs root and Go)
 	@tests/cluster/start
 
-cluster-down: ## end that cluster; nothing stays but its cache
+cluster-down: ## delete that cluster, keeping only its cache
 	@tests/cluster/cluster down
 
-pins: ## write anew which versions CI installs: the newest of today
+pins: ## update the versions that CI installs to the latest
 	@rm -rf $(VENV)
 	@env -u PIP_CONSTRAINT $(MAKE) $(READY)
 	@$(BIN)/pip freeze --exclude-editable | grep -vE '^(nvidia|cuda|triton)' >.ci/constraints.txt # torch names its own of those

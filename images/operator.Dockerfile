@@ -6,7 +6,7 @@ COPY trainer /tmp/paceline/trainer
 COPY operator /tmp/paceline/operator
 RUN python3 -m venv /tmp/venv \
  && /tmp/venv/bin/pip install --no-cache-dir --no-compile --target /opt/paceline "/tmp/paceline[operator]" \
- && rm -r /opt/paceline/kubernetes/client/api # 17 MB of the client that waits: the operator uses the asynchronous one
+ && rm -r /opt/paceline/kubernetes/client/api # 17 MB of synchronous client; the operator uses the async one
 
 FROM ${BASE_IMAGE}
 ARG VERSION=0.1.0

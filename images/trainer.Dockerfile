@@ -8,14 +8,14 @@ LABEL org.opencontainers.image.title="paceline-trainer" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.licenses="Apache-2.0"
 
-# a name for the user, which libraries ask for; the environment is the user's, so that images on top can add packages
+# Some libraries need a user name. The user owns the environment, so that derived images can add packages.
 RUN echo 'paceline:x:1000:1000::/workspace:/bin/sh' >> /etc/passwd && echo 'paceline:x:1000:' >> /etc/group \
  && mkdir /workspace /opt/paceline && chown 1000:1000 /workspace /opt/paceline
 USER 1000:1000
 WORKDIR /workspace
 ENV HOME=/workspace PATH=/opt/paceline/bin:$PATH PYTHONUNBUFFERED=1
 
-# PyTorch first and alone: its layer is 5 GB, and stays when Paceline changes. For CPUs only, much smaller:
+# PyTorch has its own 5 GB layer, which stays cached when Paceline changes. For a much smaller CPU-only image:
 #   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ARG TORCH_INDEX=
 RUN python3 -m venv /opt/paceline \

@@ -27,9 +27,9 @@ spec:
         - spec
         x-kubernetes-validations:
         - rule: self.metadata.name.size() <= 48
-          message: 'metadata.name: at most 48 characters, because the names of pods are made from it'
+          message: 'metadata.name: at most 48 characters, because pod names are derived from it'
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-          message: 'metadata.name: lower-case letters, digits and dashes, a letter first: a Service is named so'
+          message: 'metadata.name: lower-case letters, digits and dashes, starting with a letter, because it names a Service'
         properties:
           apiVersion:
             type: string
@@ -62,12 +62,12 @@ spec:
                     minimum: 1
                     type: integer
                   strategy:
-                    description: 'Synchronous applies the mean of all workers'' gradients; Asynchronous applies each as it
-                      arrives; BackupWorkers applies the mean of those that come first, and does without the slowest; StaleSynchronous
-                      applies each as it arrives, and lets no worker get far ahead of the slowest; Ringmaster applies each
-                      as it arrives, unless too many updates were made since it was begun; DelayAdaptive applies each as it
-                      arrives, with a lower learning rate the more it is delayed; LocalSteps lets each worker make many steps
-                      of its own, and merges what these changed. Default: Synchronous.'
+                    description: 'Synchronous applies the mean of all workers'' gradients; Asynchronous applies each gradient
+                      as it arrives; BackupWorkers applies the mean of the first gradients to arrive and drops the slowest;
+                      StaleSynchronous applies each gradient as it arrives, and limits how far a worker gets ahead; Ringmaster
+                      applies each gradient as it arrives, unless it is too stale; DelayAdaptive applies each gradient as
+                      it arrives, with a lower learning rate the staler it is; LocalSteps lets each worker run many local
+                      steps, then merges their changes. Default: Synchronous.'
                     enum:
                     - Synchronous
                     - Asynchronous
@@ -85,12 +85,12 @@ spec:
                         maximum: 2147483647
                         minimum: 0
                         type: integer
-                        description: 'Greatest delay, in updates, between the parameters a gradient was computed from and
-                          those it is applied to; a gradient with a greater delay is rejected. Default: 8, or twice the number
-                          of workers if that is more.'
+                        description: 'Maximum staleness of a gradient: the number of updates applied since the parameters
+                          it was computed from. Staler gradients are rejected. Default: 8 or twice the number of workers,
+                          whichever is greater.'
                       onStale:
-                        description: 'What a worker does after a rejection: Recompute the gradient of the same batch (needs
-                          the data to come through paceline.shard) or go on with the NextBatch. Default: Recompute.'
+                        description: 'What a worker does after a rejection: Recompute the gradient of the same batch (requires
+                          paceline.shard) or continue with the NextBatch. Default: Recompute.'
                         enum:
                         - Recompute
                         - NextBatch
@@ -100,8 +100,8 @@ spec:
                     type: object
                     properties:
                       backups:
-                        description: 'How many workers each update does without: it is made of the gradients of all workers
-                          but the slowest so many, whose gradients are rejected as stale when they come. Default: 1.'
+                        description: 'Number of slowest workers that each update does not wait for. Their gradients are rejected
+                          as stale when they arrive. Default: 1.'
                         maximum: 2147483647
                         minimum: 1
                         type: integer
@@ -110,8 +110,8 @@ spec:
                     type: object
                     properties:
                       bound:
-                        description: 'Steps that a worker may be ahead of the slowest; one that is further ahead waits. With
-                          0 all make the same number of steps. Default: 4.'
+                        description: 'Steps that a worker may be ahead of the slowest before it waits. With 0, all workers
+                          run the same number of steps. Default: 4.'
                         maximum: 2147483647
                         minimum: 0
                         type: integer
@@ -124,14 +124,14 @@ spec:
                         x-kubernetes-validations:
                         - rule: 'type(self) == int ? (int(self) >= 1 && int(self) <= 2147483647) : (string(self) == ''Auto'')'
                           message: must be Auto or a whole number from 1 to 2147483647
-                        description: 'Updates after which a gradient that was begun before them is rejected: a number, or
-                          Auto for twice the number of workers. Default: Auto.'
+                        description: 'Staleness, in updates, at which a gradient is rejected: a number, or Auto for twice
+                          the number of workers. Default: Auto.'
                   localSteps:
                     description: Only with strategy LocalSteps.
                     type: object
                     properties:
                       steps:
-                        description: 'Steps that a worker makes with its own optimizer between two exchanges. Default: 100.'
+                        description: 'Steps that a worker runs with its own optimizer between exchanges. Default: 100.'
                         maximum: 2147483647
                         minimum: 1
                         type: integer
@@ -140,51 +140,50 @@ spec:
                         type: object
                         properties:
                           learningRate:
-                            description: 'Its learning rate; 0.7 with a momentum of 0.9. Default: 1.'
+                            description: 'Outer learning rate; use 0.7 with a momentum of 0.9. Default: 1.'
                             exclusiveMinimum: true
                             maximum: 10
                             type: number
                             minimum: 0
                           momentum:
-                            description: 'Its momentum; 0.9 may help a training of more than a hundred updates, and harms
-                              a shorter one. Default: 0, each update is the mean of the workers'' parameters.'
+                            description: 'Outer momentum; 0.9 may help a training of over a hundred updates, but harms a shorter
+                              one. Default: 0, each update is the mean of the workers'' parameters.'
                             exclusiveMaximum: true
                             minimum: 0
                             type: number
                             maximum: 1
                           nesterov:
-                            description: 'Nesterov''s form of momentum. Default: true.'
+                            description: 'Use Nesterov momentum. Default: true.'
                             type: boolean
                       quorum:
                         x-kubernetes-int-or-string: true
                         x-kubernetes-validations:
                         - rule: 'type(self) == int ? (int(self) >= 1 && int(self) <= 2147483647) : (string(self) == ''All'')'
                           message: must be All or a whole number from 1 to 2147483647
-                        description: 'Workers that must have made their `steps` before an update is made; the others are then
-                          called, and bring the steps that they have. A number, where more than there are mean all, or All.
-                          Default: All.'
+                        description: 'Workers that must finish their `steps` before an update; the others are then asked for
+                          the steps they have so far. A number (capped at the worker count) or All. Default: All.'
                       graceSeconds:
                         maximum: 315360000
                         minimum: 0
                         type: number
-                        description: 'How long those that were called are waited for, in seconds; what comes later counts
-                          in the next update. Default: 4 % of the time that the quorum took.'
+                        description: 'Seconds to wait for the other workers once the quorum is reached; later changes count
+                          in the next update. Default: 4% of the time that the quorum took.'
                       maxStaleness:
                         maximum: 2147483647
                         minimum: 0
                         type: integer
-                        description: 'Updates after which a change that was begun before them is rejected. Default: none.'
+                        description: 'Reject a change that was started more than this many updates ago. Default: none.'
                       weighting:
-                        description: 'What a worker''s change counts in the mean: as many times as there were Samples behind
-                          it, or each Equal. Default: Samples.'
+                        description: 'How workers'' changes are weighted in the mean: by their number of Samples, or Equal.
+                          Default: Samples.'
                         enum:
                         - Samples
                         - Equal
                         type: string
                       encoding:
-                        description: 'How changes travel to the servers: as they are (Float32), or in half as many bytes (BFloat16),
-                          a quarter (Int8) or an eighth (Int4). What rounding leaves out is kept by the worker, and sent with
-                          its next change. Default: Float32.'
+                        description: 'Encoding of changes sent to the servers: Float32 (full size), BFloat16 (half), Int8
+                          (a quarter) or Int4 (an eighth). The worker adds the rounding error to its next change. Default:
+                          Float32.'
                         enum:
                         - Float32
                         - BFloat16
@@ -192,9 +191,8 @@ spec:
                         - Int4
                         type: string
                       overlapSteps:
-                        description: 'Steps that a worker goes on while its change travels and the others'' come, so that
-                          a slow network holds up nobody; fewer than `steps`. What they change is kept. Default: 0, each exchange
-                          is waited for.'
+                        description: 'Steps that a worker keeps running during an exchange, to hide a slow network; must be
+                          less than `steps`. Their changes are kept. Default: 0, workers wait for each exchange.'
                         maximum: 2147483647
                         minimum: 0
                         type: integer
@@ -202,19 +200,18 @@ spec:
                         maximum: 2147483647
                         minimum: 1
                         type: integer
-                        description: 'Updates after which the training is over: paceline.shard() gives no more batches, and
-                          paceline.finished() is true. Default: none, each script ends by itself.'
+                        description: 'Updates after which the training ends: paceline.shard() yields no more batches and paceline.finished()
+                          returns true. Default: none, each script decides.'
                   replication:
-                    description: 'Other servers that hold a copy of each shard: with 1, a server that is lost costs no update,
-                      for the others save a checkpoint of where the training was. Only where each update is a round of all
-                      workers, with `checkpoint` and 2 servers at least. Default: 0, the training goes on from the newest
-                      checkpoint.'
+                    description: 'Extra copies of each shard on other servers. With 1, losing a server loses no update: the
+                      others save a checkpoint of the current state. Requires `checkpoint`, at least 2 servers and a mode
+                      in which updates wait for all workers. Default: 0, resume from the latest checkpoint.'
                     maximum: 1
                     minimum: 0
                     type: integer
                   optimizers:
-                    description: 'Optimizers of your own that the servers may import and run, each as `module:Class`; they
-                      must treat each element of a parameter by itself. Default: none but torch.optim''s.'
+                    description: 'Custom optimizers that the servers may import and run, each as `module:Class`. They must
+                      update parameters element-wise. Default: only those in torch.optim.'
                     maxItems: 32
                     type: array
                     items:
@@ -378,7 +375,7 @@ spec:
                                   items:
                                     type: string
                                     pattern: ^[^\x00]*$
-                                  description: Further arguments.
+                                  description: Additional arguments.
                                 command:
                                   type: array
                                   items:
@@ -398,7 +395,7 @@ spec:
                                         pattern: ^[ -<>-~]+$
                                       value:
                                         type: string
-                                        description: 'Its value. Default: empty.'
+                                        description: 'Value of the variable. Default: empty.'
                                         pattern: ^[^\x00]*$
                                       valueFrom: &id014
                                         type: object
@@ -785,7 +782,7 @@ spec:
                                 workingDir:
                                   type: string
                                   pattern: ^[^\x00]*$
-                                  description: 'Folder to run in. Default: the image''s, or the current.'
+                                  description: 'Working directory. Default: the image''s, or the current directory.'
                               description: One container of a pod template; every other field of a Kubernetes container is
                                 passed through.
                             description: Containers of the pod.
@@ -1033,9 +1030,9 @@ spec:
                             type: integer
                             maximum: 315360000
                             minimum: 0
-                            description: 'Seconds from SIGTERM to SIGKILL, in which a training that saves checkpoints saves
-                              one more. Servers have the workers'' if their own template says nothing. Default: 30, as in
-                              Kubernetes.'
+                            description: 'Seconds between SIGTERM and SIGKILL, during which a training with checkpoints saves
+                              a final one. Servers use the workers'' value unless their own template sets one. Default: 30,
+                              as in Kubernetes.'
                           tolerations: &id081
                             type: array
                             items:
@@ -1759,23 +1756,23 @@ spec:
                     - spec
                 x-kubernetes-validations:
                 - rule: '!has(self.asynchronous) || (has(self.strategy) ? self.strategy : ''Synchronous'') == ''Asynchronous'''
-                  message: '`asynchronous` is set but strategy is another: remove it, or set strategy: Asynchronous'
+                  message: '`asynchronous` is set but another strategy is selected: remove it, or set strategy: Asynchronous'
                   messageExpression: '''`asynchronous` is set but strategy is '' + (has(self.strategy) ? self.strategy : ''Synchronous'')
                     + '': remove it, or set strategy: Asynchronous'''
                 - rule: '!has(self.backupWorkers) || (has(self.strategy) ? self.strategy : ''Synchronous'') == ''BackupWorkers'''
-                  message: '`backupWorkers` is set but strategy is another: remove it, or set strategy: BackupWorkers'
+                  message: '`backupWorkers` is set but another strategy is selected: remove it, or set strategy: BackupWorkers'
                   messageExpression: '''`backupWorkers` is set but strategy is '' + (has(self.strategy) ? self.strategy :
                     ''Synchronous'') + '': remove it, or set strategy: BackupWorkers'''
                 - rule: '!has(self.staleSynchronous) || (has(self.strategy) ? self.strategy : ''Synchronous'') == ''StaleSynchronous'''
-                  message: '`staleSynchronous` is set but strategy is another: remove it, or set strategy: StaleSynchronous'
+                  message: '`staleSynchronous` is set but another strategy is selected: remove it, or set strategy: StaleSynchronous'
                   messageExpression: '''`staleSynchronous` is set but strategy is '' + (has(self.strategy) ? self.strategy
                     : ''Synchronous'') + '': remove it, or set strategy: StaleSynchronous'''
                 - rule: '!has(self.ringmaster) || (has(self.strategy) ? self.strategy : ''Synchronous'') == ''Ringmaster'''
-                  message: '`ringmaster` is set but strategy is another: remove it, or set strategy: Ringmaster'
+                  message: '`ringmaster` is set but another strategy is selected: remove it, or set strategy: Ringmaster'
                   messageExpression: '''`ringmaster` is set but strategy is '' + (has(self.strategy) ? self.strategy : ''Synchronous'')
                     + '': remove it, or set strategy: Ringmaster'''
                 - rule: '!has(self.localSteps) || (has(self.strategy) ? self.strategy : ''Synchronous'') == ''LocalSteps'''
-                  message: '`localSteps` is set but strategy is another: remove it, or set strategy: LocalSteps'
+                  message: '`localSteps` is set but another strategy is selected: remove it, or set strategy: LocalSteps'
                   messageExpression: '''`localSteps` is set but strategy is '' + (has(self.strategy) ? self.strategy : ''Synchronous'')
                     + '': remove it, or set strategy: LocalSteps'''
               allReduce:
@@ -1783,7 +1780,7 @@ spec:
                 type: object
                 properties:
                   backend:
-                    description: 'Library that reduces: NCCL on GPUs, Gloo on CPUs. Default: Auto.'
+                    description: 'Collective backend: NCCL on GPUs, Gloo on CPUs. Default: Auto.'
                     enum:
                     - Auto
                     - Gloo
@@ -1827,7 +1824,7 @@ spec:
                                   items:
                                     type: string
                                     pattern: ^[^\x00]*$
-                                  description: Further arguments.
+                                  description: Additional arguments.
                                 command:
                                   type: array
                                   items:
@@ -1846,7 +1843,7 @@ spec:
                                         pattern: ^[ -<>-~]+$
                                       value:
                                         type: string
-                                        description: 'Its value. Default: empty.'
+                                        description: 'Value of the variable. Default: empty.'
                                         pattern: ^[^\x00]*$
                                       valueFrom: *id014
                                     description: One environment variable of a container.
@@ -1879,7 +1876,7 @@ spec:
                                 workingDir:
                                   type: string
                                   pattern: ^[^\x00]*$
-                                  description: 'Folder to run in. Default: the image''s, or the current.'
+                                  description: 'Working directory. Default: the image''s, or the current directory.'
                               description: One container of a pod template; every other field of a Kubernetes container is
                                 passed through.
                             description: Containers of the pod.
@@ -1923,9 +1920,9 @@ spec:
                             type: integer
                             maximum: 315360000
                             minimum: 0
-                            description: 'Seconds from SIGTERM to SIGKILL, in which a training that saves checkpoints saves
-                              one more. Servers have the workers'' if their own template says nothing. Default: 30, as in
-                              Kubernetes.'
+                            description: 'Seconds between SIGTERM and SIGKILL, during which a training with checkpoints saves
+                              a final one. Servers use the workers'' value unless their own template sets one. Default: 30,
+                              as in Kubernetes.'
                           tolerations: *id081
                           topologySpreadConstraints: *id082
                           volumes: *id083
@@ -1947,11 +1944,11 @@ spec:
                     maximum: 10000
                     minimum: 1
                     type: integer
-                    description: 'Worker pods with which the others go on without a lost one, until another has come in its
-                      place. Only where each update is a round of all workers, with `checkpoint`. Default: none, they wait.'
+                    description: 'Minimum worker pods needed to continue while a lost one is replaced. Requires `checkpoint`
+                      and a mode in which updates wait for all workers. Default: none, the others wait.'
                   onLoss:
-                    description: 'With `minReplicas`: Wait for another in a lost worker''s place, for a minute, before going
-                      on without, or Continue at once. Default: Wait.'
+                    description: 'With `minReplicas`: Wait up to a minute for a lost worker''s replacement before continuing,
+                      or Continue immediately. Default: Wait.'
                     enum:
                     - Wait
                     - Continue
@@ -1961,10 +1958,10 @@ spec:
                     x-kubernetes-validations:
                     - rule: 'type(self) == int ? (int(self) >= 1 && int(self) <= 64) : (string(self) == ''Auto'')'
                       message: must be Auto or a whole number from 1 to 64
-                    description: 'Processes in each worker pod, each a worker of its own with a rank: a number, or Auto for
-                      one for each GPU in the limits of container `trainer`, and one without. With strategy LocalSteps those
-                      of a pod average their gradients, and are one worker for the servers. Where a ResourceClaim brings several
-                      GPUs, give their number. Default: Auto.'
+                    description: 'Processes per worker pod, each a worker with its own rank: a number, or Auto for one per
+                      GPU in the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod''s processes
+                      average their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs.
+                      Default: Auto.'
                   template:
                     type: object
                     properties:
@@ -2003,7 +2000,7 @@ spec:
                                   items:
                                     type: string
                                     pattern: ^[^\x00]*$
-                                  description: Further arguments.
+                                  description: Additional arguments.
                                 command:
                                   type: array
                                   items:
@@ -2022,7 +2019,7 @@ spec:
                                         pattern: ^[ -<>-~]+$
                                       value:
                                         type: string
-                                        description: 'Its value. Default: empty.'
+                                        description: 'Value of the variable. Default: empty.'
                                         pattern: ^[^\x00]*$
                                       valueFrom: *id014
                                     description: One environment variable of a container.
@@ -2055,7 +2052,7 @@ spec:
                                 workingDir:
                                   type: string
                                   pattern: ^[^\x00]*$
-                                  description: 'Folder to run in. Default: the image''s, or the current.'
+                                  description: 'Working directory. Default: the image''s, or the current directory.'
                               description: One container of a pod template; every other field of a Kubernetes container is
                                 passed through.
                             description: Containers of the pod.
@@ -2099,9 +2096,9 @@ spec:
                             type: integer
                             maximum: 315360000
                             minimum: 0
-                            description: 'Seconds from SIGTERM to SIGKILL, in which a training that saves checkpoints saves
-                              one more. Servers have the workers'' if their own template says nothing. Default: 30, as in
-                              Kubernetes.'
+                            description: 'Seconds between SIGTERM and SIGKILL, during which a training with checkpoints saves
+                              a final one. Servers use the workers'' value unless their own template sets one. Default: 30,
+                              as in Kubernetes.'
                           tolerations: *id081
                           topologySpreadConstraints: *id082
                           volumes: *id083
@@ -2119,13 +2116,13 @@ spec:
                 - rule: '!has(self.minReplicas) || self.minReplicas <= (has(self.replicas) ? self.replicas : 1)'
                   message: '`minReplicas` is more than `replicas`'
                 - rule: '!has(self.onLoss) || self.onLoss == ''Wait'' || has(self.minReplicas)'
-                  message: '`onLoss` needs `minReplicas`: how many must be left'
+                  message: '`onLoss` needs `minReplicas`: set the minimum number of worker pods'
               gradients:
-                description: How gradients travel.
+                description: Gradient handling.
                 type: object
                 properties:
                   bucketMib:
-                    description: 'Size of a bucket, in MiB: the unit of sending. Default: 4.'
+                    description: 'Size of a gradient bucket, the unit of transfer, in MiB. Default: 4.'
                     exclusiveMinimum: true
                     maximum: 1024
                     type: number
@@ -2136,48 +2133,47 @@ spec:
                     minimum: 1
                     type: integer
                   overlap:
-                    description: 'Send gradients while backward still runs. Gradients that change between backward and step
-                      (clipping, unscaling) are noticed and sent again. Default: true.'
+                    description: 'Send gradients during the backward pass. Gradients that change between backward and step
+                      (clipping, unscaling) are detected and sent again. Default: true.'
                     type: boolean
                   maxNorm:
                     exclusiveMinimum: true
                     type: number
                     minimum: 0
-                    description: 'Greatest norm of the mean gradient: a greater one is scaled down to it before the update,
-                      in every topology alike, as torch.nn.utils.clip_grad_norm_ does in one process. Default: none.'
+                    description: 'Clip the mean gradient to this norm before the update, in every topology, as torch.nn.utils.clip_grad_norm_
+                      does in one process. Default: none.'
                   onNonFinite:
-                    description: 'When a gradient''s norm is not finite (NaN or infinite): Skip leaves out the update on every
-                      worker alike, names the worker, and ends the training as failed after 100 in a row; Fail ends it at
-                      the first; Report applies it as PyTorch alone does. A loss that the script reports, or weights at the
-                      end, that are not finite, are shown wherever the training is, and Fail ends it as failed. Default: Skip.'
+                    description: 'Action when a gradient''s norm is NaN or infinite. Skip skips the update on all workers,
+                      reports the worker, and fails the training after 100 in a row; Fail fails it immediately; Report applies
+                      the update, as plain PyTorch does. A non-finite reported loss or final weight is always reported, and
+                      fails the training with Fail. Default: Skip.'
                     enum:
                     - Skip
                     - Fail
                     - Report
                     type: string
                   timeoutSeconds:
-                    description: 'Longest that a process waits for another, in seconds. Where an update does not wait for
-                      all workers, it goes on without that one then; else the training ends, or goes on from a checkpoint.
-                      Default: 600.'
+                    description: 'How long a process waits for another, in seconds. After that, modes that do not wait for
+                      all workers continue without it; other modes fail or resume from a checkpoint. Default: 600.'
                     exclusiveMinimum: true
                     maximum: 315360000
                     type: number
                     minimum: 0
               checkpoint:
-                description: 'Saving what the training can go on from. Default: none.'
+                description: 'Periodic checkpoints to resume from. Default: none.'
                 type: object
                 properties:
                   everySteps:
                     maximum: 2147483647
                     minimum: 1
                     type: integer
-                    description: 'Updates between two checkpoints. Default: none.'
+                    description: 'Updates between checkpoints. Default: none.'
                   everySeconds:
                     exclusiveMinimum: true
                     maximum: 315360000
                     type: number
                     minimum: 0
-                    description: 'Seconds between two checkpoints. Default: none.'
+                    description: 'Seconds between checkpoints. Default: none.'
                   keep:
                     description: 'Checkpoints to keep. Default: 2.'
                     maximum: 2147483647
@@ -2186,27 +2182,26 @@ spec:
                   to:
                     pattern: ^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)
                     type: string
-                    description: 'Where the training has a folder of its name: a folder on a volume that every server mounts
-                      (in a ring the coordinator and every worker), or the URL of one in an object store, s3://BUCKET/PREFIX,
-                      gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, which they reach with the credentials of their environment
-                      or service account. Required in a cluster. Default, with `paceline run`: `checkpoints` in the run folder.'
+                    description: 'Storage location; each training uses a subfolder with its name. Either a folder on a volume
+                      that every server mounts (AllReduce: the coordinator and every worker), or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX
+                      or az://CONTAINER/PREFIX, with credentials from the environment or service account. Required in a cluster.
+                      Default with `paceline run`: `checkpoints` in the run folder.'
                   resume:
-                    description: 'What a new training does when there are checkpoints in its folder already: Auto goes on
-                      from the newest, Never refuses to begin. A restart always goes on from what the training itself has
-                      saved. Default: Never.'
+                    description: 'What a new training does if its folder already has checkpoints: Auto resumes from the latest,
+                      Never refuses to start. A restart always resumes from the training''s own checkpoints. Default: Never.'
                     enum:
                     - Never
                     - Auto
                     type: string
                 x-kubernetes-validations:
                 - rule: has(self.everySteps) || has(self.everySeconds)
-                  message: 'says not when: set everySteps or everySeconds, or both'
+                  message: 'has no interval: set everySteps, everySeconds or both'
                 - rule: has(self.to)
-                  message: '`to` is required in a cluster: a folder on a volume, for example /checkpoints, that every server
-                    mounts (`parameterServer.template`), in a ring the coordinator and every worker, or the URL of an object
-                    store, for example s3://BUCKET/PREFIX'
+                  message: '`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every
+                    server mounts (`parameterServer.template`; with AllReduce, the coordinator and every worker), or an object
+                    store URL, for example s3://BUCKET/PREFIX'
               observability:
-                description: What is exported.
+                description: Exported metrics.
                 type: object
                 properties:
                   level:
@@ -2218,7 +2213,7 @@ spec:
                     - Aggregated
                     type: string
               security:
-                description: Protection of the wire.
+                description: Connection security.
                 type: object
                 properties:
                   transport:
@@ -2228,17 +2223,17 @@ spec:
                     - Insecure
                     type: string
                   certificateSeconds:
-                    description: 'How long certificates are valid, in seconds; they are renewed after two thirds of it, while
+                    description: 'Certificate lifetime, in seconds. Certificates are renewed after two thirds of it, while
                       the training runs. At least 900 in a cluster. Default: 7776000 (90 days).'
                     maximum: 315360000
                     minimum: 10
                     type: number
               runPolicy:
-                description: The life of the training.
+                description: Lifecycle of the training.
                 type: object
                 properties:
                   suspend:
-                    description: 'Do not run yet. Default: false.'
+                    description: 'Suspend the training. Default: false.'
                     type: boolean
                   ttlSecondsAfterFinished:
                     maximum: 315360000
@@ -2250,25 +2245,25 @@ spec:
                     maximum: 315360000
                     type: number
                     minimum: 0
-                    description: 'Longest that the training may run, in seconds. Default: no limit.'
+                    description: 'Maximum run time, in seconds. Default: no limit.'
                   backoffLimit:
-                    description: 'Restarts before the training has failed. Default: 3.'
+                    description: 'Restarts allowed before the training fails. Default: 3.'
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   cleanPodPolicy:
-                    description: 'Pods removed when the training has finished. Default: Running.'
+                    description: 'Which pods to delete when the training finishes. Default: Running.'
                     enum:
                     - None
                     - Running
                     - All
                     type: string
                   managedBy:
-                    description: 'Who runs this training; Paceline''s operator leaves alone one with another name here. Default:
-                      paceline.dev/operator.'
+                    description: 'Controller that manages this training; Paceline''s operator ignores it if this is another
+                      name. Default: paceline.dev/operator.'
                     type: string
                   startTimeoutSeconds:
-                    description: 'Longest wait for all processes to have joined, in seconds. Default: 600.'
+                    description: 'Timeout for all processes to join, in seconds. Default: 600.'
                     exclusiveMinimum: true
                     maximum: 315360000
                     type: number
@@ -2279,37 +2274,37 @@ spec:
             - rule: '!has(self.allReduce) || self.topology == ''AllReduce'''
               message: '`allReduce` is set but topology is ParameterServer: remove it, or use `parameterServer`'
             - rule: has(self.topology) == has(oldSelf.topology) && (!has(self.topology) || self.topology == oldSelf.topology)
-              message: '`topology` cannot be changed: delete the training and create it anew'
+              message: '`topology` cannot be changed: delete and recreate the training'
             - rule: has(self.parameterServer) == has(oldSelf.parameterServer) && (!has(self.parameterServer) || self.parameterServer
                 == oldSelf.parameterServer)
-              message: '`parameterServer` cannot be changed: delete the training and create it anew'
+              message: '`parameterServer` cannot be changed: delete and recreate the training'
             - rule: has(self.allReduce) == has(oldSelf.allReduce) && (!has(self.allReduce) || self.allReduce == oldSelf.allReduce)
-              message: '`allReduce` cannot be changed: delete the training and create it anew'
+              message: '`allReduce` cannot be changed: delete and recreate the training'
             - rule: has(self.gradients) == has(oldSelf.gradients) && (!has(self.gradients) || self.gradients == oldSelf.gradients)
-              message: '`gradients` cannot be changed: delete the training and create it anew'
+              message: '`gradients` cannot be changed: delete and recreate the training'
             - rule: has(self.checkpoint) == has(oldSelf.checkpoint) && (!has(self.checkpoint) || self.checkpoint == oldSelf.checkpoint)
-              message: '`checkpoint` cannot be changed: delete the training and create it anew'
+              message: '`checkpoint` cannot be changed: delete and recreate the training'
             - rule: has(self.observability) == has(oldSelf.observability) && (!has(self.observability) || self.observability
                 == oldSelf.observability)
-              message: '`observability` cannot be changed: delete the training and create it anew'
+              message: '`observability` cannot be changed: delete and recreate the training'
             - rule: has(self.security) == has(oldSelf.security) && (!has(self.security) || self.security == oldSelf.security)
-              message: '`security` cannot be changed: delete the training and create it anew'
+              message: '`security` cannot be changed: delete and recreate the training'
             - rule: has(self.workers.minReplicas) == has(oldSelf.workers.minReplicas) && (!has(self.workers.minReplicas) ||
                 self.workers.minReplicas == oldSelf.workers.minReplicas)
-              message: '`workers.minReplicas` cannot be changed: delete the training and create it anew'
+              message: '`workers.minReplicas` cannot be changed: delete and recreate the training'
             - rule: has(self.workers.onLoss) == has(oldSelf.workers.onLoss) && (!has(self.workers.onLoss) || self.workers.onLoss
                 == oldSelf.workers.onLoss)
-              message: '`workers.onLoss` cannot be changed: delete the training and create it anew'
+              message: '`workers.onLoss` cannot be changed: delete and recreate the training'
             - rule: has(self.workers.processesPerReplica) == has(oldSelf.workers.processesPerReplica) && (!has(self.workers.processesPerReplica)
                 || self.workers.processesPerReplica == oldSelf.workers.processesPerReplica)
-              message: '`workers.processesPerReplica` cannot be changed: delete the training and create it anew'
+              message: '`workers.processesPerReplica` cannot be changed: delete and recreate the training'
             - rule: has(self.workers.template) == has(oldSelf.workers.template) && (!has(self.workers.template) || self.workers.template
                 == oldSelf.workers.template)
-              message: '`workers.template` cannot be changed: delete the training and create it anew'
+              message: '`workers.template` cannot be changed: delete and recreate the training'
             - rule: '(has(self.workers.replicas) ? self.workers.replicas : 1) == (has(oldSelf.workers.replicas) ? oldSelf.workers.replicas
                 : 1) || (has(self.checkpoint) && !has(self.workers.minReplicas))'
-              message: '`workers.replicas` cannot be changed: delete the training and create it anew; it can with `checkpoint`
-                and without `workers.minReplicas`'
+              message: '`workers.replicas` cannot be changed unless `checkpoint` is set and `workers.minReplicas` is not:
+                delete and recreate the training'
             - rule: '(has(self.parameterServer) && has(self.parameterServer.strategy) ? self.parameterServer.strategy : '''')
                 != ''BackupWorkers'' || (has(self.workers.replicas) ? self.workers.replicas : 1) >= (has(oldSelf.workers.replicas)
                 ? oldSelf.workers.replicas : 1) || (has(self.workers.replicas) ? self.workers.replicas : 1) > (has(self.parameterServer.backupWorkers)
@@ -2318,41 +2313,40 @@ spec:
             - rule: '!has(self.workers.minReplicas) || (has(self.checkpoint) && (self.topology == ''ParameterServer'' && (has(self.parameterServer)
                 && has(self.parameterServer.strategy) ? self.parameterServer.strategy : ''Synchronous'') in [''Synchronous'',
                 ''AllReduce''] || self.topology == ''AllReduce'' && true))'
-              message: '`workers.minReplicas` has a meaning in Synchronous or AllReduce with `checkpoint` alone: leave it
-                out'
+              message: '`workers.minReplicas` applies only to Synchronous or AllReduce with `checkpoint`: remove the field'
             - rule: '!has(self.parameterServer) || !has(self.parameterServer.replication) || self.parameterServer.replication
                 == 0 || (has(self.checkpoint) && (has(self.parameterServer.replicas) ? self.parameterServer.replicas : 1)
                 >= 2 && !has(self.workers.minReplicas) && (self.topology == ''ParameterServer'' && (has(self.parameterServer)
                 && has(self.parameterServer.strategy) ? self.parameterServer.strategy : ''Synchronous'') in [''Synchronous'']
                 || self.topology == ''AllReduce'' && false))'
-              message: '`parameterServer.replication` needs Synchronous, `checkpoint`, 2 servers at least and no `workers.minReplicas`:
-                change these, or leave it out'
+              message: '`parameterServer.replication` needs Synchronous, `checkpoint`, at least 2 servers and no `workers.minReplicas`:
+                change these, or remove the field'
             - rule: '!has(self.parameterServer) || !has(self.parameterServer.replication) || self.parameterServer.replication
                 == 0 || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || self.runPolicy.backoffLimit > 0'
-              message: '`parameterServer.replication` needs `runPolicy.backoffLimit` of 1 at least: after a server is lost
-                all is started again'
+              message: '`parameterServer.replication` needs a `runPolicy.backoffLimit` of at least 1: the training restarts
+                after a server is lost'
             - rule: '(has(self.runPolicy) && has(self.runPolicy.managedBy) ? self.runPolicy.managedBy : ''paceline.dev/operator'')
                 == (has(oldSelf.runPolicy) && has(oldSelf.runPolicy.managedBy) ? oldSelf.runPolicy.managedBy : ''paceline.dev/operator'')'
-              message: '`runPolicy.managedBy` cannot be changed: delete the training and create it anew'
+              message: '`runPolicy.managedBy` cannot be changed: delete and recreate the training'
           status:
             type: object
             description: Written by the operator.
             properties:
               observedGeneration:
                 type: integer
-                description: The generation that the status speaks of.
+                description: The metadata.generation that this status is based on.
               phase:
                 type: string
                 description: Pending, Running, Restarting, Suspended, Succeeded or Failed.
               reason:
                 type: string
-                description: What is the matter, in a word.
+                description: Machine-readable reason for the current phase.
               message:
                 type: string
-                description: What is the matter, in a sentence.
+                description: Human-readable details about the current phase.
               conditions:
                 type: array
-                description: The state of the training, fact by fact.
+                description: Latest observations of the training's state.
                 items:
                   type: object
                   description: One condition.
@@ -2366,17 +2360,17 @@ spec:
                       description: True or False.
                     observedGeneration:
                       type: integer
-                      description: The generation that it speaks of.
+                      description: The metadata.generation that this condition is based on.
                     lastTransitionTime:
                       type: string
                       description: When the status last changed.
                       format: date-time
                     reason:
                       type: string
-                      description: Why, in one word for programs.
+                      description: Machine-readable reason for the condition's status.
                     message:
                       type: string
-                      description: Why, in a sentence for people.
+                      description: Human-readable details about the condition.
                   required:
                   - type
                   - status
@@ -2393,7 +2387,7 @@ spec:
                   or AllReduce.
               device:
                 type: string
-                description: 'What the workers compute on: cpu or gpu.'
+                description: 'Device type of the workers: cpu or gpu.'
               observability:
                 type: object
                 description: How much is exported for Prometheus.
@@ -2403,57 +2397,57 @@ spec:
                     description: Detailed, Standard or Aggregated.
                   reason:
                     type: string
-                    description: Why this level, in words.
+                    description: Why this level was chosen.
               workers:
                 type: object
                 description: The worker pods.
                 properties:
                   desired:
                     type: integer
-                    description: How many there should be.
+                    description: Desired number of pods.
                   ready:
                     type: integer
-                    description: How many run and are ready.
+                    description: Number of pods that are running and ready.
                   succeeded:
                     type: integer
-                    description: How many have ended well.
+                    description: Number of pods that have succeeded.
                   failed:
                     type: integer
-                    description: How many have failed.
+                    description: Number of pods that have failed.
                   summary:
                     type: string
-                    description: Those that run or have ended well, of those wanted.
+                    description: Ready or succeeded pods, out of the desired number.
               servers:
                 type: object
                 description: The server pods, or the coordinator.
                 properties:
                   desired:
                     type: integer
-                    description: How many there should be.
+                    description: Desired number of pods.
                   ready:
                     type: integer
-                    description: How many run and are ready.
+                    description: Number of pods that are running and ready.
                   succeeded:
                     type: integer
-                    description: How many have ended well.
+                    description: Number of pods that have succeeded.
                   failed:
                     type: integer
-                    description: How many have failed.
+                    description: Number of pods that have failed.
                   summary:
                     type: string
-                    description: Those that run or have ended well, of those wanted.
+                    description: Ready or succeeded pods, out of the desired number.
               step:
                 type: integer
-                description: Steps that every worker has made.
+                description: Steps completed by every worker.
               totalSteps:
                 type: integer
-                description: Steps that each worker will make, if the script tells.
+                description: Total steps per worker, if the script reports it.
               progress:
                 type: string
-                description: Share of the steps.
+                description: Percentage of steps completed.
               loss:
                 type: number
-                description: The newest loss, the mean of all workers.
+                description: Latest loss, averaged over all workers.
               reported:
                 type: object
                 description: Values that the script reported.
@@ -2463,18 +2457,18 @@ spec:
               slowestWorker:
                 type: string
                 description: The worker that makes the others wait; in Asynchronous, BackupWorkers, StaleSynchronous, Ringmaster,
-                  DelayAdaptive or LocalSteps, that is slower than they.
+                  DelayAdaptive or LocalSteps, the one that is slower than the rest.
               lastStepTime:
                 type: string
-                description: When a step was last seen to be made in this attempt.
+                description: When a step was last observed in this attempt.
                 format: date-time
               goodput:
                 type: object
-                description: Where the time went, from startTime on; a suspension does not count.
+                description: Breakdown of the time since startTime, excluding suspensions.
                 properties:
                   productiveSeconds:
                     type: number
-                    description: Time in which the training went on.
+                    description: Time spent on productive training.
                   lostSeconds:
                     type: object
                     description: 'Time lost: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown.'
@@ -2483,11 +2477,11 @@ spec:
                       description: Seconds.
                   accountedTime:
                     type: string
-                    description: The time until which this is the account.
+                    description: The time up to which this breakdown is complete.
                     format: date-time
                   stage:
                     type: string
-                    description: What the time since then is.
+                    description: The stage that later time is attributed to.
                     enum:
                     - pending
                     - startup
@@ -2496,20 +2490,20 @@ spec:
                     - stopped
                   told:
                     type: object
-                    description: What the training itself had told by then of this attempt.
+                    description: Cumulative seconds that the training had reported for this attempt at that time.
                     additionalProperties: *id086
                   step:
                     type: integer
-                    description: Steps of this attempt by then.
+                    description: Steps completed in this attempt at that time.
                   repeatedSteps:
                     type: integer
-                    description: 'Steps of earlier attempts: until as many are made again, time is rework.'
+                    description: Steps reached by earlier attempts. Time spent repeating them counts as rework.
                   ratio:
                     type: number
-                    description: Productive share of the accounted time.
+                    description: Productive fraction of the accounted time.
                   summary:
                     type: string
-                    description: The same in percent.
+                    description: The same as a percentage.
                 required:
                 - productiveSeconds
                 - lostSeconds
@@ -2520,31 +2514,31 @@ spec:
                 - repeatedSteps
               checkpoint:
                 type: object
-                description: What is saved of the training, as it last told; only with spec.checkpoint.
+                description: Checkpoint state last reported by the training. Set only with spec.checkpoint.
                 properties:
                   step:
                     type: integer
-                    description: Updates made until the newest checkpoint.
+                    description: Update count at the latest checkpoint.
                   time:
                     type: string
-                    description: When it was saved.
+                    description: When the latest checkpoint was saved.
                     format: date-time
                   updatesSince:
                     type: integer
-                    description: Updates made since then, which would be made again.
+                    description: Updates since the latest checkpoint, which a restart would repeat.
                   failedSaves:
                     type: integer
                     description: Checkpoints of this attempt that could not be saved.
                   resumedFrom:
                     type: integer
-                    description: Step of the checkpoint from which this attempt went on.
+                    description: Step of the checkpoint that this attempt resumed from.
               startTime:
                 type: string
-                description: When the pods were first made, or made again after a suspension.
+                description: When the pods were first created, or recreated after a suspension.
                 format: date-time
               attemptTime:
                 type: string
-                description: When this attempt began.
+                description: When this attempt started.
                 format: date-time
               completionTime:
                 type: string
@@ -2552,52 +2546,52 @@ spec:
                 format: date-time
               attempt:
                 type: integer
-                description: How often everything has begun anew.
+                description: Number of times that the whole training has restarted.
               attemptWorkers:
                 type: integer
-                description: Worker pods with which this attempt began.
+                description: Number of worker pods that this attempt started with.
               scalings:
                 type: integer
-                description: How often it has begun anew with another number of workers.
+                description: Number of restarts caused by a change in the worker count.
               trained:
                 type: boolean
                 description: Whether all workers of an earlier attempt had joined.
               formed:
                 type: boolean
-                description: Whether all pods of this attempt have existed.
+                description: Whether all pods of this attempt have been created.
               joined:
                 type: boolean
                 description: Whether all workers of this attempt have joined.
               endedWorkers:
                 type: string
-                description: Workers of this attempt whose scripts have ended well, for example 0-3,7.
+                description: Workers of this attempt whose scripts have succeeded, for example 0-3,7.
                 pattern: ^([0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*)?$
               endedTime:
                 type: string
-                description: When the last of them ended.
+                description: When the last of those scripts finished.
                 format: date-time
               restarts:
                 type: integer
                 description: Failures that count against runPolicy.backoffLimit.
               restartsByReason:
                 type: object
-                description: 'What began anew because of a failure: by worker or server, and why.'
+                description: Restarts caused by failures, by role (worker or server) and kind of failure.
                 additionalProperties:
                   type: object
                   description: By kind of failure.
                   additionalProperties:
                     type: integer
-                    description: How often.
+                    description: Number of restarts.
               failures:
                 type: array
-                description: The ten newest failures.
+                description: The ten most recent failures.
                 items:
                   type: object
                   description: One failure.
                   properties:
                     scope:
                       type: string
-                      description: 'What begins anew because of it: `training`, or one replica.'
+                      description: 'What is restarted because of the failure: `training`, or one replica.'
                     replica:
                       type: string
                       description: The replica that failed.
@@ -2609,13 +2603,13 @@ spec:
                       description: The attempt in which it failed.
                     reason:
                       type: string
-                      description: Why, in one word.
+                      description: Machine-readable reason for the failure.
                     message:
                       type: string
-                      description: Why, in a sentence.
+                      description: Human-readable details about the failure.
                     time:
                       type: string
-                      description: When it was noticed.
+                      description: When the failure was detected.
                       format: date-time
                     counted:
                       type: boolean
@@ -2631,25 +2625,25 @@ spec:
                   - counted
               delays:
                 type: array
-                description: What failed in a row, and is, or was, tried again.
+                description: Current and past restart backoffs after consecutive failures.
                 items:
                   type: object
-                  description: One delay.
+                  description: One restart backoff.
                   properties:
                     scope:
                       type: string
-                      description: '`training`, or the replicas that failed alike, as worker-3 or worker-3-7,9.'
+                      description: '`training`, or the replicas with the same backoff, such as worker-3 or worker-3-7,9.'
                       pattern: ^(training|[a-z]+-[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*)$
                     count:
                       type: integer
-                      description: Failures in a row.
+                      description: Number of consecutive failures.
                     until:
                       type: string
-                      description: When it is tried again.
+                      description: When the backoff ends.
                       format: date-time
                     incarnation:
                       type: integer
-                      description: The greatest incarnation of its pods that have failed.
+                      description: Highest incarnation among the failed pods.
                   required:
                   - scope
                   - count
@@ -2673,22 +2667,22 @@ spec:
       type: string
       jsonPath: .status.phase
       priority: 0
-      description: Where in its life the training is.
+      description: Lifecycle phase of the training.
     - name: Workers
       type: string
       jsonPath: .status.workers.summary
       priority: 0
-      description: Workers that run or have ended well, of those wanted.
+      description: Ready or succeeded workers, out of the desired number.
     - name: Step
       type: integer
       jsonPath: .status.step
       priority: 0
-      description: Steps that every worker has made.
+      description: Steps completed by every worker.
     - name: Progress
       type: string
       jsonPath: .status.progress
       priority: 0
-      description: Share of the steps.
+      description: Percentage of steps completed.
     - name: Slowest
       type: string
       jsonPath: .status.slowestWorker
@@ -2698,32 +2692,32 @@ spec:
       type: string
       jsonPath: .status.reason
       priority: 0
-      description: What is the matter, in a word.
+      description: Machine-readable reason for the current phase.
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp
       priority: 0
-      description: Since it was created.
+      description: Time since creation.
     - name: Servers
       type: string
       jsonPath: .status.servers.summary
       priority: 1
-      description: Servers that run or have ended well, of those wanted.
+      description: Ready or succeeded servers, out of the desired number.
     - name: Loss
       type: number
       jsonPath: .status.loss
       priority: 1
-      description: The newest loss, the mean of all workers.
+      description: Latest loss, averaged over all workers.
     - name: Goodput
       type: string
       jsonPath: .status.goodput.summary
       priority: 1
-      description: Share of the time in which the training went on.
+      description: Percentage of time spent on productive training.
     - name: Checkpoint
       type: integer
       jsonPath: .status.checkpoint.step
       priority: 1
-      description: Updates made until the newest checkpoint.
+      description: Update count at the latest checkpoint.
     - name: Restarts
       type: integer
       jsonPath: .status.restarts
@@ -2733,4 +2727,4 @@ spec:
       type: string
       jsonPath: .status.message
       priority: 1
-      description: What is the matter, in a sentence.
+      description: Human-readable details about the current phase.

@@ -1,19 +1,19 @@
-"""The dashboards for Grafana, as Python: `python -m charts.dashboards` writes charts/paceline/dashboards/*.json.
+"""Grafana dashboards in Python. `python -m charts.dashboards` writes charts/paceline/dashboards/*.json.
 
-Three of them: one training, the fleet of all trainings, the operator. Each has its module, from rows of panels; panels
-are in `panels`, what their queries have in common in `queries`. `queries()` lists every query for tests.
+There is one module for each dashboard: a single training, the fleet of all trainings, and the operator. `panels` has
+the panel types, and `queries` the shared PromQL helpers. `queries()` lists every query for tests.
 
-*Namespaces.* A pod's series carry the `namespace` that the scrape configuration adds, the operator's series about a
-training that of the training. A Prometheus on a laptop scrapes `paceline run`: no `paceline_training_*` series, and
-perhaps no namespace. So every query matches `namespace=~"$namespace"`, the choice All stands for `.*`, which also
-matches a series without the label, and the trainings to choose from are those that the operator or a server tells of.
-The recording rules (charts/paceline/rules/paceline.yaml) are needed everywhere.
+*Namespaces.* A pod's series get their `namespace` from the scrape configuration, and the operator's series about a
+training carry that training's namespace. A Prometheus that scrapes `paceline run` has no `paceline_training_*` series,
+and perhaps no namespace. Every query therefore matches `namespace=~"$namespace"`, where All is `.*` and also matches
+series without the label. The Training selector lists trainings reported by either the operator or a server.
+All dashboards need the recording rules (charts/paceline/rules/paceline.yaml).
 
-*Many workers.* The graphs of the ten slowest select these by name: hidden variables have found them, once for each
-refresh. At 10,000 workers a graph that ranks them at each of its points takes seconds.
+*Many workers.* Hidden variables find the ten slowest workers once per refresh, and graphs select them by name. With
+10,000 workers, ranking them at every point of a graph takes seconds.
 
-*No data.* A panel whose queries have no answer says when they would have one: only in some modes (`Presence.modes`),
-only on GPUs, or only when something went wrong.
+*No data.* An empty panel says when it would have data: only in some modes (`Presence.modes`), only on GPUs, or only
+after a failure.
 """
 
 from collections.abc import Iterator
@@ -30,21 +30,21 @@ DASHBOARDS: tuple[Dashboard, ...] = (training.DASHBOARD, fleet.DASHBOARD, operat
 
 @dataclass(frozen=True)
 class Query:
-    """A query and where it is asked; `expr` holds variables of Grafana, which `filled` replaces."""
+    """One dashboard query and its location. `expr` contains Grafana variables, which `filled` replaces."""
 
     dashboard: str
-    panel: str  # its title; or $variable; or the marks in graphs
+    panel: str  # The panel's title, a $variable, or an annotation's name.
     expr: str
     presence: Presence
 
     @property
     def optional(self) -> bool:
-        """Whether a healthy training on CPUs may leave it without an answer, in every mode."""
+        """Return True if the query may be empty for a healthy CPU training in every mode."""
         return not self.presence.modes
 
 
 def queries() -> Iterator[Query]:
-    """Every query of the dashboards."""
+    """Yield every query of the dashboards."""
     for dashboard in DASHBOARDS:
         for panel in (panel for row in dashboard.rows for panel in row.panels):
             for target in panel.targets:

@@ -1,4 +1,4 @@
-"""The rows of a training's dashboard that are collapsed: GPUs, learning, servers, safety."""
+"""Detail rows of the training dashboard: progress, GPUs, learning, servers, safety."""
 
 from charts.dashboards.panels import coloured, heatmap, lines
 from charts.dashboards.queries import CHOSEN, NAMESPACES, Presence, Target, mean, of, rate, total
@@ -9,7 +9,7 @@ RESTARTS = of("training_role_reason:paceline_training_restarts_total:max")
 
 
 def _spread(metric: str) -> tuple[Target, ...]:
-    """A gauge of all workers, and of the chosen one."""
+    """Return a gauge's maximum, median and minimum over all workers, and the selected worker's value."""
     every = of(metric)
     return (
         Target(f"max({every})", "highest"),
@@ -20,7 +20,7 @@ def _spread(metric: str) -> tuple[Target, ...]:
 
 
 def _gpu(metric: str, scale: str = "") -> Target:
-    """Of the training's workers. Prometheus renames the exporter's labels unless it honours them."""
+    """Return a DCGM metric of the workers. Without honorLabels, Prometheus prefixes its labels with `exported_`."""
     plain, renamed = (f'{p}{NAMESPACES},{p}pod=~"$training-worker-.+"' for p in ("", "exported_"))
     return Target(f"({metric}{{{plain}}} or {metric}{{{renamed}}}){scale}", "{{pod}} {{exported_pod}} GPU {{gpu}}")
 
@@ -28,28 +28,28 @@ def _gpu(metric: str, scale: str = "") -> Target:
 GPU = (
     lines(
         "GPU utilisation",
-        "Share of the time in which the GPU did something.",
+        "Fraction of time that the GPU was busy.",
         "percentunit",
         _gpu("DCGM_FI_DEV_GPU_UTIL", " / 100"),
         presence=Presence.DCGM,
     ),
     lines(
         "Multiprocessors",
-        "Share of the multiprocessors' time with work on them: says more than utilisation.",
+        "Fraction of time that the streaming multiprocessors were active. More precise than utilisation.",
         "percentunit",
         _gpu("DCGM_FI_PROF_SM_ACTIVE"),
         presence=Presence.DCGM,
     ),
     lines(
         "Tensor cores",
-        "Share of the time in which tensor cores worked.",
+        "Fraction of time that the tensor cores were active.",
         "percentunit",
         _gpu("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE"),
         presence=Presence.DCGM,
     ),
     lines(
         "GPU errors",
-        "Number (XID) of the last error that the driver reported; 0 is none.",
+        "XID of the last error that the driver reported; 0 means none.",
         "none",
         _gpu("DCGM_FI_DEV_XID_ERRORS"),
         presence=Presence.DCGM,
@@ -57,25 +57,25 @@ GPU = (
     ),
     lines(
         "Device memory of worker $worker",
-        "What PyTorch has allocated and reserved on the chosen worker's device.",
+        "Memory that PyTorch has allocated and reserved on the selected worker's device.",
         "bytes",
         Target(f"max by (state) ({of('paceline_worker_device_memory_bytes', CHOSEN)})", "{{state}}"),
         presence=Presence.GPU,
         width=12,
     ),
 )
-GOING_ON = (
+PROGRESS = (
     lines(
         "Steps",
-        "How many steps the workers have made. Where they stand still, the lines are flat.",
+        "Steps completed by the workers. Flat lines mean a stall.",
         "none",
         *_spread("paceline_worker_step"),
         presence=Presence.WORKERS,
         runbook="PacelineStalled",
     ),
     lines(
-        "Samples a second",
-        "Samples that all workers together take from paceline.shard.",
+        "Samples per second",
+        "Samples read from paceline.shard, summed over all workers.",
         "cps",
         Target(rate(of("paceline_worker_samples_total")), "all workers"),
         presence=Presence.DETAILED,
@@ -93,14 +93,14 @@ GOING_ON = (
 LEARNING = (
     lines(
         "Gradient norm",
-        "Euclidean norm of all gradients of a worker, looked at every 5 seconds.",
+        "L2 norm of each worker's gradients, sampled every 5 seconds.",
         "none",
         *_spread("paceline_worker_gradient_norm"),
         presence=Presence.DETAILED,
     ),
     lines(
         "Rejected gradients",
-        "Gradients a second that the servers rejected, by reason.",
+        "Gradients per second that the servers rejected, by reason.",
         "cps",
         Target(rate(of("paceline_server_gradients_rejected_total"), "reason"), "{{reason}}"),
         presence=Presence.TROUBLE,
@@ -108,7 +108,7 @@ LEARNING = (
     ),
     lines(
         "Not finite",
-        "Losses, and norms of gradients, that were not finite numbers, since the workers began.",
+        "Non-finite losses and gradient norms since the workers started.",
         "none",
         Target(total(of("paceline_worker_nonfinite_total"), "worker", "where"), "worker {{worker}}: {{where}}"),
         presence=Presence.TROUBLE,
@@ -116,7 +116,7 @@ LEARNING = (
     ),
     heatmap(
         "Staleness",
-        "How many gradients a second were how many updates old when they arrived.",
+        "Gradients per second, by their staleness in updates on arrival.",
         "cps",
         Target(rate(of("paceline_server_gradient_staleness_steps_bucket"), "le"), "{{le}}"),
         buckets=True,
@@ -127,14 +127,14 @@ LEARNING = (
 MERGING = (
     lines(
         "Workers in an update",
-        "How many workers' steps an update merges, on average. Lost workers are missing here, slow ones are not.",
+        "Mean number of workers merged into an update. Slow workers are counted, lost workers are not.",
         "none",
         Target(mean("paceline_server_update_participants"), "workers"),
         presence=Presence.MERGES,
     ),
     lines(
         "Gain of the outer momentum",
-        "How many times as far as the workers' merged change an update goes. No line: there is no momentum.",
+        "Size of an update relative to the workers' merged change. Empty without outer momentum.",
         "none",
         Target(f"avg({of('paceline_server_outer_gain')})", "gain"),
         presence=Presence.MOMENTUM,
@@ -144,7 +144,7 @@ MERGING = (
 SERVING = (
     lines(
         "Duration of an update",
-        "Of each server's part of the parameters: 99th percentile and mean.",
+        "Time that each server takes to update its shard: 99th percentile and mean.",
         "s",
         Target(f"histogram_quantile(0.99, {rate(of(f'{APPLY}_bucket'), 'server', 'le')})", "99 %, server {{server}}"),
         Target(mean(APPLY, "server"), "mean, server {{server}}"),
@@ -152,7 +152,7 @@ SERVING = (
     ),
     lines(
         "Time spent updating",
-        "Share of the time in which a server does nothing else. Near 1 the workers wait for it.",
+        "Fraction of time that a server spends applying updates. Near 1, workers wait for it.",
         "percentunit",
         Target(rate(of(f"{APPLY}_sum"), "server"), "server {{server}}"),
         presence=Presence.SERVERS,
@@ -160,21 +160,21 @@ SERVING = (
     ),
     lines(
         "Updates that could not begin",
-        "Share of the time in which an update was decided but the server was not free to make it.",
+        "Fraction of time that an update was ready but the server was busy.",
         "percentunit",
         Target(rate(of("paceline_server_lock_wait_seconds_total"), "server"), "server {{server}}"),
         presence=Presence.SERVERS,
     ),
     lines(
         "Queue",
-        "Gradients that are there whole and not yet applied.",
+        "Gradients that are fully received but not yet applied.",
         "none",
         Target(f"max by (server) ({of('paceline_server_queue_depth')})", "server {{server}}"),
         presence=Presence.SERVERS,
     ),
     lines(
         "Bytes by server",
-        "What each server sends and receives. One that has much more than the others makes the workers wait.",
+        "Traffic of each server. A server with much more traffic than the others makes the workers wait.",
         "Bps",
         Target(rate(of("paceline_server_bytes_total"), "server", "direction"), "server {{server}}, {{direction}}"),
         presence=Presence.SERVERS,
@@ -189,7 +189,7 @@ SERVING = (
 SAFETY = (
     lines(
         "Where the time went",
-        "Share of the last hour that was lost, by reason; the rest was productive.",
+        "Fraction of the last hour that was lost, by reason; the rest was productive.",
         "percentunit",
         Target(f"max by (reason) ({of('training_reason:paceline_lost:ratio1h')})", "{{reason}}"),
         stacked=True,
@@ -198,7 +198,7 @@ SAFETY = (
     ),
     lines(
         "Restarts",
-        "Restarts since the training began, by role and reason.",
+        "Restarts since the training started, by role and reason.",
         "none",
         Target(f"max by (role, reason) ({RESTARTS})", "{{role}}: {{reason}}"),
         presence=Presence.TROUBLE,
@@ -206,7 +206,7 @@ SAFETY = (
     ),
     lines(
         "Rejected peers",
-        "Connections that servers ended for what was sent, by reason, since they began.",
+        "Connections that the servers closed because of what the peer sent, by reason, since they started.",
         "none",
         Target(total(of("paceline_server_peers_rejected_total"), "reason"), "{{reason}}"),
         presence=Presence.TROUBLE,
@@ -214,7 +214,7 @@ SAFETY = (
     ),
     lines(
         "Age of the newest checkpoint",
-        "How long ago it was saved: what would have to be made again.",
+        "Time since the latest checkpoint was saved. A restart would repeat this work.",
         "s",
         Target(f"time() - max({of('paceline_checkpoint_last_success_timestamp_seconds')})", "age"),
         presence=Presence.SAVES,
@@ -222,21 +222,21 @@ SAFETY = (
     ),
     lines(
         "Time to save and to restore",
-        "Until a checkpoint is whole, while the training goes on; and to read the one that it goes on from.",
+        "Time to save a checkpoint in the background, and to load one on resume.",
         "s",
         Target(mean("paceline_checkpoint_duration_seconds", "op"), "{{op}}"),
         presence=Presence.SAVES,
     ),
     lines(
         "Size of the newest checkpoint",
-        "Bytes of all its files.",
+        "Total size of the checkpoint's files.",
         "bytes",
         Target(f"max({of('paceline_checkpoint_bytes')})", "size"),
         presence=Presence.SAVES,
     ),
     lines(
         "Checkpoints that failed",
-        "Could not be saved, or were passed over as damaged, by reason, since the servers began.",
+        "Checkpoints that could not be saved or were skipped as corrupt, by reason, since the servers started.",
         "none",
         Target(total(of("paceline_checkpoint_failures_total"), "op", "reason"), "{{op}}: {{reason}}"),
         presence=Presence.TROUBLE,

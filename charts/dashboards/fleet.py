@@ -1,4 +1,4 @@
-"""The dashboard of all trainings: what runs, what waits, what is lost, and to whom."""
+"""The fleet dashboard: phases, goodput, stragglers and restarts of all trainings."""
 
 from charts.dashboards.layout import Dashboard, Row, Variable, restarts
 from charts.dashboards.panels import GREEN, RED, YELLOW, coloured, lines, link, override, stat, steps, table
@@ -16,15 +16,15 @@ PENDING = (
 
 
 def _replicas(state: str) -> str:
-    found = within("paceline_training_replicas", 'role="worker"', f'state="{state}"')
-    return f"max by (namespace, training) ({found}) and on (namespace, training) {ACTIVE}"
+    replicas = within("paceline_training_replicas", 'role="worker"', f'state="{state}"')
+    return f"max by (namespace, training) ({replicas}) and on (namespace, training) {ACTIVE}"
 
 
 def _quantiles(histogram: str) -> tuple[Target, ...]:
     buckets = f"sum by (le) (increase({histogram}_bucket{WHOLE}))"
     return tuple(
-        Target(f"histogram_quantile({at}, {buckets}) >= 0", name)  # not the NaN of nothing
-        for at, name in ((0.5, "median"), (0.95, "95th percentile"))
+        Target(f"histogram_quantile({quantile}, {buckets}) >= 0", name)  # Drops an empty histogram's NaN.
+        for quantile, name in ((0.5, "median"), (0.95, "95th percentile"))
     )
 
 
@@ -35,7 +35,7 @@ def _each(value: str) -> str:
 NOW = (
     stat(
         "Phases",
-        "How many are in each phase.",
+        "Number of trainings in each phase.",
         "none",
         Target(f"sum by (phase) ({PHASE}) > 0", "{{phase}}"),
         now=True,
@@ -44,17 +44,17 @@ NOW = (
     ),
     stat(
         "Workers",
-        "Workers of trainings under way that are ready, and how many there should be.",
+        "Ready and desired workers of active trainings.",
         "none",
         Target(f"sum({_replicas('ready')})", "ready"),
-        Target(f"sum({_replicas('desired')})", "wanted"),
+        Target(f"sum({_replicas('desired')})", "desired"),
         now=True,
         presence=Presence.OPERATOR,
         runbook="PacelineWorkerMissing",
     ),
     stat(
         "Goodput",
-        "Share of the last hour in which trainings that are under way went on: the mean of all.",
+        "Productive fraction of the last hour, averaged over active trainings.",
         "percentunit",
         Target(f"avg({GOODPUT})"),
         now=True,
@@ -72,7 +72,7 @@ NOW = (
     ),
     stat(
         "Longest pending",
-        "How long the training that has waited longest has been waiting for machines.",
+        "Longest time that a pending training has been waiting for nodes.",
         "s",
         Target(f"max({PENDING})"),
         now=True,
@@ -84,14 +84,14 @@ NOW = (
 TRAININGS = (
     table(
         "Trainings",
-        "Every training that is there. Choose one to see more.",
+        "All trainings. Select one to open its dashboard.",
         {"namespace": "Namespace", "training": "Training", "mode": "Mode", "phase": "Phase"},
         Target(f"max by (namespace, training, mode) ({within('paceline_training_info')})"),
         Target(f"{PHASE} == 1"),
         Target(_each(within("paceline_training_progress_ratio")), "Progress", unit="percentunit"),
         Target(_each(GOODPUT), "Goodput", unit="percentunit"),
         Target(_replicas("ready"), "Workers ready"),
-        Target(_replicas("desired"), "Workers wanted"),
+        Target(_replicas("desired"), "Workers desired"),
         Target(_each(within("training:paceline_round_duration_seconds:mean5m")), "Round", Presence.ROUNDS, "s"),
         Target(_each(COST), "Cost of the straggler", Presence.STRAGGLER, "percentunit"),
         Target(
@@ -111,7 +111,7 @@ TRAININGS = (
 TIME = (
     lines(
         "Phases over time",
-        "How many are in each phase.",
+        "Number of trainings in each phase.",
         "none",
         Target(f"sum by (phase) ({PHASE})", "{{phase}}"),
         presence=Presence.OPERATOR,
@@ -119,14 +119,14 @@ TIME = (
     ),
     lines(
         "Lowest goodput",
-        "Share of the last hour in which the training went on: the ten trainings with the least.",
+        "Productive fraction of the last hour, for the ten trainings with the lowest.",
         "percentunit",
         Target(f"bottomk(10, {_each(GOODPUT)})", "{{namespace}}/{{training}}"),
         runbook="PacelineGoodputLow",
     ),
     lines(
         "Lost time",
-        "Share of the last hour that trainings which are under way lost, by reason: the mean of all.",
+        "Fraction of the last hour that was lost, by reason, averaged over active trainings.",
         "percentunit",
         Target(
             f"sum by (reason) ({within('training_reason:paceline_lost:ratio1h')} and on (namespace, training) {ACTIVE})"
@@ -139,7 +139,7 @@ TIME = (
     ),
     lines(
         "Cost of stragglers",
-        "Share of its throughput that a training loses to one worker, while that is named.",
+        "Fraction of throughput that each training loses to its straggler.",
         "percentunit",
         Target(COST, "{{namespace}}/{{training}}, worker {{worker}}: {{cause}}"),
         presence=Presence.STRAGGLER,
@@ -162,7 +162,7 @@ TIME = (
 HISTORY = (
     stat(
         "Finished",
-        "Trainings of all namespaces that finished in the time that is shown, by result.",
+        "Trainings in all namespaces that finished in the selected time range, by result.",
         "none",
         Target(f"sum by (result) (increase(paceline_trainings_finished_total{WHOLE}))", "{{result}}"),
         now=True,
@@ -192,12 +192,12 @@ HISTORY = (
 DASHBOARD = Dashboard(
     name="fleet",
     title="Fleet",
-    description="All trainings: what runs, what waits, what is lost, and to whom.",
+    description="All trainings: phases, goodput, stragglers and restarts.",
     variables=(
         Variable(
             "namespace",
             "Namespace",
-            "Of the trainings in the time that is shown.",
+            "Namespaces with trainings in the selected time range.",
             Target(f"group by (namespace) (last_over_time(paceline_training_info{WHOLE}))", presence=Presence.OPERATOR),
             label="namespace",
             every=True,

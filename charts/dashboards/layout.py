@@ -1,4 +1,4 @@
-"""A dashboard: rows of panels put into their places, variables, annotations and links."""
+"""Dashboard layout: rows of positioned panels, variables, annotations and links."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,19 +13,19 @@ BUILT_IN = {"type": "grafana", "uid": "-- Grafana --"}
 
 @dataclass(frozen=True)
 class Variable:
-    """A choice at the top of the dashboard, or a hidden one of all values: those of `label` in what `target` finds."""
+    """A dashboard variable whose options are the values of `label` in `target`. A hidden one selects them all."""
 
     name: str
     title: str
     description: str
     target: Target
     label: str
-    every: bool = False  # whether "All" is offered, which also matches series without the label
-    ranked: bool = False  # in the order of the query, not of the alphabet
+    every: bool = False  # Offer "All", which also matches series without the label.
+    ranked: bool = False  # Keep the query's order instead of sorting.
     hidden: bool = False
 
     def json(self) -> Json:
-        """What Grafana reads."""
+        """Return the Grafana JSON model."""
         query = f"query_result({self.target.expr})"
         return {
             "type": "query",
@@ -50,7 +50,7 @@ class Variable:
 
 @dataclass(frozen=True)
 class Mark:
-    """Something that happened, as a line in every graph, where `target` has a value; `title` tells it."""
+    """A Grafana annotation: a line labelled `title` in every graph, wherever `target` has a value."""
 
     name: str
     title: str
@@ -58,7 +58,7 @@ class Mark:
     text: str = ""
 
     def json(self) -> Json:
-        """What Grafana reads."""
+        """Return the Grafana JSON model."""
         texts = {"titleFormat": self.title, "textFormat": self.text, "step": "30s"}
         shown = {"enable": True, "hide": False, "iconColor": "red"}
         return {"name": self.name, "datasource": DATASOURCE, "expr": self.target.expr} | texts | shown
@@ -66,7 +66,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Row:
-    """Panels under a heading; those of a collapsed one ask nothing until it is opened."""
+    """Panels under a heading; a collapsed row runs no queries until it is opened."""
 
     title: str
     panels: tuple[Panel, ...]
@@ -75,7 +75,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Dashboard:
-    """One dashboard; `name` is also its file's."""
+    """One dashboard; `name` is also its file name."""
 
     name: str
     title: str
@@ -85,7 +85,7 @@ class Dashboard:
     marks: tuple[Mark, ...]  # in every graph
 
     def json(self) -> Json:
-        """What Grafana reads."""
+        """Return the Grafana JSON model."""
         return {
             "uid": f"paceline-{self.name}",
             "title": f"Paceline / {self.title}",
@@ -105,7 +105,7 @@ class Dashboard:
 
 
 def restarts(*matchers: str) -> Mark:
-    """Restarts that the operator made."""
+    """Return the annotation for restarts by the operator."""
     restarted = f"training_role_reason:paceline_training_restarts_total:max{{{','.join(matchers)}}}"
     return Mark("Restarts", "{{training}}: {{role}} restarted", counted(restarted), "{{reason}}")
 
@@ -128,12 +128,12 @@ def _rows(rows: tuple[Row, ...]) -> Iterator[Json]:
 
 
 def _placed(panels: tuple[Panel, ...], number: int, y: int) -> Iterator[Json]:
-    """Each panel right of the one before; below all of them where the width does not suffice."""
+    """Lay out panels from left to right, wrapping when a line is full."""
     x, below = 0, y
-    for at, panel in enumerate(panels):
+    for index, panel in enumerate(panels):
         if x + panel.width > WIDTH:
             x, y = 0, below
-        yield panel.json(number + at, x, y)
+        yield panel.json(number + index, x, y)
         x, below = x + panel.width, max(below, y + panel.height)
 
 
@@ -153,7 +153,7 @@ def _links() -> list[Json]:
     others: dict[str, Any] = {"type": "dashboards", "title": "Paceline", "tags": ["paceline"], "asDropdown": True}
     return [
         others | {"keepTime": True, "includeVars": True},
-        page("What the words mean", f"{DOCS}/concepts.md"),
+        page("Concepts", f"{DOCS}/concepts.md"),
         page("Monitoring", f"{DOCS}/monitoring.md"),
-        page("What to do", f"{DOCS}/runbooks/README.md"),
+        page("Runbooks", f"{DOCS}/runbooks/README.md"),
     ]

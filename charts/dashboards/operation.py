@@ -1,4 +1,4 @@
-"""The dashboard of the operator: does it see what happens, does it keep up, and what goes wrong."""
+"""The operator dashboard: watches, reconciliations and errors."""
 
 from charts.dashboards.layout import Dashboard, Row, Variable, restarts
 from charts.dashboards.panels import GREEN, RED, YELLOW, lines, stat, steps
@@ -10,15 +10,15 @@ SECONDS = "paceline_operator_reconcile_duration_seconds"
 ERRORS = within("paceline_operator_reconcile_errors_total")
 
 
-def _duration(at: float, name: str) -> Target:
+def _duration(quantile: float, name: str) -> Target:
     buckets = f"sum by (handler, le) (rate({within(f'{SECONDS}_bucket')}{STEP}))"
-    return Target(f"histogram_quantile({at}, {buckets})", f"{name}, {{{{handler}}}}")
+    return Target(f"histogram_quantile({quantile}, {buckets})", f"{name}, {{{{handler}}}}")
 
 
 STATE = (
     stat(
         "Leaders",
-        "Pods that act. There must be one, and no more; the others of the operator's pods are ready to take over.",
+        "Operator pods that hold the lease. There must be exactly one; the others are on standby.",
         "none",
         Target(f"sum({LEADER})"),
         now=True,
@@ -27,8 +27,8 @@ STATE = (
     ),
     stat(
         "Last event",
-        "How long ago the operator last knew that each of its watches told it everything: the oldest counts. It makes "
-        "sure every minute.",
+        "Time since the operator last confirmed that its watches were up to date; the oldest is shown. It checks "
+        "every minute.",
         "s",
         Target(f"max({EVENT})"),
         now=True,
@@ -38,7 +38,7 @@ STATE = (
     ),
     stat(
         "Trainings",
-        "Trainings that the operator knows.",
+        "Trainings that the operator manages.",
         "none",
         Target("count(group by (namespace, training) (paceline_training_info))"),
         now=True,
@@ -48,12 +48,12 @@ STATE = (
 WORK = (
     lines(
         "Reconciliations",
-        "How often the operator looked at a training and acted, by handler and result.",
+        "Reconciliations per second, by handler and result.",
         "ops",
         Target(f"sum by (handler, result) (rate({within(f'{SECONDS}_count')}{STEP}))", "{{handler}}: {{result}}"),
     ),
     lines(
-        "Duration of a reconciliation",
+        "Reconciliation duration",
         "99th percentile and median, by handler.",
         "s",
         _duration(0.99, "99 %"),
@@ -61,35 +61,35 @@ WORK = (
     ),
     lines(
         "Errors",
-        "Reconciliations that failed and are made again, by handler and the name of the error.",
+        "Reconciliations that failed and are retried, by handler and error name.",
         "ops",
         Target(f"sum by (handler, reason) (rate({ERRORS}{STEP}))", "{{handler}}: {{reason}}"),
         presence=Presence.TROUBLE,
     ),
     lines(
         "Errors of the API server",
-        "Calls that failed, by the code of HTTP, or none without an answer. 404 and 409 are usual.",
+        "Failed requests, by HTTP status code, or none without a response. 404 and 409 are normal.",
         "ops",
         Target(f"sum by (code) (rate({within('paceline_operator_api_errors_total')}{STEP}))", "{{code}}"),
         presence=Presence.TROUBLE,
     ),
     lines(
         "Age of the last event by resource",
-        "How long ago the operator last knew that the watch of a kind of object told it everything.",
+        "Time since the operator last confirmed that each resource's watch was up to date.",
         "s",
         Target(EVENT, "{{resource}}"),
         runbook="PacelineOperatorBlind",
     ),
     lines(
-        "Watches begun anew",
-        "How often the watch of a kind of object lost its place, since the operator began.",
+        "Watch restarts",
+        "Times that each resource's watch had to relist since the operator started.",
         "none",
         Target(f"sum by (resource) ({within('paceline_operator_watch_restarts_total')})", "{{resource}}"),
         presence=Presence.TROUBLE,
     ),
     lines(
         "Leader",
-        "The pod that acts.",
+        "The pod that holds the lease.",
         "none",
         Target(f"max by (pod) ({LEADER})", "{{pod}}"),
         stacked=True,
@@ -99,12 +99,12 @@ WORK = (
 DASHBOARD = Dashboard(
     name="operator",
     title="Operator",
-    description="The operator: does it see what happens, does it keep up, and what goes wrong.",
+    description="Health of the operator: watches, reconciliations and errors.",
     variables=(
         Variable(
             "namespace",
             "Namespace",
-            "Of the operator.",
+            "Namespace of the operator.",
             Target(
                 f"group by (namespace) (last_over_time(paceline_operator_is_leader{WHOLE}))", presence=Presence.OPERATOR
             ),
@@ -112,6 +112,6 @@ DASHBOARD = Dashboard(
             every=True,
         ),
     ),
-    rows=(Row("Does it act?", STATE), Row("Work", WORK)),
+    rows=(Row("Status", STATE), Row("Work", WORK)),
     marks=(restarts(),),
 )

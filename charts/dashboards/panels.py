@@ -1,4 +1,4 @@
-"""The kinds of panel, as Grafana's JSON. All share the data source; each says what it shows and in which unit."""
+"""Panel types as Grafana JSON. All share one data source, and each has a description and a unit."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ GREEN, YELLOW, RED = "green", "yellow", "red"
 
 @dataclass(frozen=True)
 class Panel:
-    """A panel before it has its place."""
+    """One panel, without its position on the dashboard."""
 
     kind: str
     title: str
@@ -23,8 +23,8 @@ class Panel:
     targets: tuple[Target, ...]
     width: int = 8  # of 24
     height: int = 8
-    presence: Presence = Presence.ALWAYS  # of its queries
-    runbook: str = ""  # an alert
+    presence: Presence = Presence.ALWAYS  # The default for its queries.
+    runbook: str = ""  # The name of the alert whose runbook is linked.
     query: Mapping[str, Any] = field(default_factory=dict)
     options: Mapping[str, Any] = field(default_factory=dict)
     defaults: Mapping[str, Any] = field(default_factory=dict)
@@ -32,7 +32,7 @@ class Panel:
     transformations: tuple[Json, ...] = ()
 
     def json(self, number: int, x: int, y: int) -> Json:
-        """What Grafana reads."""
+        """Return the Grafana JSON model."""
         return {
             "id": number,
             "type": self.kind,
@@ -41,7 +41,7 @@ class Panel:
             "datasource": DATASOURCE,
             "gridPos": {"x": x, "y": y, "w": self.width, "h": self.height},
             "links": [_runbook(self.runbook)] if self.runbook else [],
-            "targets": [self._target(at, target) for at, target in enumerate(self.targets)],
+            "targets": [self._target(index, target) for index, target in enumerate(self.targets)],
             "fieldConfig": {
                 "defaults": {"unit": self.unit, "noValue": self.presence.otherwise, **self.defaults},
                 "overrides": list(self.overrides),
@@ -50,9 +50,9 @@ class Panel:
             "transformations": list(self.transformations),
         }
 
-    def _target(self, at: int, target: Target) -> Json:
+    def _target(self, index: int, target: Target) -> Json:
         legend = target.legend or "__auto"
-        shared = {"refId": _letter(at), "datasource": DATASOURCE, "editorMode": "code"}
+        shared = {"refId": _letter(index), "datasource": DATASOURCE, "editorMode": "code"}
         return {**shared, "expr": target.expr, "legendFormat": legend, "range": True, **self.query}
 
 
@@ -63,17 +63,17 @@ def stat(
     *targets: Target,
     now: bool = False,
     names: bool = False,
-    **more: Any,
+    **settings: Any,
 ) -> Panel:
-    """The last value in the time that is shown, in large type; with `now` the present one; with `names` its legend."""
+    """Return a stat panel with the last value in range, the current value (`now`), or the legend (`names`)."""
     options = {
         "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},
         "textMode": "name" if names else "auto",
-        "colorMode": "value" if "defaults" in more else "none",
+        "colorMode": "value" if "defaults" in settings else "none",
         "graphMode": "none",
     }
     query = {"instant": True, "range": False} if now or names else {}
-    size: dict[str, Any] = {"width": 4, "height": 4} | more
+    size: dict[str, Any] = {"width": 4, "height": 4} | settings
     return Panel("stat", title, description, unit, targets, **size, options=options, query=query)
 
 
@@ -84,9 +84,9 @@ def lines(
     *targets: Target,
     stacked: bool = False,
     from_zero: bool = True,
-    **more: Any,
+    **settings: Any,
 ) -> Panel:
-    """Lines over time, or areas on top of each other."""
+    """Return a time series panel of lines or stacked areas."""
     custom: Json = {"fillOpacity": 0, "lineWidth": 1, "showPoints": "auto"}
     if stacked:
         custom = {
@@ -100,11 +100,13 @@ def lines(
         "tooltip": {"mode": "multi", "sort": "desc"},
     }
     defaults = {"custom": custom, "min": 0} if from_zero else {"custom": custom}
-    return Panel("timeseries", title, description, unit, targets, **more, options=options, defaults=defaults)
+    return Panel("timeseries", title, description, unit, targets, **settings, options=options, defaults=defaults)
 
 
-def heatmap(title: str, description: str, unit: str, target: Target, *, buckets: bool = False, **more: Any) -> Panel:
-    """Colour by time and row. A row is a series, or with `buckets` a bucket of a histogram."""
+def heatmap(
+    title: str, description: str, unit: str, target: Target, *, buckets: bool = False, **settings: Any
+) -> Panel:
+    """Return a heatmap with one row per series, or per histogram bucket if `buckets` is set."""
     options = {
         "calculate": False,
         "cellGap": 1,
@@ -117,7 +119,7 @@ def heatmap(title: str, description: str, unit: str, target: Target, *, buckets:
         "yAxis": {"axisPlacement": "left", "unit": "none", "decimals": 0},
     }
     query = {"format": "heatmap"} if buckets else {}
-    return Panel("heatmap", title, description, unit, (target,), **more, options=options, query=query)
+    return Panel("heatmap", title, description, unit, (target,), **settings, options=options, query=query)
 
 
 def table(
@@ -126,14 +128,14 @@ def table(
     labels: Mapping[str, str],
     *targets: Target,
     overrides: tuple[Json, ...] = (),
-    **more: Any,
+    **settings: Any,
 ) -> Panel:
-    """A row for each set of `labels`, under their headings; a column for each target that has a legend."""
-    values = {f"Value #{_letter(at)}": target.legend for at, target in enumerate(targets)}
+    """Return a table with one row per set of `labels` and one column per target that has a legend."""
+    values = {f"Value #{_letter(index)}": target.legend for index, target in enumerate(targets)}
     headings = dict(labels) | {name: legend for name, legend in values.items() if legend}
     columns = {
         "excludeByName": dict.fromkeys(["Time", *(name for name, legend in values.items() if not legend)], True),
-        "indexByName": {name: at for at, name in enumerate(headings)},
+        "indexByName": {name: index for index, name in enumerate(headings)},
         "renameByName": headings,
     }
     units = [override(target.legend, unit=target.unit) for target in targets if target.unit]
@@ -143,7 +145,7 @@ def table(
         description,
         "none",
         targets,
-        **{"width": 24, **more},
+        **{"width": 24, **settings},
         query={"format": "table", "instant": True, "range": False},
         options={"showHeader": True, "sortBy": [{"displayName": next(filter(None, values.values())), "desc": True}]},
         overrides=(*units, *overrides),
@@ -152,31 +154,31 @@ def table(
 
 
 def link(title: str, variables: str) -> Json:
-    """A link to the dashboard of one training, with the same data source and time."""
+    """Return a link to the training dashboard that keeps the data source and time range."""
     url = "/d/paceline-training?${datasource:queryparam}&${__url_time_range}"
     return {"title": title, "url": f"{url}&{variables}"}
 
 
 def override(name: str, **properties: Any) -> Json:
-    """Other settings for one line or column."""
+    """Return a field override for one line or column."""
     listed = [{"id": key.replace("_", "."), "value": value} for key, value in properties.items()]
     return {"matcher": {"id": "byName", "options": name}, "properties": listed}
 
 
 def coloured(colours: Mapping[str, str]) -> tuple[Json, ...]:
-    """Fixed colours for lines of these names."""
+    """Return overrides that give the named lines fixed colours."""
     return tuple(override(name, color={"mode": "fixed", "fixedColor": colour}) for name, colour in colours.items())
 
 
 def steps(first: str, *above: tuple[float, str]) -> Json:
-    """Colours by value: `first`, and others from a value on."""
-    found = [{"value": None, "color": first}, *({"value": value, "color": colour} for value, colour in above)]
-    return {"color": {"mode": "thresholds"}, "thresholds": {"mode": "absolute", "steps": found}}
+    """Return colour thresholds: `first` is the base colour, and each of `above` starts at its value."""
+    thresholds = [{"value": None, "color": first}, *({"value": value, "color": colour} for value, colour in above)]
+    return {"color": {"mode": "thresholds"}, "thresholds": {"mode": "absolute", "steps": thresholds}}
 
 
-def _letter(at: int) -> str:
-    return chr(ord("A") + at)
+def _letter(index: int) -> str:
+    return chr(ord("A") + index)
 
 
 def _runbook(alert: str) -> Json:
-    return {"title": f"What to do: {alert}", "url": f"{DOCS}/runbooks/{alert}.md", "targetBlank": True}
+    return {"title": f"Runbook: {alert}", "url": f"{DOCS}/runbooks/{alert}.md", "targetBlank": True}

@@ -1,4 +1,4 @@
-"""The dashboard of one training: is it healthy, who is slow, and why; what is asked less often is collapsed."""
+"""The training dashboard: health, slow workers and their causes. Less common details are collapsed."""
 
 from charts.dashboards import details, diagnosis
 from charts.dashboards.layout import Dashboard, Mark, Row, Variable, restarts
@@ -15,7 +15,7 @@ from charts.dashboards.queries import (
     within,
 )
 
-MANY = 256  # workers; a heatmap with a row for each of more cannot be read
+MANY = 256  # workers; a heatmap with more rows is unreadable
 LAG_SHARE = averaged(of("training_worker:paceline_lag_share:ratio5m"))
 OWN = own(window=WHOLE)
 KNOWN = f"last_over_time({within('paceline_training_info')}{WHOLE})"
@@ -25,7 +25,7 @@ CHOICES = (
     Variable(
         "namespace",
         "Namespace",
-        "Of the trainings in the time that is shown. All includes series without a namespace.",
+        "Namespaces with trainings in the selected time range. All includes series without a namespace.",
         Target(f"group by (namespace) (last_over_time(paceline_training_info{WHOLE}))", presence=Presence.OPERATOR),
         label="namespace",
         every=True,
@@ -33,24 +33,24 @@ CHOICES = (
     Variable(
         "training",
         "Training",
-        "Those in the time that is shown, finished ones too. If several have one name, choose the namespace.",
+        "Trainings in the selected time range, including finished ones. If several share a name, select a namespace.",
         Target(f"group by (training) ({KNOWN} or {SCRAPED})"),
         label="training",
     ),
     Variable(
         "worker",
         "Worker",
-        "For the panels about one worker; the slowest first.",
+        "The worker shown in per-worker panels, slowest first.",
         Target(f"sort_desc({OWN})", presence=Presence.WORKERS),
         label="worker",
         ranked=True,
     ),
 )
-FOUND = (
+HIDDEN = (
     Variable(
         "lagging",
         "Make the others wait",
-        "The ten workers that cause most of the waiting in the time that is shown.",
+        "The ten workers that cause the most waiting in the selected time range.",
         Target(f"topk(10, {LAG_SHARE})", presence=Presence.ROUNDS),
         label="worker",
         hidden=True,
@@ -66,7 +66,7 @@ FOUND = (
     Variable(
         "slowest",
         "Slowest",
-        "The ten workers with the most own seconds per step in the time that is shown.",
+        "The ten workers with the longest step time, excluding waits, in the selected time range.",
         Target(f"topk(10, {OWN})", presence=Presence.WORKERS),
         label="worker",
         hidden=True,
@@ -74,15 +74,15 @@ FOUND = (
     Variable(
         "typical",
         "Typical",
-        "The worker whose own seconds per step are the median in the time that is shown.",
+        "The worker with the median step time, excluding waits, in the selected time range.",
         Target(f"bottomk(1, abs({OWN} - on () group_left () quantile(0.5, {OWN})))", presence=Presence.WORKERS),
         label="worker",
         hidden=True,
     ),
 )
-BEGAN_ANEW = Mark(
-    "Workers that began anew",
-    "worker {{worker}} began anew",
+WORKER_RESTARTS = Mark(
+    "Worker restarts",
+    "worker {{worker}} restarted",
     Target(f"resets({of('paceline_worker_steps_total')}[1m]) > 0", presence=Presence.TROUBLE),
 )
 NOT_FINITE = Mark(
@@ -95,18 +95,18 @@ DASHBOARD = Dashboard(
     name="training",
     title="Training",
     description="One training: is it healthy, which worker makes the others wait, and why.",
-    variables=(*CHOICES, *FOUND),
+    variables=(*CHOICES, *HIDDEN),
     rows=(
         Row("Is it healthy?", diagnosis.HEALTHY),
-        Row("Does it go on?", details.GOING_ON),
+        Row("Is it progressing?", details.PROGRESS),
         Row("Who is slow?", diagnosis.SLOW),
         Row("Why?", diagnosis.WHY),
-        Row("Why? More", diagnosis.MORE, collapsed=True),
+        Row("Why? Details", diagnosis.MORE, collapsed=True),
         Row("GPUs", details.GPU, collapsed=True),
         Row("Is it learning?", details.LEARNING, collapsed=True),
         Row("Local steps", details.MERGING, collapsed=True),
         Row("Servers", details.SERVING, collapsed=True),
         Row("Safety", details.SAFETY, collapsed=True),
     ),
-    marks=(restarts(NAMESPACES, TRAINING), BEGAN_ANEW, NOT_FINITE),
+    marks=(restarts(NAMESPACES, TRAINING), WORKER_RESTARTS, NOT_FINITE),
 )

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: paceline
-description: Train one PyTorch model on many machines, and see who makes whom wait.
+description: Train one PyTorch model on many machines, and see which worker slows it down.
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,4 +1,4 @@
-# Every value of the chart. values.schema.json checks them.
+# All chart values. values.schema.json validates them.
 
 image:
   # Registry and path of both images, for example registry.example.com/team. The default is what `make images` builds.
@@ -8,24 +8,25 @@ image:
   # The operator's tag. Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
-# Of the operator, and of the training that `helm test` runs.
+# Pull secrets for the operator and the `helm test` training.
 imagePullSecrets: []
 
 trainer:
-  # Used by `helm test` only: trainings name their own images. Default: `image.registry` followed by /trainer:APPVERSION.
+  # Used by `helm test` only: trainings name their own images. Default: `image.registry` followed by
+  # /trainer:APPVERSION.
   image: ""
 
 crds:
-  # Install the CustomResourceDefinition with the chart, so that upgrades reach it.
+  # Install the CustomResourceDefinition with the chart, so that upgrades update it.
   enabled: true
-  # Leave it, and with it all trainings, when the chart is uninstalled.
+  # Keep the CRD, and so all trainings, on uninstall.
   keep: true
-  # Refuse changes of a training's pod templates, which the CustomResourceDefinition alone cannot see.
+  # Reject changes to a training's pod templates, which the CRD alone cannot validate.
   admissionPolicy: true
 
 rbac:
   create: true
-  # Cluster: look after all namespaces. Namespace: the release's own, with a Role instead of a ClusterRole.
+  # Cluster: watch all namespaces. Namespace: only the release's, with a Role instead of a ClusterRole.
   scope: Cluster
 
 serviceAccount:
@@ -34,7 +35,7 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# More than one is for availability: one works, the others watch and wait for its lease.
+# Use more than one for high availability: one leads, the others are on standby.
 replicas: 1
 resources:
   requests: {cpu: 100m, memory: 192Mi}
@@ -43,33 +44,34 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
-# May also replace prometheus.io/scrape and prometheus.io/port, which are for a Prometheus that goes by annotations.
+# Can override prometheus.io/scrape and prometheus.io/port, used for annotation-based discovery.
 podAnnotations: {}
 podLabels: {}
 
 operator:
-  # Seconds between two looks at a training's progress.
+  # Seconds between polls of a training's progress.
   pollSeconds: 5
-  # Seconds after its time of grace before a pod that does not go, as on a lost node, is deleted by force.
+  # Seconds past its grace period before a stuck pod, such as one on a lost node, is force-deleted.
   forceDeleteSeconds: 60
 
 metrics:
-  # Who may reach the metrics of the operator and of training pods, as NetworkPolicyPeers. For example
+  # NetworkPolicyPeers that may scrape the operator and the training pods. For example
   # - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   from: []
 
 monitoring: # docs/monitoring.md
-  # URL of your copy of the docs folder, for the links in alerts and dashboards. Empty: they are paths in the repository.
+  # URL of your copy of the docs folder, for the links in alerts and dashboards. Empty: they are paths in the
+  # repository.
   docsUrl: ""
-  # Objects for the Prometheus Operator, whose CustomResourceDefinitions must be there. Its Prometheus usually takes
-  # only objects with a certain label: `release`, with the name of its own release, in kube-prometheus-stack.
+  # Objects for the Prometheus Operator, whose CRDs must be installed. Its Prometheus usually selects objects by label:
+  # kube-prometheus-stack requires `release`, set to its own release name.
   podMonitor:
     # Scrape the pods of trainings.
     enabled: false
     labels: {}
-    # For example 30s. Empty: that of Prometheus.
+    # For example 30s. Empty: the Prometheus default.
     interval: ""
-    # A pod that shows more than this is not scraped; 0: no limit. A training of 10,000 workers has one pod with 40,000.
+    # A pod with more samples is not scraped; 0 means no limit. With 10,000 workers, one pod has 40,000.
     sampleLimit: 100000
     labelLimit: 32
   serviceMonitor:
@@ -82,16 +84,16 @@ monitoring: # docs/monitoring.md
     enabled: false
     labels: {}
   dashboards:
-    # One ConfigMap for each dashboard, for the sidecar of Grafana, which finds them by the label.
+    # Create one ConfigMap per dashboard. The Grafana sidecar finds them by label.
     enabled: false
     labels: {grafana_dashboard: "1"}
     # For example grafana_folder: Paceline
     annotations: {}
 
 networkPolicy:
-  # Nobody but `metrics.from` and the kubelet reaches the operator.
+  # Allow only `metrics.from` and the kubelet to reach the operator.
   enabled: true
 
 podDisruptionBudget:
-  # Made when there is more than one replica.
+  # Created only if there is more than one replica.
   enabled: true

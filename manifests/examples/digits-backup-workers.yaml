@@ -1,4 +1,4 @@
-# Handwritten digits: each update is made of the three gradients that come first of four.
+# Handwritten digits: each update uses the first three of four gradients to arrive.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:

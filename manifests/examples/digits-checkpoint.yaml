@@ -1,4 +1,4 @@
-# As digits.yaml, but saved every 50 steps: take a pod away, and the training goes on from there. The volume comes first:
+# digits.yaml with a checkpoint every 50 steps: delete a pod, and the training resumes. Create the volume first:
 #   kubectl apply -f manifests/examples/volumes/checkpoints.yaml -f manifests/examples/digits-checkpoint.yaml
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
@@ -9,7 +9,7 @@ spec:
   checkpoint:
     everySteps: 50
     to: /checkpoints
-    resume: Auto # a new training of this name goes on, too
+    resume: Auto # a new training with this name also resumes
   parameterServer:
     replicas: 2
     strategy: Synchronous

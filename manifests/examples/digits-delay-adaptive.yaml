@@ -1,4 +1,4 @@
-# Handwritten digits, updated as gradients arrive; the later one is, the less it counts.
+# Handwritten digits, updated as gradients arrive; staler gradients get a lower learning rate.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:

@@ -1,4 +1,4 @@
-# Handwritten digits: each worker makes 10 steps of its own, then an update merges what these changed.
+# Handwritten digits: each worker runs 10 local steps, then an update merges the workers' changes.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:

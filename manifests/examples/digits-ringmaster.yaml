@@ -1,4 +1,4 @@
-# Handwritten digits, updated as gradients arrive; one that was begun too many updates ago is made again.
+# Handwritten digits, updated as gradients arrive; a gradient that is too stale is recomputed.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:

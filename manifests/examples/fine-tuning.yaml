@@ -1,4 +1,4 @@
-# A pretrained language model, distilgpt2, goes on learning. It needs `pip install transformers`, and downloads 350 MB.
+# Fine-tunes the pretrained language model distilgpt2. It needs `pip install transformers`, and downloads 350 MB.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:

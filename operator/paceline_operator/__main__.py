@@ -82,7 +82,7 @@ async def _run(settings: Settings) -> int:
         stopped.cancel()
         await runner.cleanup()
     if ended:
-        log.error("the operator ends", exc_info=results[0])
+        log.error("the operator is exiting", exc_info=results[0])
     return 1 if ended else 0
 
 
@@ -100,7 +100,7 @@ async def _work(
     async def reconcile() -> None:
         metrics.registry.register(series)
         metrics.became_leader()
-        log.info("looking after trainings in %s", settings.watch or "all namespaces")
+        log.info("watching trainings in %s", settings.watch or "all namespaces")
         await _until_known(cluster, cache, settings)
         standing_by.cancel()
         await asyncio.wait({standing_by})

@@ -121,9 +121,11 @@ async def until_defined(cluster: Cluster) -> None:
         try:
             if await cluster.serves_trainings():
                 return
-            problem = f"the CustomResourceDefinition {name} is not there: the chart brings it, or manifests/crd.yaml"
+            problem = (
+                f"the CustomResourceDefinition {name} is not installed: install the chart, or apply manifests/crd.yaml"
+            )
         except TEMPORARY_ERRORS as error:
-            problem = f"the API server does not say what it serves: {error}"
+            problem = f"API discovery failed: {error}"
         if problem != last_problem:
             log.warning("%s", problem)
         last_problem = problem
@@ -147,7 +149,7 @@ async def watch(
         try:
             await _run(stop, registry=registry(queue, cache, health), standalone=True, **scope)
         except Exception:  # The API server can send any error through a watch, such as etcd having no leader.
-            log.exception("the watches broke, and begin anew in %g s", WATCH_AGAIN_SECONDS)
+            log.exception("the watches failed; restarting them in %g s", WATCH_AGAIN_SECONDS)
             await asyncio.sleep(WATCH_AGAIN_SECONDS)
 
 
@@ -200,7 +202,7 @@ async def resync(
             trainings, pods, *versions = await cluster.versions(settings.watch)
             changed = owned_objects.missed(await cluster.owned_versions(settings.watch))
         except TEMPORARY_ERRORS as error:
-            log.warning("the trainings could not be listed, and are asked for again: %s", error)
+            log.warning("could not list the trainings; retrying: %s", error)
             continue
         except asyncio.CancelledError:
             if is_cancelled():

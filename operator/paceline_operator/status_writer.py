@@ -24,8 +24,8 @@ COUNTS = (*FIGURES, "workers", "servers", "message")  # These change whenever a 
 MANY_WORKERS = 100
 COUNT_SECONDS = 2.0
 EDITED_AGAIN = (
-    "somebody has edited its status, or labels or the incarnation of its pods, again, so it is left alone for {} s: "
-    "only the operator may write these"
+    "its status, or its pods' labels or incarnation, were edited again, so reconciliation is paused for {} s: only "
+    "the operator may write these"
 )
 log = logging.getLogger("paceline.operator")
 
@@ -88,7 +88,7 @@ class StatusWriter:
             for kind, reason, message in events:
                 await self._cluster.post_event(training, kind, reason, message, now)
         except TEMPORARY_ERRORS as error:  # For example, the namespace is being deleted.
-            log.warning("%s: no event was posted: %s", Key.of(training), error)
+            log.warning("%s: could not post an event: %s", Key.of(training), error)
 
     def _interval(self, key: Key, before: Object, after: Object) -> float:
         """Return the minimum seconds between the last write and this change."""

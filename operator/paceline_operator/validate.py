@@ -13,8 +13,8 @@ from paceline_operator.objects.pods import Subject
 from paceline_operator.status_writer import StatusWriter
 
 LEFT_ALONE = (
-    "it had begun, so its pods run on, and none is replaced or removed: change this back, or install the operator's "
-    "earlier version, or delete the training"
+    "the training had already started, so its pods keep running but are not replaced or deleted: revert the change, "
+    "reinstall the earlier operator version, or delete the training"
 )
 
 

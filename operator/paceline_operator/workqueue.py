@@ -109,7 +109,7 @@ class WorkQueue(Generic[K]):
         except Exception:
             times = self._failed[key] = self._failed.get(key, 0) + 1
             requeue_after = backoff(times, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
-            log.exception("%s: will be tried again in %g s", key, requeue_after)
+            log.exception("%s: retrying in %g s", key, requeue_after)
         else:
             self._failed.pop(key, None)
         return requeue_after

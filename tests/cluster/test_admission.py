@@ -44,9 +44,9 @@ WRONG = [
     (
         "spec.workers.minReplicas",
         1,
-        "`workers.minReplicas` has a meaning in Synchronous or AllReduce with `checkpoint` alone",
+        "`workers.minReplicas` applies only to Synchronous or AllReduce with `checkpoint`",
     ),
-    ("spec.workers.onLoss", "Continue", "`onLoss` needs `minReplicas`: how many must be left"),
+    ("spec.workers.onLoss", "Continue", "`onLoss` needs `minReplicas`: set the minimum number of worker pods"),
     ("spec.workers.onLoss", "Stop", 'supported values: "Wait", "Continue"'),
     ("spec.workers.processesPerReplica", "Many", "must be Auto or a whole number from 1 to 64"),
     ("spec.workers.processesPerReplica", 0, "must be Auto or a whole number from 1 to 64"),
@@ -67,9 +67,9 @@ WRONG = [
     (
         "spec.checkpoint",
         {"everySteps": 10},
-        "`to` is required in a cluster: a folder on a volume, for example /checkpoints, that every",
+        "`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every",
     ),
-    ("spec.checkpoint", {"to": "/checkpoints"}, "says not when: set everySteps or everySeconds, or both"),
+    ("spec.checkpoint", {"to": "/checkpoints"}, "has no interval: set everySteps, everySeconds or both"),
     ("spec.checkpoint", {"everySteps": 1, "to": "here"}, "spec.checkpoint.to: Invalid value"),
     ("spec.checkpoint", {"everySteps": 1, "to": "/a", "resume": "Maybe"}, 'supported values: "Never", "Auto"'),
     ("spec.checkpoint", {"everySteps": 1, "to": "/a", "keep": 0}, "should be greater than or equal to 1"),
@@ -79,7 +79,7 @@ WRONG = [
     ("spec.runPolicy.cleanPodPolicy", "Some", 'supported values: "None", "Running", "All"'),
     ("spec.security.transport", "SSL", 'supported values: "TLS", "Insecure"'),
     ("metadata.name", "a" * 49, "metadata.name: at most 48 characters"),
-    ("metadata.name", "9lives", "a letter first"),
+    ("metadata.name", "9lives", "starting with a letter"),
 ]
 
 
@@ -117,7 +117,7 @@ def test_what_cannot_change_in_flight_is_refused(namespace: Trainings, path: str
     after = changed(path, value)
     after["spec"]["runPolicy"] = before["spec"]["runPolicy"]
     answer = namespace.apply(after, check=False)
-    assert "cannot be changed: delete the training and create it anew" in answer
+    assert "cannot be changed: delete and recreate the training" in answer
     for policy in ({"suspend": True, "backoffLimit": 9}, {"suspend": True, "ttlSecondsAfterFinished": 100_000}):
         assert "configured" in namespace.apply(before | {"spec": before["spec"] | {"runPolicy": policy}})
 

@@ -101,8 +101,8 @@ def test_a_server_that_is_taken_in_the_middle_goes_on_to_the_same_weights(
     went_on = status["checkpoint"]["resumedFrom"]
     assert before <= went_on < status["totalSteps"] == status["step"]
     (said,) = restarts(trainings)
-    assert f"{pod}: its pod was deleted. The training goes on from the checkpoint of step" in said
-    again_made = re.sub(r"(?<=of step )(\d+)( \(1 update is made again\))?:", r"\1 (12 updates are made again):", said)
+    assert f"{pod}: its pod was deleted. The training resumes from the checkpoint at step" in said
+    again_made = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", said)
     explained({"reason": "PodDeleted", "message": again_made.replace(pod, "ps-1")})
     assert "resumed" not in trainings.kubectl("logs", f"{NAME}-worker-0")
     assert sha(trainings) == undisturbed(manifest, tmp_path)
@@ -296,7 +296,7 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
     before = wait_for(lambda: saved(trainings), "a checkpoint")
     suspend(trainings, NAME, True)
     status = trainings.until(NAME, phase="Suspended")
-    assert f"which goes on from the checkpoint of step {status['checkpoint']['step']}" in status["message"]
+    assert f"which resumes from the checkpoint at step {status['checkpoint']['step']}" in status["message"]
     explained(status)
     wait_for(lambda: not trainings.pods(NAME), "the pods to go")
     suspend(trainings, NAME, False)
@@ -326,7 +326,7 @@ def test_the_number_of_workers_is_changed_while_it_trains(
         trainings.kubectl("scale", "dt", NAME, f"--replicas={workers}")
         status = trainings.until(NAME, reason="Scaling")
         explained({**status, "message": status["message"].replace("1 worker", "3 workers")})
-        assert f"the training saves, ends, and goes on with {workers} worker" in status["message"]
+        assert f"the training saves a checkpoint and restarts with {workers} worker" in status["message"]
         trainings.until(NAME, attempt=attempt)
         status = wait_for(lambda: trains(trainings, attempt), "the workers to train")  # noqa: B023 - of this round
         assert len(trainings.pods(NAME, "worker")) == status["workers"]["desired"] == workers

@@ -33,7 +33,7 @@ OWN_IMAGE = "registry.example.com/team/mine:1"
 def test_helm_test_trains_for_real(cluster: None) -> None:
     helm("test", "paceline")
     assert "Succeeded" in kubectl("get", "pod", "-n", SYSTEM, "paceline-test", "-o", "jsonpath={.status.phase}")
-    assert "all workers have ended their scripts" in kubectl("logs", "-n", SYSTEM, "paceline-test")
+    assert "all workers have finished their scripts" in kubectl("logs", "-n", SYSTEM, "paceline-test")
 
 
 def test_the_operators_image_is_small_and_confined(cluster: None) -> None:

@@ -31,5 +31,5 @@ def test_another_pod_takes_its_place(trainings: Trainings) -> None:
     assert status["restartsByReason"] == {"worker": {"quarantine": 1}}
     (told,) = (c for c in status["conditions"] if c["type"] == "Quarantined")
     assert told["status"] == "True"
-    assert "worker-1 was put in quarantine" in told["message"]
+    assert "worker-1 was quarantined" in told["message"]
     assert "WorkerQuarantined" in trainings.kubectl("describe", "dt", "odd")

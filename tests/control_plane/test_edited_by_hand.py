@@ -116,7 +116,7 @@ def edit_all(plane: ControlPlane, folder: Path, edits: Mapping[str, Edit]) -> No
     async def main() -> None:
         async with nodes(plane, folder) as it, it.operated("edited") as operated:
             await beside({name: partial(live, operated, name, edit) for name, edit in edits.items()}, len(edits))
-            assert operated.operator.log.count("will be tried again") <= RETRIES
+            assert operated.operator.log.count(": retrying in ") <= RETRIES
 
     asyncio.run(main())
 

@@ -36,7 +36,7 @@ def test_a_secret_of_the_workers_is_not_handed_to_the_servers() -> None:
     assert "hidden-from-others" not in str(Launch(Role.SERVER, 0, "t", "ab" * 16, spec, ("a:1",)).to_environment())
 
 
-TOO_LONG = "is longer than 131,071 bytes, the most that Linux hands to a program: put it in a file"
+TOO_LONG = "is longer than 131,071 bytes, the most that Linux passes to a program: put it in a file"
 
 
 @pytest.mark.parametrize(

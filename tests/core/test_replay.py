@@ -113,7 +113,7 @@ def test_who_leaves_before_its_recorded_steps_is_named() -> None:
     for worker in range(WORKERS):
         state, _ = state.advance(Joined(worker, 0))
     state, _ = state.advance(Pushed(0, 0, 1, 0))
-    with pytest.raises(ReplayError, match="worker-0 left, but made step 2 in the recorded run"):
+    with pytest.raises(ReplayError, match="worker-0 left, but ran step 2 in the recorded run"):
         state.advance(Left(0, 0))
 
 

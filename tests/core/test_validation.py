@@ -38,7 +38,7 @@ def manifest(**changes: Any) -> dict[str, Any]:
         *(
             (
                 {"checkpoint": {"everySteps": 1, "to": to}},
-                f"spec.checkpoint.to: {to!r} is not allowed: write a folder's path from the root, or s3://BUCKET/PREFIX",
+                f"spec.checkpoint.to: {to!r} is not allowed: write an absolute path, or s3://BUCKET/PREFIX",
             )
             for to in (
                 "here",
@@ -50,7 +50,7 @@ def manifest(**changes: Any) -> dict[str, Any]:
                 "s3://bucket#x",
             )
         ),
-        ({"checkpoint": {"to": "/c"}}, "spec.checkpoint: says not when: set everySteps or everySeconds, or both"),
+        ({"checkpoint": {"to": "/c"}}, "spec.checkpoint: has no interval: set everySteps, everySeconds or both"),
         ({"checkpoint": {"everySteps": 1, "resume": "Yes"}}, "spec.checkpoint.resume: 'Yes' is not allowed"),
         ({"gradients": {"timeoutSeconds": -1}}, "spec.gradients.timeoutSeconds: -1 is not allowed"),
     ],
@@ -64,7 +64,7 @@ def workers(**container: Any) -> dict[str, Any]:
     return {"workers": {"replicas": 2, "template": {"spec": {"containers": [CONTAINER | container]}}}}
 
 
-NAMED = "lower-case letters, digits and dashes, a letter first"
+NAMED = "lower-case letters, digits and dashes, starting with a letter"
 PLACE = "spec.workers.template.spec.containers[0]"
 
 
@@ -77,12 +77,12 @@ PLACE = "spec.workers.template.spec.containers[0]"
         ),
         (
             workers(command="sh -c 'a b'"),
-            f"{PLACE}.command: \"sh -c 'a b'\" is not allowed: write a list of texts, as in [python, train.py]",
+            f"{PLACE}.command: \"sh -c 'a b'\" is not allowed: write a list of strings, as in [python, train.py]",
         ),
-        (workers(args=["--epochs", 5]), f'{PLACE}.args[1]: 5 is not allowed: write a text, in quotes: "5"'),
+        (workers(args=["--epochs", 5]), f'{PLACE}.args[1]: 5 is not allowed: write a string, in quotes: "5"'),
         (
             workers(env=[{"name": "PIN", "value": 1234}]),
-            f"{PLACE}.env[0].value: its value is not allowed: write a text",
+            f"{PLACE}.env[0].value: its value is not allowed: write a string",
         ),
         (
             workers(env=["PIN=1234"]),
@@ -93,7 +93,7 @@ PLACE = "spec.workers.template.spec.containers[0]"
             workers(env=[{"name": "A=B"}]),
             f"{PLACE}.env[0].name: 'A=B' is not allowed: write printable ASCII characters without =",
         ),
-        (workers(workingDir=5), f'{PLACE}.workingDir: 5 is not allowed: write a text, in quotes: "5"'),
+        (workers(workingDir=5), f'{PLACE}.workingDir: 5 is not allowed: write a string, in quotes: "5"'),
         (
             {"workers": workers()["workers"] | {"replicas": "two"}},
             "spec.workers.replicas: 'two' is not allowed: write a whole number",
@@ -116,11 +116,11 @@ PLACE = "spec.workers.template.spec.containers[0]"
         ),
         (
             {"workers": workers()["workers"] | {"minReplicas": 1}},
-            "spec: `workers.minReplicas` needs `checkpoint`: without it a lost worker is not replaced alone",
+            "spec: `workers.minReplicas` needs `checkpoint`: without it a lost worker cannot be replaced individually",
         ),
         (
             {"workers": workers()["workers"] | {"minReplicas": 1}, "parameterServer": {"strategy": "Asynchronous"}},
-            "spec: `workers.minReplicas`: in Asynchronous the others go on without a lost worker anyway: leave it out",
+            "spec: `workers.minReplicas`: Asynchronous already continues without a lost worker: remove the field",
         ),
         (
             {
@@ -129,11 +129,11 @@ PLACE = "spec.workers.template.spec.containers[0]"
                 "allReduce": {"backend": "NCCL"},
                 "checkpoint": {"everySteps": 5},
             },
-            "spec: `workers.minReplicas`: a ring of NCCL is not made anew without a lost worker: leave it out",
+            "spec: `workers.minReplicas`: an NCCL ring cannot be rebuilt without a lost worker: remove the field",
         ),
         (
             {"workers": workers()["workers"] | {"onLoss": "Continue"}},
-            "spec: `workers.onLoss` needs `workers.minReplicas`: how many must be left",
+            "spec: `workers.onLoss` needs `workers.minReplicas`: set the minimum number of worker pods",
         ),
         (
             {"parameterServer": {"replication": 2}},
@@ -141,11 +141,11 @@ PLACE = "spec.workers.template.spec.containers[0]"
         ),
         (
             {"parameterServer": {"replication": 1, "replicas": 2, "strategy": "Asynchronous"}},
-            "spec: `parameterServer.replication`: in Asynchronous updates do not wait for all workers: leave it out",
+            "spec: `parameterServer.replication`: in Asynchronous updates do not wait for all workers: remove the field",
         ),
         (
             {"parameterServer": {"replication": 1}, "checkpoint": {"everySteps": 5}},
-            "spec: `parameterServer.replication` needs 2 servers at least: set `parameterServer.replicas`",
+            "spec: `parameterServer.replication` needs at least 2 servers: set `parameterServer.replicas`",
         ),
         (
             {"parameterServer": {"replication": 1, "replicas": 2}},
@@ -167,7 +167,7 @@ PLACE = "spec.workers.template.spec.containers[0]"
                 "checkpoint": {"everySteps": 5},
                 "workers": workers()["workers"] | {"minReplicas": 1},
             },
-            "spec: `parameterServer.replication` cannot be combined with `workers.minReplicas`: leave one of them out",
+            "spec: `parameterServer.replication` cannot be combined with `workers.minReplicas`: remove one of them",
         ),
         (
             {"workers": workers()["workers"] | {"processesPerReplica": "auto"}},

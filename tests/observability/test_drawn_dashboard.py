@@ -61,7 +61,7 @@ def at(points: list[Point], seconds: float) -> float:
     return [point.mean for point in points if point.time <= seconds][-1]
 
 
-@pytest.mark.parametrize("title", ["Lag of the ten that cause most", "Lag by worker"])
+@pytest.mark.parametrize("title", ["Lag of the top ten workers", "Lag by worker"])
 def test_a_straggler_is_there_soon_and_gone_soon(page: Page, title: str) -> None:
     (lag,) = (points for name, points in page.curves(title).items() if name.endswith("1"))
     assert at(lag, SLOW_FROM - 2) < 0.03
@@ -78,7 +78,7 @@ def test_a_stall_is_a_flat_line(page: Page) -> None:
 def test_a_loss_that_is_not_finite_and_a_new_process_are_marked(page: Page) -> None:
     marks = page.marks()
     assert marks["worker 0: the loss was not finite"] == pytest.approx(NOT_FINITE, abs=SOON)
-    assert marks["worker 2 began anew"] == pytest.approx(KILLED, abs=SOON)
+    assert marks["worker 2 restarted"] == pytest.approx(KILLED, abs=SOON)
 
 
 def test_no_open_panel_is_empty_but_those_that_say_why(page: Page) -> None:

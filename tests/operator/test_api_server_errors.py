@@ -168,7 +168,7 @@ def test_a_leader_that_stood_still_for_too_long_writes_nothing(quick: None, monk
         training = await cluster.write_status(training, {"step": 1})
         late = clock.elapsed() + leader_election.LEASE_SECONDS
         monkeypatch.setattr(clock, "elapsed", lambda: late)
-        with pytest.raises(CallFailed, match="does not hold the lease"):
+        with pytest.raises(CallFailed, match="no longer holds the lease"):
             await cluster.write_status(training, {"step": 2})
         assert api.status() == {"step": 1}
         await leading.end()

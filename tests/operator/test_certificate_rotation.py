@@ -58,7 +58,7 @@ def test_the_kubelets_have_time_and_an_end_is_never_reached(seconds: float, spre
 def test_a_life_too_short_for_kubelets_is_refused(security: Object, wrong: int) -> None:
     found = pods.problems(a_subject({**a_spec(), "security": security}))
     assert len(found) == wrong
-    assert all(it == "spec.security.certificateSeconds: is 899; in a cluster at least 900" for it in found)
+    assert all(it == "spec.security.certificateSeconds: is 899, but must be at least 900 in a cluster" for it in found)
 
 
 class Scene:
@@ -147,7 +147,7 @@ def test_what_could_not_be_written_is_written_later_and_told_once() -> None:
         for day in (125, 126, 127):
             assert await scene.at(day) == (2, 1)
         (message,) = (m for _, reason, m in api.events if reason == "CertificatesNotRenewed")
-        assert "made by an earlier version" in message
+        assert "an earlier operator version created it" in message
         assert not any(key in str(api.events) for name, key in scene.secret["data"].items() if "key" in name)
 
     run(test)

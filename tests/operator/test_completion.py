@@ -36,7 +36,7 @@ def test_all_end_well() -> None:
     assert (scene.state.result, scene.state.reason) == ("Succeeded", "TrainingSucceeded")
 
 
-DONE = "all workers have ended their scripts"
+DONE = "all workers have finished their scripts"
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_a_training_whose_scripts_have_ended_is_not_suspended_any_more() -> None
 
 
 def test_what_is_waited_for_is_said_when_it_takes_long() -> None:
-    for spec, words in ((a_spec(), "end"), (a_spec(), "write the weights and end")):
+    for spec, words in ((a_spec(), "end"), (a_spec(), "write the weights and exit")):
         if "write" in words:
             spec["parameterServer"] |= SAVES
         scene = an_end(spec=spec)
@@ -114,7 +114,7 @@ def test_what_is_waited_for_is_said_when_it_takes_long() -> None:
         scene.now += 10
         found = status_of(scene)
         assert (found["phase"], found["reason"]) == ("Running", "ServersEnding")
-        assert found["message"] == f"all scripts have ended; waiting for ps-0 to {words}"
+        assert found["message"] == f"all scripts have finished; waiting for ps-0 to {words}"
         assert condition(found, "Progressing")["status"] == "True"
 
 
@@ -305,7 +305,7 @@ def test_the_logs_of_an_init_container_are_named() -> None:
     scene.change("worker-1", phase="Failed", end=End(3, message="no such bucket", container="fetch"))
     settle(scene)
     assert scene.state.reason == "InitContainerFailed"
-    assert scene.state.message.startswith("worker-1's init container fetch ended with exit code 3: no such bucket. ")
+    assert scene.state.message.startswith("worker-1's init container fetch exited with code 3: no such bucket. ")
     assert scene.state.message.endswith("kubectl logs -n team digits-worker-1 -c fetch")
 
 

@@ -264,7 +264,7 @@ def test_an_error_that_would_come_again_is_not_tried_again() -> None:
     scene = Scene().running().fail("worker-1", details=details)
     settle(scene)
     assert (scene.state.result, scene.state.restarts) == ("Failed", 1)
-    assert "Another attempt would fail alike" in scene.state.message
+    assert "A restart would fail in the same way" in scene.state.message
 
 
 @pytest.mark.parametrize(

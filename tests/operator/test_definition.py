@@ -75,7 +75,7 @@ def test_what_kubectl_get_shows() -> None:
         "Goodput": "33%",
         "Checkpoint": 10,
         "Restarts": 0,
-        "Message": "all workers train",
+        "Message": "all workers are training",
     }
     kinds = {"string": str, "integer": int, "number": float, "date": str}
     assert all(isinstance(row[c["name"]], kinds[c["type"]]) for c in columns)

@@ -38,7 +38,10 @@ def test_what_belongs_to_others_is_left_alone_and_told(kind: str, owner: Object 
         await operator.reconcile()
         status = api.status()
         assert (status["phase"], status["reason"]) == ("Pending", "NameTaken")
-        assert status["message"] == f"a {kind} digits exists that is not this training's: rename one of them"
+        assert (
+            status["message"]
+            == f"a {kind} digits already exists and does not belong to this training: rename one of them"
+        )
         assert api.others[plural][name] == theirs == foreign(kind, name, owner)
         assert api.pods == {}
         assert ("Warning", "NameTaken", status["message"]) in api.events
@@ -56,7 +59,9 @@ def test_a_pod_of_others_is_left_alone_and_told() -> None:
         api.create()
         await operator.reconcile()
         assert api.status()["reason"] == "NameTaken"
-        assert api.status()["message"].startswith("a Pod digits-worker-1 exists that is not this training's")
+        assert api.status()["message"].startswith(
+            "a Pod digits-worker-1 already exists and does not belong to this training"
+        )
         assert api.pods["digits-worker-1"] is theirs
         del api.pods["digits-worker-1"]
         await operator.reconcile()
@@ -126,7 +131,7 @@ def test_a_training_whose_policy_may_not_be_changed_is_looked_after_all_the_same
         operator = Operator(found, Settings(metrics_from=(MONITORING,)))
         await operator.reconcile()
         assert (api.status()["phase"], api.status()["reason"]) == ("Running", "PodRefused")
-        assert "does not change the NetworkPolicy digits, and is asked again" in api.status()["message"]
+        assert "did not change the NetworkPolicy digits (will retry)" in api.status()["message"]
         assert "ask the network team" in api.status()["message"]
         api.refusals.clear()
         await operator.reconcile()

@@ -12,7 +12,9 @@ from tests.operator.builders import NOW, Scene, a_spec
 from tests.operator.test_decide import settle
 from tests.operator.test_status import condition
 
-WORDS = "worker-1 was put in quarantine: its gradients were not finite in 10 steps in a row, those of the others were"
+WORDS = (
+    "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite"
+)
 DETAILS: Object = {"kind": "WorkerQuarantined", "message": WORDS, "victim": False}
 
 
@@ -55,7 +57,7 @@ def test_no_more_than_the_backoff_limit() -> None:
     scene = quarantined(runPolicy={"backoffLimit": 0})
     found = settled(scene)
     assert (found["phase"], found["reason"]) == ("Failed", "WorkerQuarantined")
-    assert found["message"].startswith(f"{WORDS}. This was after 0 restarts")
+    assert found["message"].startswith(f"{WORDS}. The limit of 0 restarts")
 
 
 def test_nobody_was() -> None:

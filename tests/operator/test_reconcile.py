@@ -57,7 +57,7 @@ def test_a_verdict_is_told_when_it_comes_changes_and_ends() -> None:
             ("Warning", "SlowData", "worker-0 makes the others wait"),
             ("Normal", "NobodyWaits", "worker-0 no longer makes the others wait"),
             ("Warning", "SlowData", "worker-1 makes the others wait"),
-            ("Normal", "TrainingSucceeded", "all workers have ended their scripts"),
+            ("Normal", "TrainingSucceeded", "all workers have finished their scripts"),
         ]
 
     run(test)
@@ -297,7 +297,10 @@ def test_a_stricter_operator_leaves_a_training_that_runs_alone(monkeypatch: pyte
             await Operator(found).reconcile()
         status = api.status()
         assert (status["phase"], status["reason"]) == ("Running", "InvalidSpec")
-        assert "is not allowed since this version; it had begun, so its pods run on" in status["message"]
+        assert (
+            "is not allowed since this version; the training had already started, so its pods keep running"
+            in status["message"]
+        )
         operator = Operator(found)
         await operator.reconcile()
         await operator.poll_until_step(10)
@@ -430,6 +433,6 @@ def test_it_is_said_that_an_earlier_trainings_pods_are_waited_for() -> None:
         api.create()
         await operator.reconcile()
         told = api.status()["reason"], api.status()["message"]
-        assert told == ("PodsStarting", "waiting for the pods of an earlier training of this name to go")
+        assert told == ("PodsStarting", "waiting for the pods of an earlier training with this name to be deleted")
 
     run(test)

@@ -89,17 +89,21 @@ def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> 
 @pytest.mark.parametrize(
     ("raw", "told", "expected"),
     [
-        (a_spec(), None, "Everything begins anew"),
-        (saving(), None, "Everything begins anew, for no checkpoint has been saved yet"),
-        (saving(), CheckpointTold(failed=3), "Everything begins anew, for no checkpoint has been saved yet"),
-        (saving("Auto"), None, "The training goes on from its newest checkpoint, if there is one"),
-        (saving(), SAVED, "The training goes on from the checkpoint of step 150 (12 updates are made again)"),
+        (a_spec(), None, "The training restarts from the beginning"),
+        (saving(), None, "The training restarts from the beginning, because no checkpoint has been saved yet"),
+        (
+            saving(),
+            CheckpointTold(failed=3),
+            "The training restarts from the beginning, because no checkpoint has been saved yet",
+        ),
+        (saving("Auto"), None, "The training resumes from its latest checkpoint, if there is one"),
+        (saving(), SAVED, "The training resumes from the checkpoint at step 150 (12 updates are repeated)"),
         (
             saving(),
             CheckpointTold(150, NOW, 1),
-            "The training goes on from the checkpoint of step 150 (1 update is made again)",
+            "The training resumes from the checkpoint at step 150 (1 update is repeated)",
         ),
-        (saving(), CheckpointTold(150, NOW, 0), "The training goes on from the checkpoint of step 150"),
+        (saving(), CheckpointTold(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
     ],
 )
 def test_a_restart_says_from_where_it_goes_on(raw: dict[str, Any], told: CheckpointTold | None, expected: str) -> None:
@@ -110,7 +114,7 @@ def test_a_restart_says_from_where_it_goes_on(raw: dict[str, Any], told: Checkpo
     found = status_of(scene, None, before)
     assert (found["phase"], found["reason"]) == ("Restarting", "PodDeleted")
     assert found["message"] == (
-        f"ps-0: its pod was deleted. {expected}: restart 1 (0 of 3 that runPolicy.backoffLimit allows are used)"
+        f"ps-0: its pod was deleted. {expected}: restart 1 (0 of 3 restarts allowed by runPolicy.backoffLimit used)"
     )
 
 
@@ -120,7 +124,7 @@ def test_what_a_server_leaves_when_it_fails_is_newer_than_what_was_heard() -> No
     details = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True, "checkpoint": TOLD | {"step": 200}}
     scene.fail("worker-1").fail("ps-0", details=details)
     settle(scene)
-    assert "from the checkpoint of step 200 (12 updates are made again)" in status_of(scene, None, before)["message"]
+    assert "from the checkpoint at step 200 (12 updates are repeated)" in status_of(scene, None, before)["message"]
 
 
 def test_what_a_server_saved_before_it_ended_as_it_was_told_to_is_newer_than_what_was_heard() -> None:
@@ -130,18 +134,18 @@ def test_what_a_server_saved_before_it_ended_as_it_was_told_to_is_newer_than_wha
     settle(scene)
     scene.change("ps-0", end=End(0, details={"summary": {"checkpoint": TOLD | {"step": 163, "updates_since": 0}}}))
     message = status_of(scene, None, before)["message"]
-    assert "goes on from the checkpoint of step 163: restart 1 (0 of 3" in message
+    assert "resumes from the checkpoint at step 163: restart 1 (0 of 3" in message
 
 
 def test_a_suspended_training_and_one_that_goes_on_say_so() -> None:
     scene = Scene(saving()).running()
     before = status_of(scene, replace(SLOW, checkpoint=replace(SAVED, resumed_from=100)))
-    assert before["message"] == "all workers train; this attempt went on from the checkpoint of step 100"
+    assert before["message"] == "all workers are training; this attempt resumed from the checkpoint at step 100"
     assert status_of(scene, None, before)["message"] == before["message"], "an operator that was just started"
     scene = Scene(saving(runPolicy={"suspend": True}), suspended=True)
     suspended = status_of(scene, None, before)
     assert suspended["message"] == (
-        "runPolicy.suspend is true: set it to false to run the training, which goes on from the checkpoint of step 150"
+        "runPolicy.suspend is true: set it to false to run the training, which resumes from the checkpoint at step 150"
     )
 
 
@@ -187,7 +191,7 @@ def servers(mount: dict[str, Any] | None = None, volume: dict[str, Any] = CLAIM)
 @pytest.mark.parametrize(
     ("given", "to", "said"),
     [
-        ({}, None, "spec.checkpoint.to: is required in a cluster: a folder on a volume that is mounted by the servers "
+        ({}, None, "spec.checkpoint.to: is required in a cluster: use a folder on a volume that is mounted by the servers "
          "(spec.parameterServer.template, container `server`)"),
         ({}, "/checkpoints/a", f"{WHERE} on no volume of the servers: mount one there in spec.parameterServer.template, "
          "container `server`"),
@@ -201,7 +205,7 @@ def servers(mount: dict[str, Any] | None = None, volume: dict[str, Any] = CLAIM)
         (servers(MOUNT), "/checkpoints/../tmp", "is on no volume"),
         (servers(MOUNT | {"readOnly": True}), "/checkpoints/a", f"{WHERE} on the volume work, which is mounted readOnly by the servers"),
         (servers(MOUNT, {"name": "work", "emptyDir": {}}), "/checkpoints/a",
-         f"{WHERE} on the volume work, an emptyDir, which is gone with its pod: use a persistentVolumeClaim"),
+         f"{WHERE} on the volume work, an emptyDir, which is deleted with its pod: use a persistentVolumeClaim"),
     ],
 )  # fmt: skip
 def test_the_folder_must_be_on_a_volume_of_the_servers(given: dict[str, Any], to: str | None, said: str | None) -> None:
@@ -288,7 +292,7 @@ def test_pods_that_the_operator_makes_anew_go_on(heard: bool) -> None:
         await operator.reconcile()
         status = api.status()
         assert status["phase"] == "Restarting"
-        assert ("from the checkpoint of step 150 (12 updates" in status["message"]) is not heard
+        assert ("from the checkpoint at step 150 (12 updates" in status["message"]) is not heard
         api.age(10)
         await operator.reconcile(8)
         assert len(api.pods) == 3

@@ -43,7 +43,9 @@ def test_all_pods_end_and_others_go_on(before: int, after: int) -> None:
     assert decision.kill == ()
     told = phase(scene)
     assert (told["phase"], told["reason"]) == ("Restarting", "Scaling")
-    assert f"from {before} to {after}: the training saves, ends, and goes on with {after} worker" in told["message"]
+    assert (
+        f"from {before} to {after}: the training saves a checkpoint and restarts with {after} worker" in told["message"]
+    )
     assert told["goodput"]["stage"] == "restart"
     for name in scene.pods:
         scene.change(name, terminating=scene.now + 30)

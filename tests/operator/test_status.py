@@ -103,7 +103,7 @@ def test_advice_stays_when_the_training_is_over() -> None:
     found = status_of(Scene().running(), replace(SLOW, advice=Advice("BackupWorkers", 2.14)))
     told = condition(found, "Advice")
     assert (told["status"], told["reason"]) == ("True", "FasterStrategy")
-    assert told["message"] == "BackupWorkers would bring 2.1 times the batches a second"
+    assert told["message"] == "BackupWorkers would process 2.1 times as many batches per second"
     assert condition(status_of(Scene().running(), None, found), "Advice")["message"] == told["message"]
     assert condition(status_of(Scene().running(), SLOW, found), "Advice")["status"] == "False"
 
@@ -179,7 +179,7 @@ def test_one_wait_is_enough_for_either_end(result: str, true: set[str]) -> None:
 def test_a_finished_training_says_when_it_will_be_deleted() -> None:
     ended = {"result": "Succeeded", "reason": "X", "message": "all went well", "completion": 1.0}
     scene = Scene(a_spec(runPolicy={"ttlSecondsAfterFinished": 60}), **ended).running()
-    wanted = "all went well. It is deleted 60 s after its end, as runPolicy.ttlSecondsAfterFinished says"
+    wanted = "all went well. It is deleted 60 s after it finished (runPolicy.ttlSecondsAfterFinished)"
     assert status_of(scene)["message"] == wanted
     assert status_of(Scene(**ended).running())["message"] == "all went well"
     again = Scene(a_spec(runPolicy={"ttlSecondsAfterFinished": 60}), **{**ended, "message": wanted}).running()

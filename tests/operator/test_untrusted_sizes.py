@@ -77,7 +77,7 @@ def test_who_answers_wrongly_is_asked_less_often_and_logged_once(
     asyncio.run(main())
     for (before, after), rounds in zip(pairwise(times), (1, 2, 4, 4, 4, 4), strict=False):
         assert after - before >= rounds * period
-    assert caplog.text.count("not a status") == 1
+    assert caplog.text.count("an invalid status") == 1
 
 
 def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ def test_a_watch_that_is_dead_is_noticed() -> None:
         assert watch.problem is None, "the watch may be a little late"
         clock.now += 20
     watch.listed({"a": "3"})
-    assert watch.problem == "the watch did not tell of 1 changed pods"
+    assert watch.problem == "the watch missed changes to 1 pods"
     watch.seen("a", "3")
     assert watch.problem is None
 

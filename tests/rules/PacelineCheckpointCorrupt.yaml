@@ -17,11 +17,11 @@ tests:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
               summary: >-
-                ml/a goes on from an older checkpoint: files of newer ones are missing or not as they were written (2
+                ml/a resumed from an older checkpoint, because newer ones have missing or corrupt files (2
                 found).
               description: >-
-                Something else writes to the volume of spec.checkpoint.to, or it loses data. The log of server 0 names
-                the files; other trainings on this volume may be hit too.
+                Something else writes to the volume of spec.checkpoint.to, or the volume is losing data. The log of
+                server 0 names the files; other trainings on this volume may be affected too.
               runbook_url: docs/runbooks/PacelineCheckpointCorrupt.md
       - {eval_time: 30m30s, alertname: PacelineCheckpointCorrupt, exp_alerts: []}
 

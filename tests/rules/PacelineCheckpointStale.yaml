@@ -16,10 +16,10 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
-              summary: "The last 4 checkpoints of ml/a were not saved: a restart would go on from step 500."
+              summary: "The last 4 checkpoints of ml/a were not saved: a restart would resume from step 500."
               description: &first >-
-                The log of server 0 says why each could not be saved: `kubectl logs a-ps-0 -n ml`. Most often the volume
-                of spec.checkpoint.to is full, or hangs.
+                The log of server 0 shows why each save failed: `kubectl logs a-ps-0 -n ml`. Usually the volume of
+                spec.checkpoint.to is full or unresponsive.
               runbook_url: &page docs/runbooks/PacelineCheckpointStale.md
 
   - name: none was ever saved
@@ -34,7 +34,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
-              summary: "The last 3 checkpoints of ml/a were not saved: a restart would begin at the beginning."
+              summary: "The last 3 checkpoints of ml/a were not saved: a restart would start from step 0."
               description: *first
               runbook_url: *page
 

@@ -19,9 +19,9 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: info}
             exp_annotations:
-              summary: "Only 60% of the last hour of ml/a was productive; most was lost to: straggler (30%)."
+              summary: "Only 60% of the last hour of ml/a was productive; the largest loss was straggler (30%)."
               description: >-
-                The panel `Where the time went` of the training's dashboard shows every reason; the runbook says what to
+                The `Where the time went` panel on the training's dashboard shows every reason; the runbook says what to
                 do about each.
               runbook_url: docs/runbooks/PacelineGoodputLow.md
 

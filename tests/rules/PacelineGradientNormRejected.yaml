@@ -18,8 +18,8 @@ tests:
             exp_annotations:
               summary: Gradients of worker 5 of ml/a were rejected for their norm in the last 10 minutes (3 seen).
               description: &first >-
-                Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, look at its
-                data; if all have grown, the training diverges.
+                Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, check its data;
+                if all have grown, the training is diverging.
               runbook_url: &page docs/runbooks/PacelineGradientNormRejected.md
       - {eval_time: 35m, alertname: PacelineGradientNormRejected, exp_alerts: []}
 

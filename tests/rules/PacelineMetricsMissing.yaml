@@ -17,11 +17,12 @@ tests:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
               summary: >-
-                ml/a runs, but Prometheus has no metrics of its servers or none of its workers: no other alert can see it.
+                ml/a is running, but Prometheus has no metrics from its servers or from its workers, so other alerts
+                cannot fire.
               description: &first >-
-                On the page Targets of Prometheus look for the pods of this training. If they are missing, the
-                PodMonitor (or the scrape configuration) does not select them; if they are down, a network policy may
-                keep Prometheus out (value `metrics.from` of the chart).
+                Look for this training's pods on the Prometheus Targets page. If they are missing, the
+                PodMonitor (or the scrape configuration) does not select them; if they are down, a network policy may be
+                blocking Prometheus (chart value `metrics.from`).
               runbook_url: &page docs/runbooks/PacelineMetricsMissing.md
 
   - name: of one training only servers are scraped, of another only workers
@@ -38,13 +39,15 @@ tests:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
               summary: >-
-                ml/a runs, but Prometheus has no metrics of its servers or none of its workers: no other alert can see it.
+                ml/a is running, but Prometheus has no metrics from its servers or from its workers, so other alerts
+                cannot fire.
               description: *first
               runbook_url: *page
           - exp_labels: {namespace: ml, training: b, severity: warning}
             exp_annotations:
               summary: >-
-                ml/b runs, but Prometheus has no metrics of its servers or none of its workers: no other alert can see it.
+                ml/b is running, but Prometheus has no metrics from its servers or from its workers, so other alerts
+                cannot fire.
               description: *first
               runbook_url: *page
 

@@ -19,10 +19,10 @@ tests:
           - exp_labels: {namespace: ml, training: a, worker: "3", severity: warning}
             exp_annotations:
               summary: >-
-                Losses or gradients of worker 3 of ml/a were not finite numbers in the last 10 minutes (1 seen).
+                Losses or gradients of worker 3 of ml/a were NaN or infinite in the last 10 minutes (1 seen).
               description: &first >-
-                One worker alone: look at its data, then at its device. All workers: the learning rate is too high, or
-                mixed precision overflows.
+                If one worker is affected, check its data, then its device. If all are, the learning rate is too high,
+                or mixed precision overflows.
               runbook_url: &page docs/runbooks/PacelineNonFiniteGradients.md
       - eval_time: 25m
         alertname: PacelineNonFiniteGradients
@@ -30,7 +30,7 @@ tests:
           - exp_labels: {namespace: ml, training: a, worker: "3", severity: warning}
             exp_annotations:
               summary: >-
-                Losses or gradients of worker 3 of ml/a were not finite numbers in the last 10 minutes (2 seen).
+                Losses or gradients of worker 3 of ml/a were NaN or infinite in the last 10 minutes (2 seen).
               description: *first
               runbook_url: *page
       - {eval_time: 35m, alertname: PacelineNonFiniteGradients, exp_alerts: []}
@@ -47,7 +47,7 @@ tests:
         exp_alerts:
           - exp_labels: {training: a, worker: "2", severity: warning}
             exp_annotations:
-              summary: Losses or gradients of worker 2 of a were not finite numbers in the last 10 minutes (4 seen).
+              summary: Losses or gradients of worker 2 of a were NaN or infinite in the last 10 minutes (4 seen).
               description: *first
               runbook_url: *page
 
@@ -65,13 +65,13 @@ tests:
           - exp_labels: {namespace: ml, training: a, worker: "0", severity: warning}
             exp_annotations:
               summary: >-
-                Losses or gradients of worker 0 of ml/a were not finite numbers in the last 10 minutes (5 seen).
+                Losses or gradients of worker 0 of ml/a were NaN or infinite in the last 10 minutes (5 seen).
               description: *first
               runbook_url: *page
           - exp_labels: {namespace: ml, training: a, worker: "1", severity: warning}
             exp_annotations:
               summary: >-
-                Losses or gradients of worker 1 of ml/a were not finite numbers in the last 10 minutes (3 seen).
+                Losses or gradients of worker 1 of ml/a were NaN or infinite in the last 10 minutes (3 seen).
               description: *first
               runbook_url: *page
 

@@ -17,10 +17,11 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: paceline-system, resource: pods, severity: critical}
             exp_annotations:
-              summary: The operator in paceline-system has heard nothing of pods for 18m 0s.
+              summary: The operator in paceline-system has received no updates about pods for 18m 0s.
               description: &first >-
-                Trainings go on, but none is begun, mended or ended. `kubectl get pods -n paceline-system` shows
-                whether the operator runs, its log why it hears nothing; deleting its pod is harmless and often enough.
+                Running trainings continue, but none is started, repaired or finished. `kubectl get pods -n
+                paceline-system` shows whether the operator is running, and its log shows why it receives no updates.
+                Deleting its pod is safe and often fixes this.
               runbook_url: &page docs/runbooks/PacelineOperatorBlind.md
 
   - name: the operator is gone, and its series with it
@@ -34,7 +35,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: paceline-system, resource: pods, severity: critical}
             exp_annotations:
-              summary: The operator in paceline-system has heard nothing of pods for 1h 50m 0s.
+              summary: The operator in paceline-system has received no updates about pods for 1h 50m 0s.
               description: *first
               runbook_url: *page
 

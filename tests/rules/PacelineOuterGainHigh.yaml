@@ -19,8 +19,8 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: info}
             exp_annotations:
-              summary: The updates of ml/a go 2.5 times as far as its workers' steps did.
+              summary: Updates of ml/a are 2.5 times as large as its workers' merged change.
               description: >-
-                The outer momentum amplifies what the workers change alike. If the loss falls slowly or not at all, lower
-                parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
+                The outer momentum amplifies changes that the workers have in common. If the loss falls slowly or not at
+                all, lower parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
               runbook_url: docs/runbooks/PacelineOuterGainHigh.md

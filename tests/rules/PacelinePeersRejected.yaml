@@ -19,11 +19,11 @@ tests:
           - exp_labels: {namespace: ml, training: a, server: "1", reason: no_credential, severity: critical}
             exp_annotations:
               summary: >-
-                Server 1 of ml/a turned away peers that could not prove who they are (no_credential, 2 in the last 10
+                Server 1 of ml/a rejected peers that failed authentication (no_credential, 2 in the last 10
                 minutes).
               description: &first >-
-                Somebody who is not of this training reaches its servers. Find out who can: the NetworkPolicy of the
-                training, and the pods of its namespace. The training itself is not harmed.
+                A client outside this training can reach its servers. Check the training's NetworkPolicy and the pods in
+                its namespace. The training itself is not affected.
               runbook_url: &page docs/runbooks/PacelinePeersRejected.md
       - {eval_time: 30m30s, alertname: PacelinePeersRejected, exp_alerts: []}
 
@@ -39,7 +39,7 @@ tests:
           - exp_labels: {namespace: ml, training: a, server: "0", reason: bad_mac, severity: critical}
             exp_annotations:
               summary: >-
-                Server 0 of ml/a turned away peers that could not prove who they are (bad_mac, 4 in the last 10
+                Server 0 of ml/a rejected peers that failed authentication (bad_mac, 4 in the last 10
                 minutes).
               description: *first
               runbook_url: *page

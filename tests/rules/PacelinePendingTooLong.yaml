@@ -21,7 +21,7 @@ tests:
             exp_annotations:
               summary: "ml/a has been pending for more than 15 minutes: Unschedulable."
               description: &first >-
-                `kubectl describe dt a -n ml` gives the words of the scheduler or of the kubelet, and what to do.
+                `kubectl describe dt a -n ml` shows the scheduler's or kubelet's message, and what to do.
               runbook_url: &page docs/runbooks/PacelinePendingTooLong.md
       - eval_time: 30m
         alertname: PacelinePendingTooLong

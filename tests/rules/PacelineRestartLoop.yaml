@@ -19,8 +19,8 @@ tests:
             exp_annotations:
               summary: "ml/a was restarted 4 times in the last hour: 3 x worker oom, 1 x server evicted."
               description: >-
-                `kubectl describe dt a -n ml` lists the failures. Without checkpoints every restart of all pods begins
-                at step 0.
+                `kubectl describe dt a -n ml` lists the failures. Without checkpoints, every full restart starts from
+                step 0.
               runbook_url: docs/runbooks/PacelineRestartLoop.md
       - {eval_time: 1h31m, alertname: PacelineRestartLoop, exp_alerts: []}
 

@@ -17,10 +17,10 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, server: "1", severity: warning}
             exp_annotations:
-              summary: "Server 1 of ml/a spends 95% of its time updating parameters: workers wait for it."
+              summary: "Server 1 of ml/a spends 95% of its time updating parameters, so workers wait for it."
               description: >-
-                Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if one is, look
-                at its node.
+                Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if only one is,
+                check its node.
               runbook_url: docs/runbooks/PacelineServerSaturated.md
 
   - name: the training finishes after 20 minutes, and its pods stay

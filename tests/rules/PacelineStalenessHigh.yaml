@@ -23,8 +23,8 @@ tests:
             exp_annotations:
               summary: 2% of the gradients of ml/a are rejected as too stale (maxStaleness is 8).
               description: >-
-                `paceline top a -n ml` shows whose gradients are stale. One worker alone is slow; if all are, maxStaleness is
-                too small for so many workers.
+                `paceline top a -n ml` shows whose gradients are stale. If it is one worker, that worker is slow; if it
+                is all of them, maxStaleness is too small for this many workers.
               runbook_url: docs/runbooks/PacelineStalenessHigh.md
 
   - name: just below, and in Synchronous, where gradients are rejected for other reasons only

@@ -18,10 +18,10 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
-              summary: "ml/a runs, but has made no step for 6m 0s (limit 5m 0s)."
+              summary: "ml/a is running, but has not completed a step for 6m 0s (limit 5m 0s)."
               description: &first >-
-                `paceline top a -n ml` shows which worker is behind and what it does; `kubectl logs` of that worker and of
-                server 0 say why.
+                `paceline top a -n ml` shows which worker is behind and what it is doing. Check `kubectl logs` of that
+                worker and of server 0 for the cause.
               runbook_url: &page docs/runbooks/PacelineStalled.md
 
   - name: a step takes 120 s, so 20 minutes without one are usual, also long after the last measured step
@@ -39,7 +39,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
-              summary: "ml/a runs, but has made no step for 21m 0s (limit 20m 0s)."
+              summary: "ml/a is running, but has not completed a step for 21m 0s (limit 20m 0s)."
               description: *first
               runbook_url: *page
 
@@ -58,7 +58,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
-              summary: "ml/a runs, but has made no step for 9m 0s (limit 8m 20s)."
+              summary: "ml/a is running, but has not completed a step for 9m 0s (limit 8m 20s)."
               description: *first
               runbook_url: *page
 
@@ -76,7 +76,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
-              summary: "ml/a runs, but has made no step for 18m 30s (limit 5m 0s)."
+              summary: "ml/a is running, but has not completed a step for 18m 30s (limit 5m 0s)."
               description: *first
               runbook_url: *page
 
@@ -93,7 +93,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: critical}
             exp_annotations:
-              summary: "ml/a runs, but has made no step for 15m 0s (limit 5m 0s)."
+              summary: "ml/a is running, but has not completed a step for 15m 0s (limit 5m 0s)."
               description: *first
               runbook_url: *page
 

@@ -24,8 +24,8 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
-              summary: ml/a goes on without 1 of its workers (OutOfMemory).
-              description: &first "`kubectl describe dt a -n ml` names the worker and says why it is not back."
+              summary: ml/a is running without 1 of its workers (OutOfMemory).
+              description: &first "`kubectl describe dt a -n ml` names the worker and shows why it has not rejoined."
               runbook_url: &page docs/runbooks/PacelineWorkerMissing.md
 
   - name: one operator takes over from another, and both tell of the training for a while
@@ -43,7 +43,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
-              summary: ml/a goes on without 1 of its workers.
+              summary: ml/a is running without 1 of its workers.
               description: *first
               runbook_url: *page
 

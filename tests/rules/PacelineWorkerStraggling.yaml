@@ -25,10 +25,10 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, worker: "2", severity: warning}
             exp_annotations:
-              summary: "Worker 2 of ml/a causes 97.56% of the waiting: it comes 400ms late in each round of 1s."
+              summary: "Worker 2 of ml/a causes 97.56% of the waiting: it arrives 400ms late in each round of 1s."
               description: >-
-                `paceline top a -n ml` says whether its data, its computing or its network is slow. By the workers' own clocks
-                it is: compute. It costs 38% of the throughput. Then look at the node of its pod.
+                `paceline top a -n ml` shows whether data loading, compute or the network is slow. Cause according to
+                the workers' timers: compute. It costs 38% of the throughput. Then check the pod's node.
               runbook_url: docs/runbooks/PacelineWorkerStraggling.md
 
   - name: one worker causes all of the waiting, but 19 % of a round is not much
@@ -66,10 +66,9 @@ tests:
         exp_alerts:
           - exp_labels: {training: a, worker: "1", severity: warning}
             exp_annotations:
-              summary: "Worker 1 of a causes 100% of the waiting: it comes 400ms late in each round of 1s."
+              summary: "Worker 1 of a causes 100% of the waiting: it arrives 400ms late in each round of 1s."
               description: >-
-                `paceline top a` says whether its data, its computing or its network is slow. Then look at the node of
-                its pod.
+                `paceline top a` shows whether data loading, compute or the network is slow. Then check the pod's node.
               runbook_url: docs/runbooks/PacelineWorkerStraggling.md
       - {eval_time: 20m30s, alertname: PacelineWorkerStraggling, exp_alerts: []}
 
@@ -104,8 +103,8 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, worker: "0", severity: warning}
             exp_annotations:
-              summary: "Worker 0 of ml/a causes 100% of the waiting: it comes 400ms late in each round of 1s."
+              summary: "Worker 0 of ml/a causes 100% of the waiting: it arrives 400ms late in each round of 1s."
               description: >-
-                `paceline top a -n ml` says whether its data, its computing or its network is slow. Then look at the node of
-                its pod.
+                `paceline top a -n ml` shows whether data loading, compute or the network is slow. Then check the pod's
+                node.
               runbook_url: docs/runbooks/PacelineWorkerStraggling.md

@@ -145,7 +145,7 @@ def refused(tmp_path: Path, *arguments: str, cmd: list[str] | None = None, **ask
         ([], {"topology": "Ring"}, "training.yaml:14: spec.topology: 'Ring' is not allowed"),
         ([], {"wrokers": 1}, "unknown field; did you mean `workers`?"),
         ([], {"workers": 0}, "spec.workers.replicas: 0 is not allowed"),
-        ([], {"checkpoint": {}}, "says not when: set everySteps or everySeconds, or both"),
+        ([], {"checkpoint": {}}, "has no interval: set everySteps, everySeconds or both"),
         ([], {"runPolicy": {"suspend": True}}, "the training is suspended"),
         (["--slow", "worker-7=30ms"], {}, "there are only 2 workers"),
         (["--slow", "worker-1=fast"], {}, "not a slowdown"),

@@ -56,7 +56,7 @@ TWO_STEPS = """
 ONCE = 'os.environ["PACELINE_INCARNATION"] == "0"'
 MODES = ("Synchronous", "AllReduce", "Asynchronous")
 WORDS = (
-    "worker-1 was put in quarantine: its gradients were not finite in 10 steps in a row, those of the others were; "
+    "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite; "
     r"worker-1: the gradient of [02].(weight|bias) is not finite at step 12\. If it is well in its place, look at the "
     "machine that this process ran on"
 )
@@ -177,7 +177,9 @@ def test_without_rounds_the_others_must_have_sent_something_since() -> None:
 def test_the_one_in_its_place_ends_the_training_if_it_comes_no_further() -> None:
     record = GradientRecord(fails=False)
     assert heard(record, {1}, ROW) == [(1, 10)]
-    with pytest.raises(NotFinite, match="worker-1: gradients were not finite in 100 steps in a row, the first 10 of a"):
+    with pytest.raises(
+        NotFinite, match="worker-1: gradients were not finite in 100 steps in a row, the first 10 from a"
+    ):
         heard(record, {1}, range(11, MOST_IN_A_ROW + 1))
 
 
@@ -192,7 +194,7 @@ def test_a_script_that_begins_anew_comes_no_further_either() -> None:
         record.hear({0: (50 + step, None)})
         record.hear({1: (step, "a")})
         assert record.alone_at_fault(1) is None
-    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 of a process that was put in quarantine"):
+    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
         record.demand()
 
 
@@ -211,7 +213,7 @@ def test_single_steps_of_the_one_in_its_place_are_no_row() -> None:
     for step in range(1, 5000):
         assert heard(record, {1} if step % 20 == 0 else (), [step]) == []
     assert record.odd[1, 0].steps == 10 + 4999 // 20
-    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 of a process that was put in quarantine"):
+    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
         heard(record, {1}, range(5000, 5090))
 
 
@@ -229,7 +231,7 @@ def test_one_process_is_put_in_quarantine_once_whatever_optimizer_it_was_for() -
     record = GradientRecord(fails=False)
     assert heard(record, {1}, [1], pairs=2, odd_pairs={0}) == []
     assert heard(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
-    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 of a process that was put in quarantine"):
+    with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
         heard(record, {1}, range(11, MOST_IN_A_ROW + 1), pairs=2, odd_pairs={0, 1})
 
 
@@ -300,7 +302,7 @@ def test_of_several_optimizers_each_counts_its_own_steps(ring: Ring) -> None:
 
 
 def test_the_one_at_fault_is_told_so_and_nobody_else(ring: Ring) -> None:
-    ring.refused = {1: WorkerQuarantined("worker-1 was put in quarantine")}
+    ring.refused = {1: WorkerQuarantined("worker-1 was quarantined")}
     asked = [ring.ask(worker, 6, "a" if worker == 1 else None) for worker in range(3)]
     assert asked[0].result(10) is asked[2].result(10) is None
     with pytest.raises(WorkerQuarantined):

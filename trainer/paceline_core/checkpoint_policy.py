@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 from paceline_core.resource import GREATEST_COUNT, LONGEST_SECONDS, Strict
 
 PLACE = r"^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)"
-SAYS_NOT_WHEN = "says not when: set everySteps or everySeconds, or both"
+SAYS_NOT_WHEN = "has no interval: set everySteps, everySeconds or both"
 
 
 class Resume(StrEnum):
@@ -27,25 +27,24 @@ class Checkpoint(Strict):
     """Settings for when and where to save the checkpoints that a training can resume from."""
 
     every_steps: int | None = Field(
-        default=None, ge=1, le=GREATEST_COUNT, description="Updates between two checkpoints. Default: none."
+        default=None, ge=1, le=GREATEST_COUNT, description="Updates between checkpoints. Default: none."
     )
     every_seconds: float | None = Field(
-        default=None, gt=0, le=LONGEST_SECONDS, description="Seconds between two checkpoints. Default: none."
+        default=None, gt=0, le=LONGEST_SECONDS, description="Seconds between checkpoints. Default: none."
     )
     keep: int = Field(default=2, ge=1, le=GREATEST_COUNT, description="Checkpoints to keep. Default: 2.")
     to: str | None = Field(
         default=None,
         pattern=PLACE,
-        description="Where the training has a folder of its name: a folder on a volume that every server mounts (in a "
-        "ring the coordinator and every worker), or the URL of one in an object store, s3://BUCKET/PREFIX, "
-        "gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, which they reach with the credentials of their environment or "
-        "service account. Required in a cluster. Default, with `paceline run`: `checkpoints` in the run folder.",
+        description="Storage location; each training uses a subfolder with its name. Either a folder on a volume "
+        "that every server mounts (AllReduce: the coordinator and every worker), or s3://BUCKET/PREFIX, "
+        "gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, with credentials from the environment or service account. "
+        "Required in a cluster. Default with `paceline run`: `checkpoints` in the run folder.",
     )
     resume: Resume = Field(
         default=Resume.NEVER,
-        description="What a new training does when there are checkpoints in its folder already: Auto goes on from the "
-        "newest, Never refuses to begin. A restart always goes on from what the training itself has saved. "
-        "Default: Never.",
+        description="What a new training does if its folder already has checkpoints: Auto resumes from the latest, "
+        "Never refuses to start. A restart always resumes from the training's own checkpoints. Default: Never.",
     )
 
     @model_validator(mode="after")

@@ -23,17 +23,16 @@ def of_many(worker: int, count: int, first: str) -> str:
 def of_quarantine(worker: int, count: int, first: str) -> str:
     """Describe why a worker is quarantined. `first` describes its first non-finite gradient."""
     return (
-        f"worker-{worker} was put in quarantine: its gradients were not finite in {count} steps in a row, those of the "
-        f"others were; {first}. If it is well in its place, look at the machine that this process ran on"
+        f"worker-{worker} was quarantined: its gradients were not finite in {count} steps in a row, while the other "
+        f"workers' were finite; {first}. If its replacement is healthy, check the machine that it ran on"
     )
 
 
 def of_successor(worker: int, count: int, before: int, first: str) -> str:
     """Describe `count` consecutive non-finite gradients: `before` from a worker, the rest from its replacement."""
     return (
-        f"worker-{worker}: gradients were not finite in {count} steps in a row, the first {before} of a process that "
-        f"was put in quarantine, the others of the one in its place: look for the cause in the data or the script; "
-        f"{first}"
+        f"worker-{worker}: gradients were not finite in {count} steps in a row, the first {before} from a quarantined "
+        f"process and the rest from its replacement: check the data and the script; {first}"
     )
 
 

@@ -57,8 +57,8 @@ class Slowdown:
             if amount.endswith("x") and _is_number(amount[:-1]) and float(amount[:-1]) >= 1:
                 return cls(factor=float(amount[:-1]), part=part)
         raise ValueError(
-            f"{text!r} is not a slowdown: write a time added to each step (30ms, 0.5s) or a factor (10x), and "
-            "before it data: or send: if it is not the computing that is to be slow"
+            f"{text!r} is not a slowdown: use a delay per step (30ms, 0.5s) or a factor (10x), with the prefix data: "
+            "or send: to slow that phase instead of compute"
         )
 
 
@@ -216,7 +216,7 @@ class Launch:
                 f"{PREFIX}ROLE is set but {error.args[0]} is not: start the script with Paceline"
             ) from None
         except ValueError as error:
-            raise LaunchError(f"the {PREFIX}* variables are not ones that Paceline wrote: {error}") from error
+            raise LaunchError(f"the {PREFIX}* variables are invalid: {error}") from error
         return launch
 
 

@@ -53,7 +53,7 @@ def level(spec: TrainingSpec) -> Level:
 def why(spec: TrainingSpec) -> str:
     """Return an explanation of why the effective level was chosen."""
     if spec.observability.level is not Level.AUTO:
-        return "asked for by observability.level"
+        return "set by observability.level"
     workers = f"{spec.world_size} worker{'s' if spec.world_size > 1 else ''}"
     return f"chosen for {workers}: up to {DETAILED_WORKERS} Detailed, up to {STANDARD_WORKERS:,} Standard"
 

@@ -25,7 +25,7 @@ MOST_BYTES = 131_071  # Linux's limit for one argument, or for one variable incl
 def _handed(text: str) -> str:
     if len(text.encode(errors="surrogatepass")) > MOST_BYTES:
         raise ValueError(
-            f"is longer than {MOST_BYTES:,} bytes, the most that Linux hands to a program: put it in a file"
+            f"is longer than {MOST_BYTES:,} bytes, the most that Linux passes to a program: put it in a file"
         )
     return text
 
@@ -37,7 +37,7 @@ class EnvVar(Open):
     """One environment variable of a container."""
 
     name: str = Field(description="Name of the variable: printable ASCII without `=`.", pattern=VARIABLE)
-    value: Text = Field(default="", description="Its value. Default: empty.")
+    value: Text = Field(default="", description="Value of the variable. Default: empty.")
 
     @model_validator(mode="after")
     def _is_handed(self) -> Self:
@@ -51,10 +51,10 @@ class Container(Open):
     name: str = Field(description="Name of the container; the one named `trainer` runs the training script.")
     image: str | None = Field(default=None, description="Image to run; ignored by `paceline run`.")
     command: tuple[Text, ...] = Field(default=(), description="Program and first arguments, not run in a shell.")
-    args: tuple[Text, ...] = Field(default=(), description="Further arguments.")
+    args: tuple[Text, ...] = Field(default=(), description="Additional arguments.")
     env: tuple[EnvVar, ...] = Field(default=(), description="Environment variables.")
     working_dir: Text | None = Field(
-        default=None, description="Folder to run in. Default: the image's, or the current."
+        default=None, description="Working directory. Default: the image's, or the current directory."
     )
 
 
@@ -66,8 +66,8 @@ class PodSpec(Open):
         default=None,
         ge=0,
         le=int(LONGEST_SECONDS),
-        description="Seconds from SIGTERM to SIGKILL, in which a training that saves checkpoints saves one more. "
-        "Servers have the workers' if their own template says nothing. Default: 30, as in Kubernetes.",
+        description="Seconds between SIGTERM and SIGKILL, during which a training with checkpoints saves a final "
+        "one. Servers use the workers' value unless their own template sets one. Default: 30, as in Kubernetes.",
     )
 
     @property
@@ -127,7 +127,10 @@ def _gpu_problems(template: PodTemplate) -> Iterator[str]:
             for name, count in invalid
         )
         if not invalid and gpus(container) > MOST_GPUS:
-            yield f"container `{container.name}`: its limits are of {gpus(container)} GPUs, the most are {MOST_GPUS}"
+            yield (
+                f"container `{container.name}`: its limits request {gpus(container)} GPUs, but the maximum is "
+                f"{MOST_GPUS}"
+            )
 
 
 def gpus(container: Container) -> int:

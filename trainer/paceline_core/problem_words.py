@@ -32,14 +32,14 @@ def instead(error: Error, fields: Sequence[str], hidden: bool) -> str:
         case "tuple_type" | "list_type":
             return "a list" if hidden else _list(value, str(error["loc"][-1]))
         case "string_type":
-            return "a text" + ("" if hidden or not _is_scalar(value) else f', in quotes: "{value}"')
+            return "a string" + ("" if hidden or not _is_scalar(value) else f', in quotes: "{value}"')
         case "string_pattern_mismatch" if limits["pattern"] in PATTERNS:
             return PATTERNS[limits["pattern"]](str(value))
     return KINDS.get(kind) or f"something else ({error['msg']})"
 
 
 def _name(name: str) -> str:
-    rule = "lower-case letters, digits and dashes, a letter first"
+    rule = "lower-case letters, digits and dashes, starting with a letter"
     near = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
     return rule + (f", for example {near}" if re.fullmatch(NAME_PATTERN, near) else "")
 
@@ -49,10 +49,10 @@ PATTERNS: Mapping[str, Callable[[str], str]] = {
     OPTIMIZER_PATTERN: lambda _: "the module and the class, as in mine:MyOptimizer",
     VARIABLE: lambda _: "printable ASCII characters without =",
     PLACE: lambda _: (
-        "a folder's path from the root, or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX "
-        "(credentials are taken from the environment)"
+        "an absolute path, or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX (credentials are taken "
+        "from the environment)"
     ),
-    NO_NUL: lambda _: "a text without NUL characters",
+    NO_NUL: lambda _: "a string without NUL characters",
 }
 LIMITS = {  # Maps an error type to the key of its bound in the error's context, and the suggestion.
     "greater_than": ("gt", "a number greater than {}"),
@@ -68,7 +68,7 @@ KINDS = {
     **dict.fromkeys(("float_type", "float_parsing"), "a number"),
     **dict.fromkeys(("bool_type", "bool_parsing"), "true or false"),
     "finite_number": "a finite number",
-    "invalid_key": "a text for a key",
+    "invalid_key": "a string as the key",
 }
 
 
@@ -76,7 +76,7 @@ def _list(value: Any, field: str) -> str:
     if field not in ("command", "args"):
         return "a list"
     simple = isinstance(value, str) and SIMPLE.fullmatch(value)
-    return f"a list: [{', '.join(value.split())}]" if simple else f"a list of texts, as in {EXAMPLE}"
+    return f"a list: [{', '.join(value.split())}]" if simple else f"a list of strings, as in {EXAMPLE}"
 
 
 def _is_scalar(value: Any) -> bool:

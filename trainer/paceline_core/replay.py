@@ -146,16 +146,16 @@ def follow(log: Sequence[Entry], knobs: Knobs, world_size: int) -> ReplayState:
     Raises ReplayError if the world size differs, or if a worker was replaced or cut off in the recorded run.
     """
     if any(e.incarnation > 0 for e in log):
-        raise ReplayError("workers were replaced in the recorded run: it cannot be followed")
+        raise ReplayError("cannot replay the recorded run: workers were replaced in it")
     members = knobs.members(world_size)
     if {e.worker for e in log if e.kind == "join"} != set(members):
-        raise ReplayError(f"the recorded run is not one of {world_size} workers")
+        raise ReplayError(f"the recorded run does not have {world_size} workers")
     log = [e for e in log if e.kind != "join" and e.reason not in UNDECIDED]
     for number, entry in enumerate(log):
         if entry.kind == "leave" and any(
             later.worker == entry.worker and later.kind != "leave" for later in log[number + 1 :]
         ):
-            raise ReplayError(f"worker-{entry.worker} was cut off in the recorded run: it cannot be followed")
+            raise ReplayError(f"cannot replay the recorded run: worker-{entry.worker} was disconnected in it")
     decisions = tuple(e for e in log if e.kind != "leave")
     steps = {w: max((e.step for e in decisions if e.worker == w), default=0) for w in members}
     recorded = {(e.worker, e.step): e for e in decisions}
@@ -227,7 +227,7 @@ def _check_recorded(state: ReplayState, event: Pushed | Left) -> None:
         steps = [step for worker, _, step in state.waiting if worker == event.worker]
         steps.append(state.live.members[event.worker].step)
         if max(steps) < last:
-            raise ReplayError(f"worker-{event.worker} left, but made step {max(steps) + 1} in the recorded run")
+            raise ReplayError(f"worker-{event.worker} left, but ran step {max(steps) + 1} in the recorded run")
 
 
 def _key(event: Pushed | Left) -> Key:

@@ -18,7 +18,7 @@ class CleanPodPolicy(StrEnum):
 class RunPolicy(Strict):
     """Settings for a training's lifecycle: suspension, deadlines, restarts and cleanup."""
 
-    suspend: bool = Field(default=False, description="Do not run yet. Default: false.")
+    suspend: bool = Field(default=False, description="Suspend the training. Default: false.")
     ttl_seconds_after_finished: int | None = Field(
         default=None,
         ge=0,
@@ -29,22 +29,22 @@ class RunPolicy(Strict):
         default=None,
         gt=0,
         le=LONGEST_SECONDS,
-        description="Longest that the training may run, in seconds. Default: no limit.",
+        description="Maximum run time, in seconds. Default: no limit.",
     )
     backoff_limit: int = Field(
-        default=3, ge=0, le=GREATEST_COUNT, description="Restarts before the training has failed. Default: 3."
+        default=3, ge=0, le=GREATEST_COUNT, description="Restarts allowed before the training fails. Default: 3."
     )
     clean_pod_policy: CleanPodPolicy = Field(
-        default=CleanPodPolicy.RUNNING, description="Pods removed when the training has finished. Default: Running."
+        default=CleanPodPolicy.RUNNING, description="Which pods to delete when the training finishes. Default: Running."
     )
     managed_by: str = Field(
         default="paceline.dev/operator",
-        description="Who runs this training; Paceline's operator leaves alone one with another name here. "
+        description="Controller that manages this training; Paceline's operator ignores it if this is another name. "
         "Default: paceline.dev/operator.",
     )
     start_timeout_seconds: float = Field(
         default=600,
         gt=0,
         le=LONGEST_SECONDS,
-        description="Longest wait for all processes to have joined, in seconds. Default: 600.",
+        description="Timeout for all processes to join, in seconds. Default: 600.",
     )

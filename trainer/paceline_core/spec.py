@@ -115,15 +115,15 @@ class ParameterServer(_StrategySettings):
         default=0,
         ge=0,
         le=1,
-        description="Other servers that hold a copy of each shard: with 1, a server that is lost costs no update, for "
-        "the others save a checkpoint of where the training was. Only where each update is a round of all workers, "
-        "with `checkpoint` and 2 servers at least. Default: 0, the training goes on from the newest checkpoint.",
+        description="Extra copies of each shard on other servers. With 1, losing a server loses no update: the "
+        "others save a checkpoint of the current state. Requires `checkpoint`, at least 2 servers and a mode in "
+        "which updates wait for all workers. Default: 0, resume from the latest checkpoint.",
     )
     optimizers: tuple[Annotated[str, Field(pattern=OPTIMIZER_PATTERN)], ...] = Field(
         default=(),
         max_length=32,
-        description="Optimizers of your own that the servers may import and run, each as `module:Class`; they must "
-        "treat each element of a parameter by itself. Default: none but torch.optim's.",
+        description="Custom optimizers that the servers may import and run, each as `module:Class`. They must update "
+        "parameters element-wise. Default: only those in torch.optim.",
     )
     template: PodTemplate | None = Field(default=None, description="Pod template of the servers. Default: generated.")
 
@@ -158,7 +158,7 @@ class AllReduce(Strict):
     """Settings of ring all-reduce, in which every worker holds all parameters and gradients are summed in a ring."""
 
     backend: Literal["Auto", "Gloo", "NCCL"] = Field(
-        default="Auto", description="Library that reduces: NCCL on GPUs, Gloo on CPUs. Default: Auto."
+        default="Auto", description="Collective backend: NCCL on GPUs, Gloo on CPUs. Default: Auto."
     )
     template: PodTemplate | None = Field(default=None, description="Pod template of the coordinator.")
 
@@ -181,21 +181,20 @@ class Workers(Strict):
         default=None,
         ge=1,
         le=10_000,
-        description="Worker pods with which the others go on without a lost one, until another has come in its place. "
-        "Only where each update is a round of all workers, with `checkpoint`. "
-        "Default: none, they wait.",
+        description="Minimum worker pods needed to continue while a lost one is replaced. Requires `checkpoint` and "
+        "a mode in which updates wait for all workers. Default: none, the others wait.",
     )
     on_loss: OnLoss = Field(
         default=OnLoss.WAIT,
-        description="With `minReplicas`: Wait for another in a lost worker's place, for a minute, before going on "
-        "without, or Continue at once. Default: Wait.",
+        description="With `minReplicas`: Wait up to a minute for a lost worker's replacement before continuing, or "
+        "Continue immediately. Default: Wait.",
     )
     processes_per_replica: Literal["Auto"] | Annotated[int, Field(ge=1, le=64)] = Field(
         default="Auto",
-        description="Processes in each worker pod, each a worker of its own with a rank: a number, or Auto for one "
-        "for each GPU in the limits of container `trainer`, and one without. With strategy LocalSteps those of a "
-        "pod average their gradients, and are one worker for the servers. Where a ResourceClaim brings several GPUs, "
-        "give their number. Default: Auto.",
+        description="Processes per worker pod, each a worker with its own rank: a number, or Auto for one per GPU in "
+        "the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod's processes average "
+        "their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs. Default: "
+        "Auto.",
     )
     template: Annotated[PodTemplate, AfterValidator(trains)] = Field(
         description="Pod template; its container `trainer` runs the training script."
@@ -225,34 +224,33 @@ class Gradients(Strict):
     """Settings for sending, clipping and checking gradients."""
 
     bucket_mib: float = Field(
-        default=4.0, gt=0, le=1024, description="Size of a bucket, in MiB: the unit of sending. Default: 4."
+        default=4.0, gt=0, le=1024, description="Size of a gradient bucket, the unit of transfer, in MiB. Default: 4."
     )
     connections: int = Field(default=1, ge=1, le=16, description="Connections from a worker to a server. Default: 1.")
     overlap: bool = Field(
         default=True,
-        description="Send gradients while backward still runs. Gradients that change between backward and step "
-        "(clipping, unscaling) are noticed and sent again. Default: true.",
+        description="Send gradients during the backward pass. Gradients that change between backward and step "
+        "(clipping, unscaling) are detected and sent again. Default: true.",
     )
     max_norm: float | None = Field(
         default=None,
         gt=0,
-        description="Greatest norm of the mean gradient: a greater one is scaled down to it before the update, in "
-        "every topology alike, as torch.nn.utils.clip_grad_norm_ does in one process. Default: none.",
+        description="Clip the mean gradient to this norm before the update, in every topology, as "
+        "torch.nn.utils.clip_grad_norm_ does in one process. Default: none.",
     )
     on_non_finite: OnNonFinite = Field(
         default=OnNonFinite.SKIP,
-        description="When a gradient's norm is not finite (NaN or infinite): Skip leaves out the update on every "
-        "worker alike, names the worker, and ends the training as failed after 100 in a row; Fail ends it at the "
-        "first; Report applies it as PyTorch alone does. A loss that the script reports, or weights at the end, that "
-        "are not finite, are shown wherever the training is, and Fail ends it as failed. Default: Skip.",
+        description="Action when a gradient's norm is NaN or infinite. Skip skips the update on all workers, reports "
+        "the worker, and fails the training after 100 in a row; Fail fails it immediately; Report applies the "
+        "update, as plain PyTorch does. A non-finite reported loss or final weight is always reported, and fails the "
+        "training with Fail. Default: Skip.",
     )
     timeout_seconds: float = Field(
         default=600,
         gt=0,
         le=LONGEST_SECONDS,
-        description="Longest that a process waits for another, in seconds. Where an update does not wait for all "
-        "workers, it goes on without that one then; else the training ends, or goes on from a checkpoint. "
-        "Default: 600.",
+        description="How long a process waits for another, in seconds. After that, modes that do not wait for all "
+        "workers continue without it; other modes fail or resume from a checkpoint. Default: 600.",
     )
 
 
@@ -272,7 +270,7 @@ class Security(Strict):
         default=90 * 86400,
         ge=10,
         le=LONGEST_SECONDS,
-        description="How long certificates are valid, in seconds; they are renewed after two thirds of it, while the "
+        description="Certificate lifetime, in seconds. Certificates are renewed after two thirds of it, while the "
         "training runs. At least 900 in a cluster. Default: 7776000 (90 days).",
     )
 
@@ -284,13 +282,13 @@ class TrainingSpec(Strict):
     parameter_server: ParameterServer | None = Field(default=None, description="Only with topology ParameterServer.")
     all_reduce: AllReduce | None = Field(default=None, description="Only with topology AllReduce.")
     workers: Workers = Field(description="The workers.")
-    gradients: Gradients = Field(default=Gradients(), description="How gradients travel.")
+    gradients: Gradients = Field(default=Gradients(), description="Gradient handling.")
     checkpoint: Checkpoint | None = Field(
-        default=None, description="Saving what the training can go on from. Default: none."
+        default=None, description="Periodic checkpoints to resume from. Default: none."
     )
-    observability: Observability = Field(default=Observability(), description="What is exported.")
-    security: Security = Field(default=Security(), description="Protection of the wire.")
-    run_policy: RunPolicy = Field(default=RunPolicy(), description="The life of the training.")
+    observability: Observability = Field(default=Observability(), description="Exported metrics.")
+    security: Security = Field(default=Security(), description="Connection security.")
+    run_policy: RunPolicy = Field(default=RunPolicy(), description="Lifecycle of the training.")
 
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
@@ -313,15 +311,17 @@ class TrainingSpec(Strict):
         knobs = self._mode_knobs
         if least is None:
             alone = self.workers.on_loss is not OnLoss.WAIT
-            return "`workers.onLoss` needs `workers.minReplicas`: how many must be left" if alone else None
+            return (
+                "`workers.onLoss` needs `workers.minReplicas`: set the minimum number of worker pods" if alone else None
+            )
         if least > self.workers.replicas:
             return f"`workers.minReplicas` is {least}, but there are {self.workers.replicas} worker pods"
         if not knobs.replaced_where_it_was:
-            return f"`workers.minReplicas`: in {self.mode} the others go on without a lost worker anyway: leave it out"
+            return f"`workers.minReplicas`: {self.mode} already continues without a lost worker: remove the field"
         if self.all_reduce is not None and self.all_reduce.backend == "NCCL":
-            return "`workers.minReplicas`: a ring of NCCL is not made anew without a lost worker: leave it out"
+            return "`workers.minReplicas`: an NCCL ring cannot be rebuilt without a lost worker: remove the field"
         if self.checkpoint is None:
-            return "`workers.minReplicas` needs `checkpoint`: without it a lost worker is not replaced alone"
+            return "`workers.minReplicas` needs `checkpoint`: without it a lost worker cannot be replaced individually"
         return None
 
     def _problem_of_replication(self) -> str | None:
@@ -329,15 +329,17 @@ class TrainingSpec(Strict):
         if self.ring or not self.server.replication:
             return None
         if not self.knobs.replaced_where_it_was:
-            return f"{field}: in {self.mode} updates do not wait for all workers: leave it out"
+            return f"{field}: in {self.mode} updates do not wait for all workers: remove the field"
         if self.server.replicas < LEAST_REPLICATED:
-            return f"{field} needs {LEAST_REPLICATED} servers at least: set `{SERVERS_FIELD}.replicas`"
+            return f"{field} needs at least {LEAST_REPLICATED} servers: set `{SERVERS_FIELD}.replicas`"
         if self.checkpoint is None:
-            return f"{field} needs `checkpoint`: the servers that are left save one, and all go on from it"
+            return f"{field} needs `checkpoint`: the remaining servers save one, and the training resumes from it"
         if self.run_policy.backoff_limit == 0:
-            return f"{field} needs `runPolicy.backoffLimit` of 1 at least: after a server is lost all is started again"
+            return (
+                f"{field} needs a `runPolicy.backoffLimit` of at least 1: the training restarts after a server is lost"
+            )
         if self.workers.min_replicas is not None:
-            return f"{field} cannot be combined with `workers.minReplicas`: leave one of them out"
+            return f"{field} cannot be combined with `workers.minReplicas`: remove one of them"
         return None
 
     def without_templates(self) -> Self:
@@ -425,8 +427,8 @@ class Metadata(Open):
     """Object metadata, as in Kubernetes."""
 
     name: str = Field(
-        description="Name: lower-case letters, digits and dashes, a letter first, at most 48 characters (the names of "
-        "pods and of a Service are made from it).",
+        description="Lower-case letters, digits and dashes, starting with a letter; at most 48 characters, because "
+        "pod and Service names are derived from it.",
         pattern=NAME_PATTERN,
         max_length=48,
     )

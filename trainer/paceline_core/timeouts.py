@@ -38,4 +38,6 @@ class Timeouts:
         except (AttributeError, TypeError, ValueError):
             pass
         names = ", ".join(field.name for field in fields(cls))
-        raise ValueError(f'{VARIABLE} is {text!r}: unset it, or write seconds as in {{"retry": 2}} for any of {names}')
+        raise ValueError(
+            f'{VARIABLE} is {text!r}: unset it, or set timeouts in seconds, as in {{"retry": 2}}, for any of {names}'
+        )

@@ -124,7 +124,7 @@ class Rotation:
 def _trusted(authorities: list[x509.Certificate], certificate: x509.Certificate) -> Trusted:
     signers = [number for number, ca in enumerate(authorities) if ca.subject == certificate.issuer]
     if not signers:
-        raise ValueError("the certificate is of none of the authorities")
+        raise ValueError("the certificate was not issued by any trusted CA")
     return Trusted(tuple(map(_period, authorities)), signers[-1])
 
 

@@ -1,13 +1,13 @@
-# Recording rules and alerts. Each alert has a page in docs/runbooks/, and each rule tests in tests/rules/.
+# Recording rules and alerts. Each alert has a runbook in docs/runbooks/, and each rule has tests in tests/rules/.
 #
-# `namespace` is absent where a training runs without Kubernetes; a label that is absent matches itself.
-# A ratio leaves out what it divides by when that is 0, because 0/0 is NaN, and no comparison with NaN holds.
+# `namespace` is absent when a training runs without Kubernetes. An absent label matches another absent label.
+# Ratios drop zero denominators, because 0/0 is NaN and every comparison with NaN is false.
 groups:
   - name: paceline.recording
     interval: 30s
     rules:
-      # Whether a training is under way: as the operator says or, without one, while its servers are scraped. A rate
-      # outlives its series by its whole range, so every alert about a training asks this as well.
+      # A training is active if the operator reports it so or, without an operator, while its servers are scraped. A
+      # rate outlives its series by its whole range, so every alert about a training also checks this.
       - record: training:paceline_active:group
         expr: |
           group by (namespace, training) (paceline_training_phase{phase=~"Pending|Running|Restarting"} == 1)
@@ -17,15 +17,15 @@ groups:
             unless on (namespace, training) paceline_training_phase
           )
 
-      # 1 for the phase that a training has been in for 15 minutes without a break. The range alone would also hold for
-      # a training that is younger, and for one that is no more.
+      # 1 for the phase that a training has been in for 15 minutes without interruption. The range alone would also
+      # match a training that is younger or has been deleted.
       - record: training_phase:paceline_training_phase:min15m
         expr: |
           min by (namespace, training, phase) (min_over_time(paceline_training_phase[15m])) == 1
           and on (namespace, training, phase) (paceline_training_phase offset 15m)
           and on (namespace, training, phase) (paceline_training_phase)
 
-      # The reason that a training has mostly had of late: ErrImagePull and ImagePullBackOff, for one, take turns.
+      # The most frequent recent reason. Some reasons alternate, such as ErrImagePull and ImagePullBackOff.
       - record: training_reason:paceline_training_reason:top5m
         expr: |
           group by (namespace, training, reason) (
@@ -35,7 +35,7 @@ groups:
             )
           )
 
-      # Gradient latency. At level Aggregated workers are not scraped, and server 0 speaks for them.
+      # Gradient latency. At level Aggregated workers are not scraped, and server 0 reports for them.
       - record: training_worker:paceline_gradient_latency_seconds:mean5m
         expr: |
           sum by (namespace, training, worker) (rate(paceline_worker_gradient_latency_seconds_sum[5m]))
@@ -50,11 +50,11 @@ groups:
           or
           sum by (namespace, training, le) (rate(paceline_training_gradient_latency_seconds_bucket[5m]))
       - record: training:paceline_gradient_latency_seconds:p99_5m
-        # `>= 0` leaves out the NaN of a histogram in which nothing was observed.
+        # `>= 0` drops the NaN of an empty histogram.
         expr: histogram_quantile(0.99, training_le:paceline_gradient_latency_seconds_bucket:rate5m) >= 0
 
-      # Who makes whom wait. Server 0 or the coordinator counts lag and rounds. A worker with less than a thousandth of
-      # all lag is left out: of 10,000 workers that is nearly everyone, and 20,000 series fewer.
+      # Stragglers. Server 0 or the coordinator counts lag and rounds. Workers with under 0.1% of all lag are dropped:
+      # with 10,000 workers that is nearly all of them, which saves 20,000 series.
       - record: training_worker:paceline_lag_share:ratio5m
         expr: |
           (sum by (namespace, training, worker) (rate(paceline_server_worker_lag_seconds_total[5m]))
@@ -71,14 +71,14 @@ groups:
           sum by (namespace, training) (rate(paceline_server_round_duration_seconds_sum[5m]))
             / (sum by (namespace, training) (rate(paceline_server_round_duration_seconds_count[5m])) > 0)
 
-      # The phases add up to the step, and both are counted at its end: right even when a step is longer than the range.
+      # The phases add up to the step, and both are counted at its end, so this holds for steps longer than the range.
       - record: training:paceline_step_seconds:mean5m
         expr: |
           sum by (namespace, training) (rate(paceline_worker_phase_seconds_total[5m]))
             / (sum by (namespace, training) (rate(paceline_worker_steps_total[5m])) > 0)
 
-      # How long a training may go without a step: ten times what one took, in the median of the last hour, so that
-      # neither the stall itself nor one before it counts. At least 5 minutes, and that for a training without data.
+      # The stall limit is ten times the median step time of the last hour, so neither this stall nor an earlier one
+      # affects it. The minimum is 5 minutes, which also applies to a training without data.
       - record: training:paceline_stall_limit_seconds:median1h
         expr: |
           clamp_min(
@@ -98,7 +98,7 @@ groups:
             300
           )
 
-      # Staleness, where a gradient can come too late.
+      # Staleness, in modes that reject late gradients.
       - record: training:paceline_gradient_staleness_steps:p99_5m
         expr: |
           histogram_quantile(
@@ -109,12 +109,12 @@ groups:
           sum by (namespace, training) (rate(paceline_server_gradients_rejected_total{reason="stale"}[5m]))
             / (sum by (namespace, training) (rate(paceline_server_gradient_staleness_steps_count[5m])) > 0)
 
-      # Share of the time in which a server does nothing but update its parameters.
+      # Fraction of time that a server spends applying updates.
       - record: training_server:paceline_apply:ratio5m
         expr: sum by (namespace, training, server) (rate(paceline_server_apply_seconds_sum[5m]))
 
-      # Where the time went: by reason of its loss, and without a reason when it was productive. The operator sees the
-      # whole life of a training; without one, server 0 tells of its own. A counter that never counted does not exist.
+      # Time by reason for the loss; productive time has no reason label. The operator sees a training's whole life.
+      # Without an operator, server 0 reports its own time. A counter does not exist until its first increment.
       - record: training_reason:paceline_time_seconds:rate1h
         expr: |
           sum by (namespace, training, reason) (
@@ -142,9 +142,9 @@ groups:
           )
             / (sum by (namespace, training) (training_reason:paceline_time_seconds:rate1h) > 0)
 
-      # Restarts. The first of a kind makes its counter appear with a 1, which `increase` alone does not see. After its
-      # own restart the operator counts on; without its labels the counters do not look new then. What `increase`
-      # extrapolates is rounded.
+      # Restarts. A counter first appears with the value 1, which `increase` alone misses. The operator keeps counting
+      # after its own restart, and dropping its labels keeps the series from looking new. Rounding removes the
+      # extrapolation of `increase`.
       - record: training_role_reason:paceline_training_restarts_total:max
         expr: max by (namespace, training, role, reason) (paceline_training_restarts_total)
       - record: training_role_reason:paceline_training_restarts:increase1h
@@ -179,27 +179,27 @@ groups:
             {{- with printf
             "training_worker:paceline_lag_per_round_seconds:mean5m{namespace='%s',training='%s',worker='%s'}"
             $labels.namespace $labels.training $labels.worker | query }}:
-            it comes {{ . | first | value | humanizeDuration }} late
+            it arrives {{ . | first | value | humanizeDuration }} late
             {{- end }}
             {{- with printf "training:paceline_round_duration_seconds:mean5m{namespace='%s',training='%s'}"
             $labels.namespace $labels.training | query }}
             in each round of {{ . | first | value | humanizeDuration }}
             {{- end }}.
           description: >-
-            `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` says whether its data,
-            its computing or its network is slow.
+            `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows whether data
+            loading, compute or the network is slow.
             {{- with printf "paceline_server_straggler_cost_ratio{namespace='%s',training='%s',worker='%s'}"
             $labels.namespace $labels.training $labels.worker | query }}
-            By the workers' own clocks it is: {{ . | first | label "cause" }}. It costs
+            Cause according to the workers' timers: {{ . | first | label "cause" }}. It costs
             {{ . | first | value | humanizePercentage }} of the throughput.
             {{- end }}
-            Then look at the node of its pod.
+            Then check the pod's node.
           runbook_url: docs/runbooks/PacelineWorkerStraggling.md
 
       - alert: PacelineStalled
-        # Both the operator and the workers tell when the last step was: one of them may be out of reach. Fifteen
-        # minutes of Running come first, because the last step may have been before a restart; a training that has made
-        # none at all is stalled when they are over.
+        # Both the operator and the workers report the last step's time, because either may be unreachable. The training
+        # must have been Running for 15 minutes, because the last step may predate a restart. A training without any
+        # step is stalled after those 15 minutes.
         expr: |
           (
             (
@@ -219,19 +219,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} runs, but has made no step for
-            {{ $value | humanizeDuration }}
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} is running, but has not completed a step
+            for {{ $value | humanizeDuration }}
             {{- with printf "training:paceline_stall_limit_seconds:median1h{namespace='%s',training='%s'}"
             $labels.namespace $labels.training | query }}
             (limit {{ . | first | value | humanizeDuration }})
             {{- end }}.
           description: >-
             `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows which worker is
-            behind and what it does; `kubectl logs` of that worker and of server 0 say why.
+            behind and what it is doing. Check `kubectl logs` of that worker and of server 0 for the cause.
           runbook_url: docs/runbooks/PacelineStalled.md
 
       - alert: PacelineMetricsMissing
-        # Servers are scraped at every level; for workers that are not, server 0 speaks.
+        # Servers are scraped at every level; server 0 reports for workers that are not.
         expr: |
           max by (namespace, training) (paceline_training_phase{phase="Running"}) == 1
           unless on (namespace, training) (
@@ -242,17 +242,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} runs, but Prometheus has no metrics of
-            its servers or none of its workers: no other alert can see it.
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} is running, but Prometheus has no
+            metrics from its servers or from its workers, so other alerts cannot fire.
           description: >-
-            On the page Targets of Prometheus look for the pods of this training. If they are missing, the PodMonitor
-            (or the scrape configuration) does not select them; if they are down, a network policy may keep Prometheus
-            out (value `metrics.from` of the chart).
+            Look for this training's pods on the Prometheus Targets page. If they are missing, the PodMonitor
+            (or the scrape configuration) does not select them; if they are down, a network policy may be blocking
+            Prometheus (chart value `metrics.from`).
           runbook_url: docs/runbooks/PacelineMetricsMissing.md
 
       - alert: PacelineOperatorBlind
-        # The operator lists everything each minute and notices what a watch did not tell. The range keeps the last time
-        # of an operator that is gone, and `for` waits for the first scrape of one that has just come.
+        # The operator relists every minute to detect events that a watch missed. The range keeps the last value of an
+        # operator that is gone, and `for` waits for the first scrape of a new one.
         expr: |
           time() - max by (namespace, resource) (
             max_over_time(paceline_operator_last_watch_event_timestamp_seconds[1d])
@@ -261,16 +261,16 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            The operator{{ with $labels.namespace }} in {{ . }}{{ end }} has heard nothing of {{ $labels.resource }}
-            for {{ $value | humanizeDuration }}.
+            The operator{{ with $labels.namespace }} in {{ . }}{{ end }} has received no updates about
+            {{ $labels.resource }} for {{ $value | humanizeDuration }}.
           description: >-
-            Trainings go on, but none is begun, mended or ended. `kubectl get pods
-            {{- with $labels.namespace }} -n {{ . }}{{ end }}` shows whether the operator runs, its log why it hears
-            nothing; deleting its pod is harmless and often enough.
+            Running trainings continue, but none is started, repaired or finished. `kubectl get pods
+            {{- with $labels.namespace }} -n {{ . }}{{ end }}` shows whether the operator is running, and its log shows
+            why it receives no updates. Deleting its pod is safe and often fixes this.
           runbook_url: docs/runbooks/PacelineOperatorBlind.md
 
-      # In the three rules below a counter appears with the first thing that it counts, which `increase` alone does not
-      # see: one that did not exist in the hour before the last 10 minutes counts from 0.
+      # In the next three rules, a counter first appears with a nonzero value, which `increase` alone misses. A counter
+      # that did not exist in the hour before the last 10 minutes therefore counts from 0.
       - alert: PacelineNonFiniteGradients
         expr: |
           max by (namespace, training, worker) (
@@ -293,9 +293,9 @@ groups:
           summary: >-
             Losses or gradients of worker {{ $labels.worker }} of
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }}
-            were not finite numbers in the last 10 minutes ({{ $value | printf "%.0f" }} seen).
+            were NaN or infinite in the last 10 minutes ({{ $value | printf "%.0f" }} seen).
           description: >-
-            One worker alone: look at its data, then at its device. All workers: the learning rate is too high, or
+            If one worker is affected, check its data, then its device. If all are, the learning rate is too high, or
             mixed precision overflows.
           runbook_url: docs/runbooks/PacelineNonFiniteGradients.md
 
@@ -316,8 +316,8 @@ groups:
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }}
             were rejected for their norm in the last 10 minutes ({{ $value | printf "%.0f" }} seen).
           description: >-
-            Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, look at its data;
-            if all have grown, the training diverges.
+            Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, check its data; if
+            all have grown, the training is diverging.
           runbook_url: docs/runbooks/PacelineGradientNormRejected.md
 
       - alert: PacelinePeersRejected
@@ -333,18 +333,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            Server {{ $labels.server }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} turned
-            away peers that could not prove who they are ({{ $labels.reason }}, {{ $value | printf "%.0f" }} in the
-            last 10 minutes).
+            Server {{ $labels.server }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} rejected
+            peers that failed authentication ({{ $labels.reason }}, {{ $value | printf "%.0f" }} in the last 10
+            minutes).
           description: >-
-            Somebody who is not of this training reaches its servers. Find out who can: the NetworkPolicy of the
-            training, and the pods of its namespace. The training itself is not harmed.
+            A client outside this training can reach its servers. Check the training's NetworkPolicy and the pods in its
+            namespace. The training itself is not affected.
           runbook_url: docs/runbooks/PacelinePeersRejected.md
 
       - alert: PacelineStalenessHigh
-        # A gradient is rejected as stale when its staleness is greater than maxStaleness, so a hundredth rejected is a
-        # 99th percentile above it: exact, and true beyond the last bucket of the histogram too. With backup workers
-        # none may be stale at all, and the slowest worker's gradients are left out on purpose.
+        # Gradients staler than maxStaleness are rejected, so 1% rejected means that the 99th percentile exceeds it.
+        # This is exact, even beyond the histogram's last bucket. Backup workers are excluded: they allow no staleness
+        # and drop the slowest gradients on purpose.
         expr: |
           training:paceline_stale_gradients:ratio5m > 0.01
           unless on (namespace, training) paceline_server_max_staleness_steps == 0
@@ -361,11 +361,12 @@ groups:
             {{- end }}.
           description: >-
             `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows whose gradients
-            are stale. One worker alone is slow; if all are, maxStaleness is too small for so many workers.
+            are stale. If it is one worker, that worker is slow; if it is all of them, maxStaleness is too small for
+            this many workers.
           runbook_url: docs/runbooks/PacelineStalenessHigh.md
 
       - alert: PacelineOuterGainHigh
-        # An update that goes twice as far as the workers went overshoots. Each server tells of its part.
+        # An update twice as large as the workers' change overshoots. Each server reports on its own shard.
         expr: |
           avg by (namespace, training) (avg_over_time(paceline_server_outer_gain[15m])) > 2
           and on (namespace, training) training:paceline_active:group
@@ -373,11 +374,11 @@ groups:
         labels: {severity: info}
         annotations:
           summary: >-
-            The updates of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} go
-            {{ $value | humanize }} times as far as its workers' steps did.
+            Updates of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} are {{ $value | humanize }}
+            times as large as its workers' merged change.
           description: >-
-            The outer momentum amplifies what the workers change alike. If the loss falls slowly or not at all, lower
-            parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
+            The outer momentum amplifies changes that the workers have in common. If the loss falls slowly or not at
+            all, lower parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
           runbook_url: docs/runbooks/PacelineOuterGainHigh.md
 
       - alert: PacelineServerSaturated
@@ -389,14 +390,14 @@ groups:
         annotations:
           summary: >-
             Server {{ $labels.server }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} spends
-            {{ $value | humanizePercentage }} of its time updating parameters: workers wait for it.
+            {{ $value | humanizePercentage }} of its time updating parameters, so workers wait for it.
           description: >-
-            Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if one is, look at
-            its node.
+            Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if only one is,
+            check its node.
           runbook_url: docs/runbooks/PacelineServerSaturated.md
 
       - alert: PacelineWorkerMissing
-        # `max` first: while the operator is replaced, two pods may tell of the same training.
+        # `max` first: during an operator rollout, two pods may report the same training.
         expr: |
           (
             max by (namespace, training) (paceline_training_replicas{role="worker", state="desired"})
@@ -411,15 +412,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} goes on without {{ $value | humanize }}
-            of its workers
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} is running without
+            {{ $value | humanize }} of its workers
             {{- with printf "training_reason:paceline_training_reason:top5m{namespace='%s',training='%s'}"
             $labels.namespace $labels.training | query }}
             ({{ . | first | label "reason" }})
             {{- end }}.
           description: >-
             `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` names the
-            worker and says why it is not back.
+            worker and shows why it has not rejoined.
           runbook_url: docs/runbooks/PacelineWorkerMissing.md
 
       - alert: PacelineRestartLoop
@@ -440,11 +441,11 @@ groups:
             {{- end }}.
           description: >-
             `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` lists the
-            failures. Without checkpoints every restart of all pods begins at step 0.
+            failures. Without checkpoints, every full restart starts from step 0.
           runbook_url: docs/runbooks/PacelineRestartLoop.md
 
       - alert: PacelinePendingTooLong
-        # Not `for: 15m`, which would begin anew with each new reason.
+        # Not `for: 15m`, which would restart with each new reason.
         expr: |
           max by (namespace, training) (training_phase:paceline_training_phase:min15m{phase="Pending"})
             * on (namespace, training) group_left (reason) training_reason:paceline_training_reason:top5m
@@ -456,13 +457,13 @@ groups:
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} has been pending for more than 15
             minutes{{ with $labels.reason }}: {{ . }}{{ end }}.
           description: >-
-            `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` gives the
-            words of the scheduler or of the kubelet, and what to do.
+            `kubectl describe dt {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows the
+            scheduler's or kubelet's message, and what to do.
           runbook_url: docs/runbooks/PacelinePendingTooLong.md
 
       - alert: PacelineCheckpointStale
-        # Three that were due and are not there, and five minutes without one: of intervals that are shorter than it
-        # takes to write a checkpoint, most are due while another is being written, and left out.
+        # Require three missed checkpoints and five minutes without one. If the interval is shorter than a save takes,
+        # most checkpoints fall due during another save and are skipped.
         expr: |
           max by (namespace, training) (paceline_checkpoint_missed) > 2
           unless on (namespace, training)
@@ -476,18 +477,18 @@ groups:
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} were not saved:
             {{- with printf "paceline_checkpoint_last_success_step{namespace='%s',training='%s'}"
             $labels.namespace $labels.training | query }}
-            a restart would go on from step {{ . | first | value | printf "%.0f" }}.
+            a restart would resume from step {{ . | first | value | printf "%.0f" }}.
             {{- else }}
-            a restart would begin at the beginning.
+            a restart would start from step 0.
             {{- end }}
           description: >-
-            The log of server 0 says why each could not be saved:
-            `kubectl logs {{ $labels.training }}-ps-0{{ with $labels.namespace }} -n {{ . }}{{ end }}`. Most often the
-            volume of spec.checkpoint.to is full, or hangs.
+            The log of server 0 shows why each save failed:
+            `kubectl logs {{ $labels.training }}-ps-0{{ with $labels.namespace }} -n {{ . }}{{ end }}`. Usually the
+            volume of spec.checkpoint.to is full or unresponsive.
           runbook_url: docs/runbooks/PacelineCheckpointStale.md
 
       - alert: PacelineCheckpointCorrupt
-        # The counter appears with the process that goes on from an older one.
+        # The counter appears with the process that resumes from an older checkpoint.
         expr: |
           max by (namespace, training) (
             (
@@ -500,15 +501,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} goes on from an older checkpoint: files
-            of newer ones are missing or not as they were written ({{ $value | printf "%.0f" }} found).
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} resumed from an older checkpoint,
+            because newer ones have missing or corrupt files ({{ $value | printf "%.0f" }} found).
           description: >-
-            Something else writes to the volume of spec.checkpoint.to, or it loses data. The log of server 0 names the
-            files; other trainings on this volume may be hit too.
+            Something else writes to the volume of spec.checkpoint.to, or the volume is losing data. The log of server 0
+            names the files; other trainings on this volume may be affected too.
           runbook_url: docs/runbooks/PacelineCheckpointCorrupt.md
 
       - alert: PacelineGoodputLow
-        # The value of an hour ago is there when the training is older than that: a slow start is not worth an alert.
+        # The offset requires the training to be an hour old, so that a slow start does not alert.
         expr: |
           training:paceline_goodput:ratio1h < 0.7
           and on (namespace, training) (training:paceline_goodput:ratio1h offset 1h)
@@ -521,9 +522,9 @@ groups:
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} was productive
             {{- with printf "topk(1, training_reason:paceline_lost:ratio1h{namespace='%s',training='%s'})"
             $labels.namespace $labels.training | query }};
-            most was lost to: {{ . | first | label "reason" }} ({{ . | first | value | humanizePercentage }})
+            the largest loss was {{ . | first | label "reason" }} ({{ . | first | value | humanizePercentage }})
             {{- end }}.
           description: >-
-            The panel `Where the time went` of the training's dashboard shows every reason; the runbook says what to do
+            The `Where the time went` panel on the training's dashboard shows every reason; the runbook says what to do
             about each.
           runbook_url: docs/runbooks/PacelineGoodputLow.md

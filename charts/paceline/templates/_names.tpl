@@ -23,7 +23,7 @@
 {{ .Values.trainer.image | default (printf "%s/trainer:%s" (include "paceline.registry" .) .Chart.AppVersion) }}
 {{- end }}
 
-{{- /* What replaces "docs" at the start of the links in rules and dashboards. */ -}}
+{{- /* The prefix that replaces "docs" at the start of the links in rules and dashboards. */ -}}
 {{- define "paceline.docs" -}}
 {{ .Values.monitoring.docsUrl | default "docs" | trimSuffix "/" }}
 {{- end }}
@@ -53,13 +53,13 @@ runAsGroup: 1000
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{- /* Stop when the cluster does not know a kind of the Prometheus Operator: (list $ "PodMonitor") */ -}}
+{{- /* Fail if a Prometheus Operator CRD is not installed. Usage: (list $ "PodMonitor") */ -}}
 {{- define "paceline.needKind" -}}
 {{- $kind := index . 1 }}
 {{- $api := printf "monitoring.coreos.com/v1/%s" $kind }}
 {{- if not ((index . 0).Capabilities.APIVersions.Has $api) }}
-{{- $missing := printf "monitoring.%s.enabled needs the CustomResourceDefinition %ss.monitoring.coreos.com, which this cluster has not" (untitle $kind) (lower $kind) }}
-{{- $todo := "install the Prometheus Operator first, or leave the value false and do as docs/monitoring.md says" }}
-{{- fail (printf "%s: %s. `helm template` asks no cluster: give it --api-versions %s" $missing $todo $api) }}
+{{- $missing := printf "monitoring.%s.enabled needs the CustomResourceDefinition %ss.monitoring.coreos.com, which is not installed" (untitle $kind) (lower $kind) }}
+{{- $todo := "install the Prometheus Operator first, or leave the value false and follow docs/monitoring.md" }}
+{{- fail (printf "%s: %s. `helm template` does not query the cluster: pass it --api-versions %s" $missing $todo $api) }}
 {{- end }}
 {{- end }}

@@ -25,7 +25,7 @@ spec:
   sampleLimit: {{ int64 .sampleLimit }}
   labelLimit: {{ int64 .labelLimit }}
   podMetricsEndpoints:
-    # Each process of a pod has a port of its own: metrics, metrics-1 ... `port` could name only one of them.
+    # Each process of a pod has its own port (metrics, metrics-1, ...), and `port` can name only one of them.
     - relabelings:
         - sourceLabels: [__meta_kubernetes_pod_container_name, __meta_kubernetes_pod_container_port_name]
           regex: (trainer|server);metrics(-[0-9]+)?
@@ -57,7 +57,7 @@ spec:
     matchLabels: {{- include "paceline.selector" $ | nindent 6 }}
   endpoints:
     - port: metrics
-      honorLabels: true # what is said about a training carries the training's namespace
+      honorLabels: true # metrics about a training keep the training's namespace
       {{- with .interval }}
       interval: {{ . }}
       {{- end }}

@@ -13,7 +13,7 @@ metadata:
 {{- end }}
 {{- if .Values.rbac.create }}
 ---
-# What the operator does to trainings: nothing here is unused, which tests/cluster checks against the audit log.
+# Permissions to manage trainings. tests/cluster checks against the audit log that each one is used.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $cluster | ternary "ClusterRole" "Role" }}
 metadata:

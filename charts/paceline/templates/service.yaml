@@ -1,4 +1,4 @@
-# For the operator's metrics: its ServiceMonitor finds the operator's pods through this.
+# The ServiceMonitor finds the operator's pods through this Service.
 apiVersion: v1
 kind: Service
 metadata:

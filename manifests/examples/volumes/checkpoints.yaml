@@ -1,5 +1,5 @@
-# Room for the checkpoints of digits-checkpoint.yaml. With servers on several nodes it must be mounted by all of them:
-# ReadWriteMany, which takes a storage class that can do so.
+# Storage for the checkpoints of digits-checkpoint.yaml. Servers on several nodes must all mount it, which requires a
+# storage class that supports ReadWriteMany.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

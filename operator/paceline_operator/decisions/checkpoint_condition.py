@@ -9,7 +9,7 @@ Status = Mapping[str, Any]
 TYPE = "CheckpointFailing"
 FAILED = "CheckpointFailed"
 VOLUME_UNSAFE = "CheckpointVolumeUnsafe"
-SEE_LOG = "the log of server 0 or the coordinator has the cause"
+SEE_LOG = "see the log of server 0 or the coordinator for the cause"
 
 
 def decide(report: CheckpointTold | None, before: Status, volume_warning: str | None) -> tuple[bool, str, str]:
@@ -22,11 +22,13 @@ def decide(report: CheckpointTold | None, before: Status, volume_warning: str | 
     if report is None and was_failing:
         return True, FAILED, previous["message"]
     if report is not None and _latest_save_failed(report, before.get("checkpoint", {}), was_failing):
-        newest = "There is no checkpoint yet" if report.step is None else f"The newest is of step {report.step}"
+        newest = (
+            "There is no checkpoint yet" if report.step is None else f"The latest checkpoint is from step {report.step}"
+        )
         return True, FAILED, f"A checkpoint could not be saved: {(report.error or SEE_LOG).rstrip('.')}. {newest}."
     if volume_warning is not None:
         return False, VOLUME_UNSAFE, volume_warning
-    return False, "NoFailureReported", "the training reports no failure of its latest save"
+    return False, "NoFailureReported", "no failure is reported for the latest checkpoint"
 
 
 def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:

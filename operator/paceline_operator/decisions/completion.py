@@ -37,7 +37,10 @@ def complete(observed: Observed) -> Decision:
     if not late or (observed.is_unheard and seconds_since_the_last(observed) >= UNHEARD_SECONDS):
         non_finite = training_answer.not_finite(observed.current)
         return finish(
-            observed, "Succeeded", "TrainingSucceeded", "; ".join(["all workers have ended their scripts", *non_finite])
+            observed,
+            "Succeeded",
+            "TrainingSucceeded",
+            "; ".join(["all workers have finished their scripts", *non_finite]),
         )
     may_save = observed.state.joined or observed.replaceable is None
     limit = SAVING_SECONDS if may_save else UNJOINED_SECONDS
@@ -46,9 +49,11 @@ def complete(observed: Observed) -> Decision:
         return Decision(observed.state, requeue_after=min(REQUEUE_SECONDS, -wait))
     names = ", ".join(p.replica for p in late)
     if may_save:
-        message = f"all scripts ended, but {names} did not within {limit:g} s: the weights may not have been written"
+        message = (
+            f"all scripts finished, but {names} did not exit within {limit:g} s: the weights may not have been written"
+        )
         return finish(observed, "Failed", "ServersNotEnded", message)
-    message = f"all scripts ended, but {names} waited in vain: do they call paceline.distribute()?"
+    message = f"all scripts finished, but no worker joined {names}: check that the script calls paceline.distribute()"
     return finish(observed, "Failed", "NeverJoined", message)
 
 

@@ -17,10 +17,10 @@ TROUBLES_SHOWN = 3
 HELD_SECONDS = 5.0  # Wait this long after a pod's grace period before blaming a finalizer.
 ENDING_SECONDS = 5.0  # Servers may take this long to exit before the status reports the wait.
 ADVICE = {
-    "Unschedulable": "free or add nodes, or ask for less",
+    "Unschedulable": "free up or add nodes, or request fewer resources",
     "ErrImagePull": "check spec.workers.template's image and imagePullSecrets",
     "ImagePullBackOff": "check spec.workers.template's image and imagePullSecrets",
-    "InvalidImageName": "mend the image's name",
+    "InvalidImageName": "fix the image name",
 }
 
 
@@ -80,23 +80,25 @@ def _phase(
     if begun < wanted:
         replaced = next((f for f in reversed(state.failures) if f.attempt == state.attempt), None)
         if replaced is not None and (observed.spec.replaces_alone or replaced.scope == COORDINATOR):
-            others = "go on" if observed.spec.knobs.goes_on_without or replaced.scope == COORDINATOR else "wait for it"
-            text_ = f"{replaced.message}. It is replaced; the others {others}"
+            others = (
+                "continue" if observed.spec.knobs.goes_on_without or replaced.scope == COORDINATOR else "wait for it"
+            )
+            text_ = f"{replaced.message}. It is being replaced; the others {others}"
             return CurrentPhase("Running", replaced.reason, text_)
         return CurrentPhase("Pending", "PodsStarting", f"{begun} of {wanted} pods have started")
     was_training = before.get("reason") == "Training" and state.attempt == before.get("attempt", 0)
     # An operator that has just started has not polled yet, so it relies on the previous status.
     if not (progress.training if progress else was_training):
         return CurrentPhase(
-            "Running", "WorkersJoining", "all pods run; waiting for every worker to call paceline.distribute()"
+            "Running", "WorkersJoining", "all pods are running; waiting for every worker to call paceline.distribute()"
         )
-    return CurrentPhase("Running", "Training", "all workers train" + resumption.this_attempt(before))
+    return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))
 
 
 def _suspended(observed: Observed) -> str:
     if observed.spec.run_policy.suspend:
         return "runPolicy.suspend is true: set it to false to run the training"
-    return "when its pods of before have ended, others begin to run the training"
+    return "waiting for the old pods to terminate before resuming the training"
 
 
 def is_scaled(observed: Observed, desired_workers: int) -> bool:
@@ -108,7 +110,9 @@ def _scaling(observed: Observed, desired_workers: int) -> CurrentPhase:
     """Describe a change of the worker count, which the CRD allows only with checkpoints."""
     change = f"workers.replicas was changed from {observed.spec.workers.replicas} to {desired_workers}"
     workers = f"{desired_workers} workers" if desired_workers > 1 else "1 worker"
-    return CurrentPhase("Restarting", "Scaling", f"{change}: the training saves, ends, and goes on with {workers}")
+    return CurrentPhase(
+        "Restarting", "Scaling", f"{change}: the training saves a checkpoint and restarts with {workers}"
+    )
 
 
 def started(observed: Observed) -> int:
@@ -128,7 +132,9 @@ def _held(observed: Observed) -> str:
         return ""
     names = ", ".join(p.name for p in blocked[:TROUBLES_SHOWN]) + (", ..." if len(blocked) > TROUBLES_SHOWN else "")
     finalizers = ", ".join(sorted({name for p in blocked for name in p.finalizers})[:TROUBLES_SHOWN])
-    return f"waiting for {names} to go, which the finalizer {finalizers} holds: whoever set it has to take it away"
+    return (
+        f"waiting for {names} to be deleted, which is blocked by the finalizer {finalizers}: its owner must remove it"
+    )
 
 
 def _ending(observed: Observed) -> CurrentPhase | None:
@@ -136,18 +142,18 @@ def _ending(observed: Observed) -> CurrentPhase | None:
     if not completion.workers_are_done(observed) or completion.seconds_since_the_last(observed) < ENDING_SECONDS:
         return None
     names = ", ".join(p.replica for p in completion.waited_for(observed))
-    task = "write the weights and end" if pod_templates.saves(observed.spec) else "end"
-    text_ = f"all scripts have ended; waiting for {names} to {task}"
+    task = "write the weights and exit" if pod_templates.saves(observed.spec) else "exit"
+    text_ = f"all scripts have finished; waiting for {names} to {task}"
     return CurrentPhase("Running", "ServersEnding", text_) if names else None
 
 
 def _budget(observed: Observed, restarts: int) -> str:
-    return f" ({restarts} of {observed.spec.run_policy.backoff_limit} that runPolicy.backoffLimit allows are used)"
+    return f" ({restarts} of {observed.spec.run_policy.backoff_limit} restarts allowed by runPolicy.backoffLimit used)"
 
 
 def _until_deleted(observed: Observed) -> str:
     ttl = observed.spec.run_policy.ttl_seconds_after_finished
-    return "" if ttl is None else f"{DELETED}{ttl} s after its end, as runPolicy.ttlSecondsAfterFinished says"
+    return "" if ttl is None else f"{DELETED}{ttl} s after it finished (runPolicy.ttlSecondsAfterFinished)"
 
 
 def _stuck(observed: Observed, warnings: Mapping[str, Trouble]) -> CurrentPhase | None:

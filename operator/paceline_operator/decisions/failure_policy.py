@@ -59,8 +59,10 @@ def _out_of_reach(observed: Observed, pod: Pod) -> FailureCause | None:
     numbers = range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
     if all(observed.lost.get(n) != pod.incarnation for n in numbers):
         return None
-    why = "its node, or the network to it, may have gone"
-    return FailureCause("WorkerLost", f"{pod.replica}: the training has lost it, though its pod runs: {why}", False)
+    why = "its node may be down or unreachable"
+    return FailureCause(
+        "WorkerLost", f"{pod.replica}: the training lost contact with it, although its pod is running: {why}", False
+    )
 
 
 def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision:
@@ -126,7 +128,7 @@ def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:
     """Return the cause when all failed pods are victims: a lost node, a pod that never started, or a missing pod."""
     lost = next((p for p in observed.current if p.unreachable), None)
     if lost is not None:
-        return FailureCause("NodeLost", f"{lost.replica}: nothing is heard of its node", counted=False)
+        return FailureCause("NodeLost", f"{lost.replica}: its node is unreachable", counted=False)
     troubled = [p for p in observed.current if p.trouble is not None]
     stuck = min(troubled, key=lambda p: p.trouble is not None and p.trouble.reason in NO_ROOM, default=None)
     if stuck is not None and stuck.trouble is not None:
@@ -135,7 +137,7 @@ def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:
     present = {(p.role, p.ordinal) for p in observed.current} | {(Role.WORKER, i) for i in observed.state.ended}
     missing = next((replica for replica in pods_of(observed.spec) if replica not in present), None)
     if missing is not None:
-        why = f"{labels.replica_name(*missing)} has no pod: the API server refuses it"
+        why = f"{labels.replica_name(*missing)} has no pod: the API server rejected it"
         return FailureCause("PodRefused", why, counted=False)
     return cause
 
@@ -163,10 +165,10 @@ def _record(observed: Observed, failures: Sequence[Failure], permanent: bool) ->
     last = next((f for f in failures if f.counted), None) if state.restarts > limit else None
     if permanent:
         last = failures[0]
-        explanation = "Another attempt would fail alike"
+        explanation = "A restart would fail in the same way"
     elif last is not None:
         times = "restarts" if limit != 1 else "restart"
-        explanation = f"This was after {limit} {times}, as runPolicy.backoffLimit allows"
+        explanation = f"The limit of {limit} {times} (runPolicy.backoffLimit) was reached"
     else:
         for failure in failures:
             role = "worker" if failure.replica.startswith(Role.WORKER) else "server"

@@ -57,7 +57,7 @@ def cause(pod: Pod) -> FailureCause | None:
         why = pod.end.message.strip().rstrip(".")
         return FailureCause("OutOfStorage", f"{pod.replica} was evicted: {why}: raise that limit, or write less")
     if pod.end is None or pod.end.code == -1:
-        words = f"{pod.end.reason} {pod.end.message}".strip() if pod.end else "no container has ended"
+        words = f"{pod.end.reason} {pod.end.message}".strip() if pod.end else "no container has terminated"
         return FailureCause("PodFailed", f"{pod.replica}: {words}", counted=not pod.stopped)
     return _exited(pod, pod.end)
 
@@ -67,18 +67,18 @@ def _exited(pod: Pod, end: End) -> FailureCause:
     if end.reason == "OOMKilled":
         return FailureCause(
             "OutOfMemory",
-            f"{source} used more memory than the limit of its container and was killed: raise "
-            "resources.limits.memory, or make the batch smaller",
+            f"{source} exceeded its container's memory limit and was killed: raise resources.limits.memory, or reduce "
+            "the batch size",
         )
     if end.reason in ("StartError", "ContainerCannotRun"):
         return FailureCause("StartError", f"{source} could not be started: {end.message[-SHOWN:]}")
     if pod.stopped:
         return _deleted(pod)
     if end.reason in FORGOTTEN:
-        return FailureCause("NodeLost", f"{source}: its node was started anew, or lost sight of it", counted=False)
+        return FailureCause("NodeLost", f"{source}: its node rebooted or lost track of the container", counted=False)
     if end.container:
         detail = f": {end.message[-SHOWN:].strip()}" if end.message else ""
-        return FailureCause("InitContainerFailed", f"{source} ended with exit code {end.code}{detail}")
+        return FailureCause("InitContainerFailed", f"{source} exited with code {end.code}{detail}")
     if "kind" in end.details:
         kind = str(end.details["kind"])
         message = " ".join(str(end.details.get("message", "")).split())[:SHOWN]
@@ -86,7 +86,7 @@ def _exited(pod: Pod, end: End) -> FailureCause:
             detail = message if kind == QUARANTINED else f"{pod.replica}: {message}"
             return FailureCause(kind, detail, counted=kind == QUARANTINED)
         if kind == PLACE_TAKEN:
-            why = "it was cut off for so long that the others have gone on without it"
+            why = "it was disconnected for so long that the other workers continued without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted=False)
         return FailureCause(
             "ScriptFailed",
@@ -95,7 +95,7 @@ def _exited(pod: Pod, end: End) -> FailureCause:
             permanent=kind in PERMANENT,
             said=kind != STOPPED,
         )
-    return FailureCause("ExitCode", f"{pod.replica} ended with exit code {end.code}", victim=end.code == ABORTED)
+    return FailureCause("ExitCode", f"{pod.replica} exited with code {end.code}", victim=end.code == ABORTED)
 
 
 def _deleted(pod: Pod) -> FailureCause:

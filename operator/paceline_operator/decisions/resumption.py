@@ -12,7 +12,7 @@ from paceline_operator.decisions.persisted_state import text
 from paceline_operator.decisions.training_answer import CheckpointTold, TrainingProgress
 
 Object = dict[str, Any]
-ANEW = "Everything begins anew"
+ANEW = "The training restarts from the beginning"
 
 
 def resumes(observed: Observed) -> bool:
@@ -58,25 +58,25 @@ def next_attempt(spec: TrainingSpec, status: Mapping[str, Any]) -> str:
         return ANEW
     known = status.get("checkpoint")
     if known is not None and "step" in known:
-        return f"The training goes on from the checkpoint of step {known['step']}{_again(known.get('updatesSince'))}"
+        return f"The training resumes from the checkpoint at step {known['step']}{_again(known.get('updatesSince'))}"
     if known is None and spec.checkpoint.resume is Resume.AUTO:
-        return "The training goes on from its newest checkpoint, if there is one"
-    return f"{ANEW}, for no checkpoint has been saved yet"
+        return "The training resumes from its latest checkpoint, if there is one"
+    return f"{ANEW}, because no checkpoint has been saved yet"
 
 
 def after_suspension(status: Mapping[str, Any]) -> str:
     """Return the note on the checkpoint to append to a suspended training's message."""
     step = status.get("checkpoint", {}).get("step")
-    return "" if step is None else f", which goes on from the checkpoint of step {step}"
+    return "" if step is None else f", which resumes from the checkpoint at step {step}"
 
 
 def this_attempt(status: Mapping[str, Any]) -> str:
     """Return the note on the checkpoint to append to a running training's message."""
     step = status.get("checkpoint", {}).get("resumedFrom")
-    return "" if step is None else f"; this attempt went on from the checkpoint of step {step}"
+    return "" if step is None else f"; this attempt resumed from the checkpoint at step {step}"
 
 
 def _again(updates: int | None) -> str:
     if not updates:
         return ""
-    return f" ({updates} updates are made again)" if updates > 1 else " (1 update is made again)"
+    return f" ({updates} updates are repeated)" if updates > 1 else " (1 update is repeated)"

@@ -33,8 +33,8 @@ CONDITIONS = (
     "Finished",
 )
 NOBODY_WAITS = (False, "NobodyWaits", "no worker makes the others wait")
-NO_ADVICE = (False, "NothingFaster", "no strategy is known that would be faster")
-NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker was put in quarantine")
+NO_ADVICE = (False, "NothingFaster", "no other strategy is known to be faster")
+NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker has been quarantined")
 SLOW = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
 BECAUSE = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
 
@@ -137,7 +137,11 @@ def _advice(state: PersistedState, progress: TrainingProgress | None, before: Ob
     advice = progress.advice
     if advice is None:
         return NO_ADVICE
-    return True, "FasterStrategy", f"{advice.strategy} would bring {advice.times:.1f} times the batches a second"
+    return (
+        True,
+        "FasterStrategy",
+        f"{advice.strategy} would process {advice.times:.1f} times as many batches per second",
+    )
 
 
 def _as_before(name: str, state: PersistedState, before: Object) -> Fact | None:

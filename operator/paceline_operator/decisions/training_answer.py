@@ -176,7 +176,7 @@ def not_finite(pods: Sequence[Pod]) -> list[str]:
 
 def _count(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= GREATEST_COUNT:
-        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is no count")
+        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is not a valid count")
     return value
 
 
@@ -189,7 +189,7 @@ def _figure(value: Any, greatest: float) -> float | None:
 def _needed(value: Any, greatest: float) -> float:
     number = _figure(value, greatest)
     if number is None:
-        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is no number from 0 to {greatest:g}")
+        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is not a number from 0 to {greatest:g}")
     return number
 
 

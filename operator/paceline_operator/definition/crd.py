@@ -17,19 +17,19 @@ DROPPED = ("title", "default", "additionalProperties", "discriminator")
 HEADER = "# Generated from the models by `make crd`; do not edit.\n"
 COLUMNS = [
     ("Strategy", "string", ".status.strategy", 0, "How gradients are applied."),
-    ("Phase", "string", ".status.phase", 0, "Where in its life the training is."),
-    ("Workers", "string", ".status.workers.summary", 0, "Workers that run or have ended well, of those wanted."),
-    ("Step", "integer", ".status.step", 0, "Steps that every worker has made."),
-    ("Progress", "string", ".status.progress", 0, "Share of the steps."),
+    ("Phase", "string", ".status.phase", 0, "Lifecycle phase of the training."),
+    ("Workers", "string", ".status.workers.summary", 0, "Ready or succeeded workers, out of the desired number."),
+    ("Step", "integer", ".status.step", 0, "Steps completed by every worker."),
+    ("Progress", "string", ".status.progress", 0, "Percentage of steps completed."),
     ("Slowest", "string", ".status.slowestWorker", 0, "The worker that makes the others wait."),
-    ("Reason", "string", ".status.reason", 0, "What is the matter, in a word."),
-    ("Age", "date", ".metadata.creationTimestamp", 0, "Since it was created."),
-    ("Servers", "string", ".status.servers.summary", 1, "Servers that run or have ended well, of those wanted."),
-    ("Loss", "number", ".status.loss", 1, "The newest loss, the mean of all workers."),
-    ("Goodput", "string", ".status.goodput.summary", 1, "Share of the time in which the training went on."),
-    ("Checkpoint", "integer", ".status.checkpoint.step", 1, "Updates made until the newest checkpoint."),
+    ("Reason", "string", ".status.reason", 0, "Machine-readable reason for the current phase."),
+    ("Age", "date", ".metadata.creationTimestamp", 0, "Time since creation."),
+    ("Servers", "string", ".status.servers.summary", 1, "Ready or succeeded servers, out of the desired number."),
+    ("Loss", "number", ".status.loss", 1, "Latest loss, averaged over all workers."),
+    ("Goodput", "string", ".status.goodput.summary", 1, "Percentage of time spent on productive training."),
+    ("Checkpoint", "integer", ".status.checkpoint.step", 1, "Update count at the latest checkpoint."),
     ("Restarts", "integer", ".status.restarts", 1, "Failures that count against runPolicy.backoffLimit."),
-    ("Message", "string", ".status.message", 1, "What is the matter, in a sentence."),
+    ("Message", "string", ".status.message", 1, "Human-readable details about the current phase."),
 ]
 
 
@@ -162,7 +162,7 @@ def chart_text() -> str:
 def main() -> int:
     """Write both CRD files or, with --check, report which are out of date."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="write nothing; 1 if a file is out of date")
+    parser.add_argument("--check", action="store_true", help="write nothing; exit with 1 if a file is out of date")
     check = parser.parse_args().check
     files = {Path("manifests/crd.yaml"): text(), Path("charts/paceline/templates/crd.yaml"): chart_text()}
     stale = [p for p, wanted in files.items() if not p.is_file() or p.read_text() != wanted]

@@ -31,24 +31,24 @@ def _state() -> dict[str, Schema]:
             "Suspended, Succeeded, Failed or Finished.",
         ),
         status=_of("string", "True or False."),
-        observedGeneration=_of("integer", "The generation that it speaks of."),
+        observedGeneration=_of("integer", "The metadata.generation that this condition is based on."),
         lastTransitionTime=_time("When the status last changed."),
-        reason=_of("string", "Why, in one word for programs."),
-        message=_of("string", "Why, in a sentence for people."),
+        reason=_of("string", "Machine-readable reason for the condition's status."),
+        message=_of("string", "Human-readable details about the condition."),
     )
     observability = _object(
         "How much is exported for Prometheus.",
         level=_of("string", "Detailed, Standard or Aggregated."),
-        reason=_of("string", "Why this level, in words."),
+        reason=_of("string", "Why this level was chosen."),
     )
     return {
-        "observedGeneration": _of("integer", "The generation that the status speaks of."),
+        "observedGeneration": _of("integer", "The metadata.generation that this status is based on."),
         "phase": _of("string", "Pending, Running, Restarting, Suspended, Succeeded or Failed."),
-        "reason": _of("string", "What is the matter, in a word."),
-        "message": _of("string", "What is the matter, in a sentence."),
-        "conditions": _list("The state of the training, fact by fact.", condition, "type"),
+        "reason": _of("string", "Machine-readable reason for the current phase."),
+        "message": _of("string", "Human-readable details about the current phase."),
+        "conditions": _list("Latest observations of the training's state.", condition, "type"),
         "strategy": _of("string", f"{modes.either()}."),
-        "device": _of("string", "What the workers compute on: cpu or gpu."),
+        "device": _of("string", "Device type of the workers: cpu or gpu."),
         "observability": observability,
     }
 
@@ -57,105 +57,107 @@ def _figures() -> dict[str, Schema]:
     return {
         "workers": _count("The worker pods."),
         "servers": _count("The server pods, or the coordinator."),
-        "step": _of("integer", "Steps that every worker has made."),
-        "totalSteps": _of("integer", "Steps that each worker will make, if the script tells."),
-        "progress": _of("string", "Share of the steps."),
-        "loss": _of("number", "The newest loss, the mean of all workers."),
+        "step": _of("integer", "Steps completed by every worker."),
+        "totalSteps": _of("integer", "Total steps per worker, if the script reports it."),
+        "progress": _of("string", "Percentage of steps completed."),
+        "loss": _of("number", "Latest loss, averaged over all workers."),
         "reported": _map("Values that the script reported.", _of("number", "A value.")),
         "slowestWorker": _of(
-            "string", f"The worker that makes the others wait; in {NOT_WAITING}, that is slower than they."
+            "string", f"The worker that makes the others wait; in {NOT_WAITING}, the one that is slower than the rest."
         ),
-        "lastStepTime": _time("When a step was last seen to be made in this attempt."),
+        "lastStepTime": _time("When a step was last observed in this attempt."),
     }
 
 
 def _goodput() -> Schema:
     by_reason = _of("number", "Seconds.")
     account = _whole(
-        "Where the time went, from startTime on; a suspension does not count.",
-        productiveSeconds=_of("number", "Time in which the training went on."),
+        "Breakdown of the time since startTime, excluding suspensions.",
+        productiveSeconds=_of("number", "Time spent on productive training."),
         lostSeconds=_map(
             "Time lost: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown.", by_reason
         ),
-        accountedTime=_time("The time until which this is the account."),
-        stage=_of("string", "What the time since then is.", enum=[str(stage) for stage in Stage]),
-        told=_map("What the training itself had told by then of this attempt.", by_reason),
-        step=_of("integer", "Steps of this attempt by then."),
-        repeatedSteps=_of("integer", "Steps of earlier attempts: until as many are made again, time is rework."),
+        accountedTime=_time("The time up to which this breakdown is complete."),
+        stage=_of("string", "The stage that later time is attributed to.", enum=[str(stage) for stage in Stage]),
+        told=_map("Cumulative seconds that the training had reported for this attempt at that time.", by_reason),
+        step=_of("integer", "Steps completed in this attempt at that time."),
+        repeatedSteps=_of("integer", "Steps reached by earlier attempts. Time spent repeating them counts as rework."),
     )
     account["properties"] |= {
-        "ratio": _of("number", "Productive share of the accounted time."),
-        "summary": _of("string", "The same in percent."),
+        "ratio": _of("number", "Productive fraction of the accounted time."),
+        "summary": _of("string", "The same as a percentage."),
     }
     return account
 
 
 def _checkpoint() -> Schema:
     return _object(
-        "What is saved of the training, as it last told; only with spec.checkpoint.",
-        step=_of("integer", "Updates made until the newest checkpoint."),
-        time=_time("When it was saved."),
-        updatesSince=_of("integer", "Updates made since then, which would be made again."),
+        "Checkpoint state last reported by the training. Set only with spec.checkpoint.",
+        step=_of("integer", "Update count at the latest checkpoint."),
+        time=_time("When the latest checkpoint was saved."),
+        updatesSince=_of("integer", "Updates since the latest checkpoint, which a restart would repeat."),
         failedSaves=_of("integer", "Checkpoints of this attempt that could not be saved."),
-        resumedFrom=_of("integer", "Step of the checkpoint from which this attempt went on."),
+        resumedFrom=_of("integer", "Step of the checkpoint that this attempt resumed from."),
     )
 
 
 def _persisted_state() -> dict[str, Schema]:
     failure = _whole(
         "One failure.",
-        scope=_of("string", "What begins anew because of it: `training`, or one replica."),
+        scope=_of("string", "What is restarted because of the failure: `training`, or one replica."),
         replica=_of("string", "The replica that failed."),
         uid=_of("string", "Its pod."),
         attempt=_of("integer", "The attempt in which it failed."),
-        reason=_of("string", "Why, in one word."),
-        message=_of("string", "Why, in a sentence."),
-        time=_time("When it was noticed."),
+        reason=_of("string", "Machine-readable reason for the failure."),
+        message=_of("string", "Human-readable details about the failure."),
+        time=_time("When the failure was detected."),
         counted=_of("boolean", "Whether it counts against runPolicy.backoffLimit."),
     )
     delay = _whole(
-        "One delay.",
+        "One restart backoff.",
         scope=_of(
             "string",
-            "`training`, or the replicas that failed alike, as worker-3 or worker-3-7,9.",
+            "`training`, or the replicas with the same backoff, such as worker-3 or worker-3-7,9.",
             pattern=f"^(training|[a-z]+-{RANGES})$",
         ),
-        count=_of("integer", "Failures in a row."),
-        until=_time("When it is tried again."),
-        incarnation=_of("integer", "The greatest incarnation of its pods that have failed."),
+        count=_of("integer", "Number of consecutive failures."),
+        until=_time("When the backoff ends."),
+        incarnation=_of("integer", "Highest incarnation among the failed pods."),
     )
-    by_kind = _map("By kind of failure.", _of("integer", "How often."))
+    by_kind = _map("By kind of failure.", _of("integer", "Number of restarts."))
     return {
-        "startTime": _time("When the pods were first made, or made again after a suspension."),
-        "attemptTime": _time("When this attempt began."),
+        "startTime": _time("When the pods were first created, or recreated after a suspension."),
+        "attemptTime": _time("When this attempt started."),
         "completionTime": _time("When the training finished."),
-        "attempt": _of("integer", "How often everything has begun anew."),
-        "attemptWorkers": _of("integer", "Worker pods with which this attempt began."),
-        "scalings": _of("integer", "How often it has begun anew with another number of workers."),
+        "attempt": _of("integer", "Number of times that the whole training has restarted."),
+        "attemptWorkers": _of("integer", "Number of worker pods that this attempt started with."),
+        "scalings": _of("integer", "Number of restarts caused by a change in the worker count."),
         "trained": _of("boolean", "Whether all workers of an earlier attempt had joined."),
-        "formed": _of("boolean", "Whether all pods of this attempt have existed."),
+        "formed": _of("boolean", "Whether all pods of this attempt have been created."),
         "joined": _of("boolean", "Whether all workers of this attempt have joined."),
         "endedWorkers": _of(
             "string",
-            "Workers of this attempt whose scripts have ended well, for example 0-3,7.",
+            "Workers of this attempt whose scripts have succeeded, for example 0-3,7.",
             pattern=f"^({RANGES})?$",
         ),
-        "endedTime": _time("When the last of them ended."),
+        "endedTime": _time("When the last of those scripts finished."),
         "restarts": _of("integer", "Failures that count against runPolicy.backoffLimit."),
-        "restartsByReason": _map("What began anew because of a failure: by worker or server, and why.", by_kind),
-        "failures": _list("The ten newest failures.", failure),
-        "delays": _list("What failed in a row, and is, or was, tried again.", delay, "scope"),
+        "restartsByReason": _map(
+            "Restarts caused by failures, by role (worker or server) and kind of failure.", by_kind
+        ),
+        "failures": _list("The ten most recent failures.", failure),
+        "delays": _list("Current and past restart backoffs after consecutive failures.", delay, "scope"),
     }
 
 
 def _count(description: str) -> Schema:
     return _object(
         description,
-        desired=_of("integer", "How many there should be."),
-        ready=_of("integer", "How many run and are ready."),
-        succeeded=_of("integer", "How many have ended well."),
-        failed=_of("integer", "How many have failed."),
-        summary=_of("string", "Those that run or have ended well, of those wanted."),
+        desired=_of("integer", "Desired number of pods."),
+        ready=_of("integer", "Number of pods that are running and ready."),
+        succeeded=_of("integer", "Number of pods that have succeeded."),
+        failed=_of("integer", "Number of pods that have failed."),
+        summary=_of("string", "Ready or succeeded pods, out of the desired number."),
     )
 
 

@@ -13,11 +13,12 @@ from paceline_operator.objects import labels
 NAME_RULES = [
     {
         "rule": "self.metadata.name.size() <= 48",
-        "message": "metadata.name: at most 48 characters, because the names of pods are made from it",
+        "message": "metadata.name: at most 48 characters, because pod names are derived from it",
     },
     {
         "rule": "self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')",
-        "message": "metadata.name: lower-case letters, digits and dashes, a letter first: a Service is named so",
+        "message": "metadata.name: lower-case letters, digits and dashes, starting with a letter, "
+        "because it names a Service",
     },
 ]
 SPEC_RULES = [
@@ -37,16 +38,17 @@ CHECKPOINT_RULES = [
     {"rule": "has(self.everySteps) || has(self.everySeconds)", "message": SAYS_NOT_WHEN},
     {
         "rule": "has(self.to)",
-        "message": "`to` is required in a cluster: a folder on a volume, for example /checkpoints, that every server "
-        "mounts (`parameterServer.template`), in a ring the coordinator and every worker, or the URL of an object "
-        "store, for example s3://BUCKET/PREFIX",
+        "message": "`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every "
+        "server mounts (`parameterServer.template`; with AllReduce, the coordinator and every worker), or an object "
+        "store URL, for example s3://BUCKET/PREFIX",
     },
 ]
 STRATEGY = f"(has(self.strategy) ? self.strategy : '{DEFAULT.name}')"
 SERVER_RULES = [
     {
         "rule": f"!has(self.{strategy.field}) || {STRATEGY} == '{strategy.name}'",
-        "message": f"`{strategy.field}` is set but strategy is another: remove it, or set strategy: {strategy.name}",
+        "message": f"`{strategy.field}` is set but another strategy is selected: "
+        f"remove it, or set strategy: {strategy.name}",
         "messageExpression": f"'`{strategy.field}` is set but strategy is ' + {STRATEGY} + "
         f"': remove it, or set strategy: {strategy.name}'",
     }
@@ -74,14 +76,14 @@ MANAGED_BY = (
 )
 MANAGER_RULE = {  # Immutable as in a Job: running pods would otherwise have no controller, or two.
     "rule": f"{MANAGED_BY.format('self')} == {MANAGED_BY.format('oldSelf')}",
-    "message": "`runPolicy.managedBy` cannot be changed: delete the training and create it anew",
+    "message": "`runPolicy.managedBy` cannot be changed: delete and recreate the training",
 }
 SCALING_RULES = [
     {
         "rule": f"{REPLICAS.format('self.workers')} == {REPLICAS.format('oldSelf.workers')} || "
         "(has(self.checkpoint) && !has(self.workers.minReplicas))",
-        "message": "`workers.replicas` cannot be changed: delete the training and create it anew; it can with "
-        "`checkpoint` and without `workers.minReplicas`",
+        "message": "`workers.replicas` cannot be changed unless `checkpoint` is set and `workers.minReplicas` is not: "
+        "delete and recreate the training",
     },
     {
         "rule": f"({OF_SERVERS} : '') != '{BACKUP_WORKERS.name}' || "
@@ -91,8 +93,8 @@ SCALING_RULES = [
     },
     {
         "rule": f"!has(self.workers.minReplicas) || (has(self.checkpoint) && ({_mode_is_in(REPLACING)}))",
-        "message": f"`workers.minReplicas` has a meaning in {modes.either(lambda mode: mode.name in REPLACING)} with "
-        "`checkpoint` alone: leave it out",
+        "message": f"`workers.minReplicas` applies only to {modes.either(lambda mode: mode.name in REPLACING)} with "
+        "`checkpoint`: remove the field",
     },
 ]
 SERVERS = f"self.{SERVERS_FIELD}"
@@ -101,14 +103,14 @@ REPLICATION_RULES = [
     {
         "rule": f"{NOT_REPLICATED} || (has(self.checkpoint) && {REPLICAS.format(SERVERS)} >= {LEAST_REPLICATED} && "
         f"!has(self.workers.minReplicas) && ({_mode_is_in(HOLDING)}))",
-        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, `checkpoint`, "
-        f"{LEAST_REPLICATED} servers at least and no `workers.minReplicas`: change these, or leave it out",
+        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, `checkpoint`, at least "
+        f"{LEAST_REPLICATED} servers and no `workers.minReplicas`: change these, or remove the field",
     },
     {
         "rule": f"{NOT_REPLICATED} || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || "
         "self.runPolicy.backoffLimit > 0",
-        "message": f"`{SERVERS_FIELD}.replication` needs `runPolicy.backoffLimit` of 1 at least: after a server is "
-        "lost all is started again",
+        "message": f"`{SERVERS_FIELD}.replication` needs a `runPolicy.backoffLimit` of at least 1: the training "
+        "restarts after a server is lost",
     },
 ]
 WORKERS_RULES = [
@@ -118,7 +120,7 @@ WORKERS_RULES = [
     },
     {
         "rule": "!has(self.onLoss) || self.onLoss == 'Wait' || has(self.minReplicas)",
-        "message": "`onLoss` needs `minReplicas`: how many must be left",
+        "message": "`onLoss` needs `minReplicas`: set the minimum number of worker pods",
     },
 ]
 TEMPLATE_RULES = [
@@ -151,5 +153,5 @@ def add_to(spec: Schema) -> None:
 def _unchanged(name: str) -> Schema:
     return {
         "rule": f"has(self.{name}) == has(oldSelf.{name}) && (!has(self.{name}) || self.{name} == oldSelf.{name})",
-        "message": f"`{name}` cannot be changed: delete the training and create it anew",
+        "message": f"`{name}` cannot be changed: delete and recreate the training",
     }

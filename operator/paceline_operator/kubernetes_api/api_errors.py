@@ -57,17 +57,17 @@ class ObjectRefused(Exception):
     def from_error(cls, error: CallFailed, kind: str) -> "ObjectRefused":
         """Convert a failed create call. Only a malformed or invalid object is a permanent refusal."""
         if error.is_the_servers:
-            return cls(SERVER_BUSY, f"the API server cannot make a {kind} now, and is asked again: {error.message}")
+            return cls(SERVER_BUSY, f"the API server cannot create a {kind} now (will retry): {error.message}")
         permanent = error.code in (BAD_REQUEST, INVALID) and not error.denied
-        again = "" if permanent else ", and is asked again"
+        again = "" if permanent else " (will retry)"
         reason = "InvalidSpec" if permanent else "PodRefused"
-        return cls(reason, f"the API server refuses a {kind}{again}: {error.message}", permanent)
+        return cls(reason, f"the API server rejected a {kind}{again}: {error.message}", permanent)
 
     @classmethod
     def for_now(cls, error: CallFailed, action: str) -> "ObjectRefused":
         """Convert a failed change to an existing object, which is retried. `action` is, for example, "delete a pod"."""
         reason = SERVER_BUSY if error.is_the_servers else "PodRefused"
-        return cls(reason, f"the API server does not {action}, and is asked again: {error.message}")
+        return cls(reason, f"the API server did not {action} (will retry): {error.message}")
 
 
 def failure(code: int, body: bytes) -> CallFailed:

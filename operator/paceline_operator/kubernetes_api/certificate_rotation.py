@@ -13,8 +13,8 @@ from paceline_operator.objects.pods import Subject
 
 RETRY_SECONDS = 60.0  # Delay after a failed read or write.
 EVENTS = {
-    RotationStep.ANNOUNCE: "a new authority is trusted beside the old one; certificates of it follow",
-    RotationStep.RENEW: "new certificates are in the Secret; connections that are open go on, new ones use them",
+    RotationStep.ANNOUNCE: "a new CA is trusted alongside the old one; certificates issued by it will follow",
+    RotationStep.RENEW: "the Secret has new certificates; new connections use them, and open ones are not affected",
 }
 log = logging.getLogger("paceline.operator")
 
@@ -51,7 +51,7 @@ class CertificateRotation:
         except Conflict:
             due = now
         except (*TEMPORARY_ERRORS, ObjectRefused, KeyError, TypeError, ValueError) as error:
-            await self._tell(training, key, f"the certificates in the Secret {name} are not renewed: {error}", now)
+            await self._tell(training, key, f"cannot renew the certificates in the Secret {name}: {error}", now)
         self._known[key] = version, rotation, due
 
     def last_seen(self, subject: Subject) -> Object | None:
@@ -78,15 +78,15 @@ class CertificateRotation:
         if stored is None and before is not None:
             stored = await self._cluster.create_owned(before)
         if stored is None or not owner_references.is_owned(stored, subject.uid):
-            raise ValueError("it is gone, or is somebody else's; it is made anew when the training begins anew")
+            raise ValueError("it is missing or has another owner; it will be recreated when the training restarts")
         self._secrets[key] = stored
         change, due = await asyncio.to_thread(rotation.look, *credentials.public(subject.spec, stored), now)
         if change is None:
             return due
         if stored.get("immutable"):
             raise ValueError(
-                "it was made by an earlier version, which made it immutable; to renew them, set "
-                "spec.runPolicy.suspend, delete the Secret and resume"
+                "an earlier operator version created it as immutable; to renew them, set spec.runPolicy.suspend, "
+                "delete the Secret and resume"
             )
         self._secrets[key] = await self._cluster.replace_owned(credentials.changed(stored, change))
         if change.step in EVENTS:

@@ -109,7 +109,7 @@ class HttpClient:
     ) -> bytes:
         for left in reversed(range(TRIES)):
             if method != "GET" and not self._may_write():
-                raise CallFailed(0, "this operator does not hold the lease any more, and writes nothing")
+                raise CallFailed(0, "write refused: this operator no longer holds the lease")
             try:
                 response: Any = (await self._api.call_api(method, url, headers, body, None, CALL_SECONDS)).response
                 async with response:
@@ -131,7 +131,7 @@ def _object(answer: bytes, read: Read) -> Object:
     try:
         return dict(read(answer))
     except (ValueError, TypeError) as error:
-        raise CallFailed(0, f"the answer is not an object: {error}") from error
+        raise CallFailed(0, f"the response is not a JSON object: {error}") from error
 
 
 async def _whole(content: aiohttp.StreamReader, most_bytes: float) -> bytes:

@@ -30,7 +30,7 @@ class KubeletWarnings:
         try:
             answers = await asyncio.gather(*(self._cluster.events(key.namespace, p.uid) for p in to_poll))
         except TEMPORARY_ERRORS as error:  # Warnings are informational, and no decision depends on them.
-            log.warning("%s: events about its pods cannot be read: %s", key, error)
+            log.warning("%s: could not read its pods' events: %s", key, error)
             to_poll = []
             answers = []
         for pod, events in zip(to_poll, answers, strict=True):

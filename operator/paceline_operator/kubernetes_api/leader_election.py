@@ -54,7 +54,7 @@ class Lock(LeaseLock):
         try:
             await self.api_instance.create_namespaced_lease(namespace, body)
         except ApiException as error:
-            log.info("the lease was not created: %s", error.reason)
+            log.info("could not create the lease: %s", error.reason)
             return False
         return True
 
@@ -67,7 +67,7 @@ class Lock(LeaseLock):
                     lease.spec.holder_identity = None
                     await self.api_instance.replace_namespaced_lease(self.name, self.namespace, lease)
         except (ApiException, aiohttp.ClientError, OSError) as error:
-            log.warning("the lease could not be given back, and ends by itself: %s", error)
+            log.warning("could not release the lease, which will expire instead: %s", error)
 
 
 class Election(LeaderElection):
@@ -97,7 +97,7 @@ class Election(LeaderElection):
                 self._leadership.renewed(requested_at)
             return holds
         except (aiohttp.ClientError, OSError) as error:  # This includes TimeoutError.
-            log.warning("the lease could not be asked for or renewed: %s: %s", type(error).__name__, error)
+            log.warning("could not acquire or renew the lease: %s: %s", type(error).__name__, error)
             return False
         finally:
             if self.observed_record is not known:
@@ -124,7 +124,7 @@ async def run_as_leader(
         await leads.wait()
         await work()
 
-    log.info("%s waits for the lease %s/%s", settings.identity, settings.namespace, settings.lease)
+    log.info("%s is waiting for the lease %s/%s", settings.identity, settings.namespace, settings.lease)
     config = Config(lock, LEASE_SECONDS, RENEW_SECONDS, RETRY_SECONDS, begin, end)
     election = asyncio.create_task(Election(config, leadership).run())
     leading = asyncio.create_task(lead())

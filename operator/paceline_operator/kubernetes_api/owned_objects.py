@@ -12,7 +12,7 @@ from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
 
 NOT_TRUSTED = (
-    "and the pods that run would not trust a new one, so none is added to them: put it back, or set "
+    "and the running pods would not trust a new one, so no pods are created: restore it, or set "
     "spec.runPolicy.suspend and resume"
 )
 
@@ -142,5 +142,7 @@ def check_owner(existing: Object | None, subject: Subject, kind: str, name: str)
     if existing is None or owner_references.earlier([existing], subject.uid):
         raise Conflict
     if not owner_references.is_owned(existing, subject.uid):
-        raise ObjectRefused("NameTaken", f"a {kind} {name} exists that is not this training's: rename one of them")
+        raise ObjectRefused(
+            "NameTaken", f"a {kind} {name} already exists and does not belong to this training: rename one of them"
+        )
     return existing

@@ -149,7 +149,7 @@ class StatusPoller:
         times = 1 + self._wrong.get(key, (0, 0.0))[0]
         self._wrong[key] = times, time.monotonic() + self._period * backoff(times, 1, MOST_SKIPPED)
         level = logging.WARNING if times == 1 else logging.DEBUG
-        log.log(level, "%s: %s answers something that is not a status: %s", key, target.ip, error)
+        log.log(level, "%s: %s returned an invalid status: %s", key, target.ip, error)
 
     def _keep(self, key: Key, progress: TrainingProgress | None) -> None:
         self._unasked.discard(key)

@@ -74,8 +74,8 @@ def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     if to is None:
         names = " and ".join(f"{name} ({_place(spec, role)})" for role, name in writers)
         return (
-            f"{field}: is required in a cluster: a folder on a volume that is mounted by {names}, or the URL of an "
-            "object store, as s3://BUCKET/PREFIX"
+            f"{field}: is required in a cluster: use a folder on a volume that is mounted by {names}, or an object "
+            "store URL such as s3://BUCKET/PREFIX"
         )
     if is_in_object_store(to):
         return None
@@ -127,9 +127,9 @@ def _mount_problem(pod: Raw, container: str, to: str, writer: str, field: str) -
         return f"no volume of {writer}: mount one there in {field}"
     where = f"the volume {mount['name']}"
     if mount.get("readOnly"):
-        return f"{where}, which is mounted readOnly by {writer}: let them write to it"
+        return f"{where}, which is mounted readOnly by {writer}: make the mount writable"
     if any(v["name"] == mount["name"] and "emptyDir" in v for v in pod.get("volumes", ())):
-        return f"{where}, an emptyDir, which is gone with its pod: use a persistentVolumeClaim"
+        return f"{where}, an emptyDir, which is deleted with its pod: use a persistentVolumeClaim"
     return None
 
 

@@ -141,7 +141,7 @@ def problems(subject: Subject) -> list[str]:
         spec = pod_templates.of_role(subject.spec, subject.raw, role)["spec"]
         where = f"spec.{path}.template.spec"
         taken = {v.get("name") for v in spec.get("volumes", ())} & {TLS_VOLUME, SHARED_MEMORY_VOLUME}
-        out += [f"{where}.volumes: the name {name} is Paceline's own; choose another" for name in sorted(taken)]
+        out += [f"{where}.volumes: the name {name} is reserved by Paceline; choose another" for name in sorted(taken)]
         out += [wrong for container in spec["containers"] for wrong in _wrong_container(container, where)]
         names = [c["name"] for c in spec["containers"]]
         if role is not Role.WORKER and SERVER_CONTAINER not in names:
@@ -154,7 +154,8 @@ def problems(subject: Subject) -> list[str]:
     if security.transport is Transport.TLS and security.certificate_seconds < credentials.LEAST_SECONDS:
         least = f"{credentials.LEAST_SECONDS:g}"
         out.append(
-            f"spec.security.certificateSeconds: is {security.certificate_seconds:g}; in a cluster at least {least}"
+            f"spec.security.certificateSeconds: is {security.certificate_seconds:g}, but must be at least {least} in "
+            "a cluster"
         )
     checkpoint_problem = None if out else pod_templates.place_problem(subject.spec, subject.raw)
     return out if checkpoint_problem is None else [checkpoint_problem]

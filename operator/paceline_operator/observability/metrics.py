@@ -31,36 +31,36 @@ TRAINING = ("namespace", "training")
 RECONCILE_DURATION = Metric(
     "paceline_operator_reconcile_duration_seconds",
     H,
-    "Duration of one look at a training, by result: ok or error.",
+    "Duration of one reconciliation, by result: ok or error.",
     ("handler", "result"),
     RECONCILE_SECONDS,
 )
 RECONCILE_ERRORS = Metric(
     "paceline_operator_reconcile_errors_total",
     C,
-    "Looks that ended with an error and are made again; the reason is the name of the error.",
+    "Reconciliations that failed and are retried; the reason is the error's name.",
     ("handler", "reason"),
 )
 LAST_WATCH_EVENT = Metric(
     "paceline_operator_last_watch_event_timestamp_seconds",
     G,
-    "When the watch of this resource last told something, or when a list last showed that there was nothing that it "
-    "had not told: a list is made every minute, so this is fresh when nobody changes anything too, and old when the "
-    "watch is dead or the API server does not answer. In Unix time; there only while this process works.",
+    "Unix time at which the watch of this resource last delivered an event, or a list (run every minute) confirmed "
+    "that it had missed none. It goes stale only if the watch is dead or the API server does not respond. Exported "
+    "only by the leader.",
     ("resource",),
 )
 WATCH_RESTARTS = Metric(
     "paceline_operator_watch_restarts_total",
     C,
-    "Times that the watch of this resource lost its place and listed anew objects that were known.",
+    "Times that the watch of this resource expired and had to relist known objects.",
     ("resource",),
 )
-LEADER = Metric("paceline_operator_is_leader", G, "1 while this process looks after trainings, 0 while it waits.")
+LEADER = Metric("paceline_operator_is_leader", G, "1 while this process is the leader, 0 on standby.")
 API_ERRORS = Metric(
     "paceline_operator_api_errors_total",
     C,
-    "Calls to the API server that failed, by the code of HTTP; `none` without an answer. Codes 404 and 409 are usual. "
-    "Watches and the lease are not counted.",
+    "Failed API server requests, by HTTP status code, or `none` without a response. 404 and 409 are normal. Excludes "
+    "watches and the lease.",
     ("code",),
 )
 
@@ -68,10 +68,10 @@ API_ERRORS = Metric(
 INFO = Metric(
     "paceline_training_info",
     G,
-    f"1; the labels tell what the training is. mode: {modes.either()}.",
+    f"Always 1; the labels describe the training. mode: {modes.either()}.",
     (*TRAINING, "uid", "mode", "device", "level"),
 )
-PHASE = Metric("paceline_training_phase", G, "1 for the phase that the training is in.", (*TRAINING, "phase"))
+PHASE = Metric("paceline_training_phase", G, "1 for the training's current phase.", (*TRAINING, "phase"))
 REASON = Metric("paceline_training_reason", G, "1; the label is status.reason.", (*TRAINING, "reason"))
 CONDITION = Metric(
     "paceline_training_condition",
@@ -88,41 +88,39 @@ REPLICAS = Metric(
 RESTARTS = Metric(
     "paceline_training_restarts_total",
     C,
-    "Failures after which the training, or a worker alone, began anew; by the role that failed and why: oom, evicted, "
-    "crash, preempted, image, node, deleted, quarantine, batch.",
+    "Failures that restarted the training or one worker, by failed role and reason: oom, evicted, crash, preempted, "
+    "image, node, deleted, quarantine, batch.",
     (*TRAINING, "role", "reason"),
 )
-STEP = Metric("paceline_training_step", G, "Steps that every worker has made.", TRAINING)
-TARGET = Metric(
-    "paceline_training_target_steps", G, "Steps that each worker will make.", TRAINING, only="told by script"
-)
+STEP = Metric("paceline_training_step", G, "Steps completed by every worker.", TRAINING)
+TARGET = Metric("paceline_training_target_steps", G, "Total steps per worker.", TRAINING, only="told by script")
 PROGRESS = Metric(
-    "paceline_training_progress_ratio", G, "Share of the steps that are made.", TRAINING, only="told by script"
+    "paceline_training_progress_ratio", G, "Fraction of steps completed.", TRAINING, only="told by script"
 )
 COMPLETION = Metric(
     "paceline_training_estimated_completion_timestamp_seconds",
     G,
-    "When the last step will be made at the present attempt's mean speed, in Unix time.",
+    "Estimated Unix time of the last step, at the current attempt's mean speed.",
     TRAINING,
     only="told by script",
 )
 LAST_STEP = Metric(
     "paceline_training_last_step_timestamp_seconds",
     G,
-    "When a step was last seen to be made in the present attempt, in Unix time.",
+    "Unix time at which a step was last observed in the current attempt.",
     TRAINING,
 )
 PRODUCTIVE = Metric(
     "paceline_training_productive_seconds_total",
     C,
-    "Time in which the training went on, over its whole life.",
+    "Productive time over the training's whole life.",
     TRAINING,
 )
 BADPUT = Metric(
     "paceline_training_badput_seconds_total",
     C,
-    "Time lost, by reason: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown. With the "
-    "productive time it adds up to the wall time; a suspension does not count.",
+    "Time lost, by reason: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown. Lost "
+    "and productive time add up to the wall time, excluding suspensions.",
     (*TRAINING, "reason"),
 )
 
@@ -130,7 +128,7 @@ BADPUT = Metric(
 FINISHED = Metric(
     "paceline_trainings_finished_total",
     C,
-    "Trainings that this process saw to their end: Succeeded, Failed.",
+    "Trainings that this process saw finish: Succeeded, Failed.",
     ("result",),
 )
 STARTUP_TIME = Metric(
@@ -143,7 +141,7 @@ STARTUP_TIME = Metric(
 DURATION = Metric(
     "paceline_training_duration_seconds",
     H,
-    "Wall time of finished trainings, suspensions not counted.",
+    "Wall time of finished trainings, excluding suspensions.",
     ("result",),
     LIFE_SECONDS,
 )

@@ -65,20 +65,20 @@ class ListWatch:
                 await self._follow()
                 await asyncio.sleep(FIRST_PAUSE_SECONDS)  # A proxy may close every watch immediately.
             except aiohttp.SocketTimeoutError:  # If nothing changes, there may be no bookmarks either.
-                log.debug("the %s watch has told nothing for long, and begins anew", self._kind)
+                log.debug("the %s watch has been idle for too long; restarting it", self._kind)
             except (*TEMPORARY_ERRORS, ValueError) as error:  # ValueError means that the response is not JSON.
                 if isinstance(error, CallFailed) and error.code == GONE:
                     self._version = None  # The version has expired.
                 else:
-                    log.warning("the %s watch broke, and begins anew: %s: %s", self._kind, type(error).__name__, error)
+                    log.warning("the %s watch failed; restarting it: %s: %s", self._kind, type(error).__name__, error)
                 await self._rest()
             except asyncio.CancelledError:
                 if is_cancelled():
                     raise
-                log.warning("the %s watch was cut off, and begins anew", self._kind)
+                log.warning("the %s watch was disconnected; restarting it", self._kind)
                 await self._rest()
             except Exception:  # The watch must survive any error, or this kind would get no more updates.
-                log.exception("the %s watch broke, and begins with a list", self._kind)
+                log.exception("the %s watch failed; relisting", self._kind)
                 self._version = None
                 await self._rest()
 
@@ -117,4 +117,4 @@ class ListWatch:
         try:
             self._tell(event, item)
         except Exception:  # One malformed object must not affect the others.
-            log.exception("a %s is not understood: %.200r", self._kind, item.get("metadata"))
+            log.exception("could not parse a %s: %.200r", self._kind, item.get("metadata"))

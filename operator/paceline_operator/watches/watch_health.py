@@ -60,7 +60,7 @@ class WatchHealth:
     @property
     def problem(self) -> str | None:
         """Return why the watch is considered dead, or None."""
-        return f"the watch did not tell of {len(self._dead)} changed {self._resource}" if self._dead else None
+        return f"the watch missed changes to {len(self._dead)} {self._resource}" if self._dead else None
 
     def _forget_all_but(self, listed: Mapping[str, str]) -> None:
         """Forget the objects that two lists in a row lack.

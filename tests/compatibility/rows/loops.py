@@ -117,7 +117,7 @@ result = step
 train(model, optimizer, steps=range(STEPS if R == 0 else 2))
 """, compared={"Synchronous": False}, alike=False,
         refused={"AllReduce": "left before step 3: in a ring every worker must make the same number of steps"},
-        note="Synchronous: the others go on without it"),
+        note="Synchronous: the others continue without it"),
     Row("ReduceLROnPlateau on the mean over all workers", START + """
 schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.5)
 for step in range(STEPS):

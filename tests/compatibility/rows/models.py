@@ -17,7 +17,7 @@ assert same[0] is model and same[1] is optimizer
 assert type(model) is nn.Sequential and isinstance(optimizer, torch.optim.SGD)
 assert len(model) == 3 and model[0] is list(model)[0]
 train(model, optimizer)
-"""),
+""", title="`distribute` returns the same objects"),
     Row("a method of the model that calls it (`model.loss(x, y)`)", """
 class Net(nn.Module):
     def __init__(self):
@@ -57,7 +57,7 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model[2](torch.tanh(model[0](x))), y).backward()
     optimizer.step()
-"""),
+""", title="submodules called directly"),
     Row("a layer unfrozen after some steps (`requires_grad_(True)`)", """
 model = net()
 model[0].requires_grad_(False)
@@ -104,7 +104,7 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model[step % 3](x), y).backward()
     optimizer.step()
-"""),
+""", title="layers used on alternate steps"),
     Row("other layers on each worker, by its data", """
 model = seeded(lambda: nn.ModuleList([nn.Linear(6, 3) for _ in range(3)]))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -116,7 +116,7 @@ for step in range(STEPS):
     loss = sum(F.cross_entropy(model[(step + r) % 3](whole[0][r::2]), whole[1][r::2]) for r in parts) / len(parts)
     loss.backward()
     optimizer.step()
-"""),
+""", title="data-dependent layers on each worker"),
     Row("tied weights", """
 class Net(nn.Module):
     def __init__(self):
@@ -231,7 +231,8 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
 """, compared={"Synchronous": False, "AllReduce": False},
-        note="each worker normalizes by its own part of the batch, as in DistributedDataParallel"),
+        note="each worker normalizes over its own shard, as in DistributedDataParallel",
+        title="BatchNorm (buffers from the lowest rank)"),
     Row("SyncBatchNorm", """
 model = nn.SyncBatchNorm.convert_sync_batchnorm(
     seeded(lambda: nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Linear(16, 3))))
@@ -239,7 +240,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
 """, refused=refused("SyncBatchNorm.*AllReduce", *SERVERS) | refused("SyncBatchNorm expected input tensor to be on", "AllReduce"),
-        note="AllReduce: on GPUs only, as torch says itself on a CPU"),
+        note="AllReduce: GPUs only; torch raises an error on CPUs"),
     Row("a buffer assigned anew in `forward`", """
 class Net(nn.Module):
     def __init__(self):
@@ -254,7 +255,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
 result = model.calls.item()
-"""),
+""", title="a buffer reassigned in `forward`"),
     Row("a frozen copy that the script moves (a target network)", """
 class Net(nn.Module):
     def __init__(self):
@@ -270,7 +271,8 @@ def after(step):
         for target, online in zip(model.target.parameters(), model.online.parameters()):
             target.lerp_(online, 0.2)
 train(model, optimizer, after=after)
-""", saved=False, note="what the script moves after the last step is saved from worker 0"),
+""", saved=False, note="changes after the last step are saved from worker 0",
+        title="a frozen copy that the script updates (a target network)"),
     Row("`torch.func.functional_call`", """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

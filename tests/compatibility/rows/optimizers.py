@@ -64,17 +64,19 @@ optimizer = torch.optim.Adafactor(model.parameters(), lr=0.01)
 model = seeded(lambda: nn.Linear(6, 3, bias=False))
 optimizer = torch.optim.Muon(model.parameters(), lr=0.01)
 {TRAINED}""", refused=refused("Muon cannot run on a parameter server.*AllReduce", *SERVERS), tolerance=1e-2,
-        note="its iteration is in bfloat16, so that the order of a sum shows"),
+        note="it iterates in bfloat16, so summation order matters"),
     Row("an optimizer of one's own class, allowed by name", f"""
 from tests.trainer.own_optimizer import Lion
 model = net()
 optimizer = Lion(model.parameters(), lr=0.01)
-{TRAINED}""", spec={"parameterServer": {"optimizers": ["tests.trainer.own_optimizer:Lion"]}}),
+{TRAINED}""", spec={"parameterServer": {"optimizers": ["tests.trainer.own_optimizer:Lion"]}},
+        title="a custom optimizer, allowed by name"),
     Row("an optimizer of one's own class, not allowed", f"""
 from tests.trainer.own_optimizer import Lion
 model = net()
 optimizer = Lion(model.parameters(), lr=0.01)
-{TRAINED}""", refused=refused(r"may be allowed with `parameterServer: \{optimizers: \[\S+:Lion\]\}`", *SERVERS)),
+{TRAINED}""", refused=refused(r"may be allowed with `parameterServer: \{optimizers: \[\S+:Lion\]\}`", *SERVERS),
+        title="a custom optimizer, not allowed"),
     Row("parameter groups with settings of their own", f"""
 model = net()
 optimizer = torch.optim.AdamW([

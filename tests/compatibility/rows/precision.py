@@ -23,7 +23,7 @@ for step in range(STEPS):
 result = scaler.get_scale()
 """
 )
-CLIPPED = "gradients of each worker are clipped by itself; `gradients.maxNorm` clips the mean in every mode"
+CLIPPED = "each worker clips its own gradients; `gradients.maxNorm` clips the mean in every mode"
 LOCALLY = {"Synchronous": False}
 HALF = 4e-3  # a half precision forward pass on other parts of a batch
 
@@ -43,8 +43,8 @@ for step in range(STEPS):
         loss = F.cross_entropy(model(x), y)
     loss.backward()
     optimizer.step()
-""", dtype="float32", tolerance=HALF, note="to the precision of bfloat16"),
-    Row("GradScaler and autocast to float16", scaled("float16").replace(*DESCENT), dtype="float32", tolerance=HALF, note="to the precision of float16"),
+""", dtype="float32", tolerance=HALF, note="within bfloat16 precision"),
+    Row("GradScaler and autocast to float16", scaled("float16").replace(*DESCENT), dtype="float32", tolerance=HALF, note="within float16 precision"),
     Row("GradScaler alone, in full precision", scaled("float16").replace('torch.autocast("cpu", torch.float16)', 'torch.enable_grad()')),
     Row("GradScaler with `fused=True`", scaled("float16").replace("lr=0.01)", "lr=0.01, fused=True)").replace(
         'torch.autocast("cpu", torch.float16)', 'torch.enable_grad()')),
@@ -91,7 +91,7 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model(x.to(torch.bfloat16)).float(), y).backward()
     optimizer.step()
-""", dtype="float32", tolerance=2e-2, note="to the precision of bfloat16"),
+""", dtype="float32", tolerance=2e-2, note="within bfloat16 precision"),
     Row("a model of several dtypes", """
 model = net()
 model[2].to(torch.float64)

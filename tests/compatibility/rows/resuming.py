@@ -101,7 +101,7 @@ def after(step):
         torch.manual_seed(77)
         model[2].reset_parameters()
 train(model, optimizer, after=after)
-"""),
+""", title="a layer reinitialized between steps, with a common seed"),
     Row("a layer made anew between two steps, at random: worker 0's counts", START + """
 def after(step):
     if step == 2:
@@ -110,8 +110,8 @@ def after(step):
 train(model, optimizer, after=after)
 """, refused={"AllReduce": r"weights of worker-1 differ from the others' after step 6: 2\.bias, 2\.weight"},
         compared={"Synchronous": False},
-        note="the one gradient in between is each worker's at its own layer; AllReduce: the next comparison of weights "
-        "finds it; use a common seed"),
+        note="for one step, each worker's gradient uses its own layer; AllReduce: the next weight check "
+        "fails; use a common seed", title="a layer reinitialized between steps, unseeded (worker 0 wins)"),
     Row("the best weights loaded again at the end", START + """
 best = {}
 def after(step):

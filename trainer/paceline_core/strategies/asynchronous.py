@@ -26,14 +26,14 @@ class Asynchronous(Strict):
         default=None,
         ge=0,
         le=GREATEST_COUNT,
-        description="Greatest delay, in updates, between the parameters a gradient was computed from and those it is "
-        "applied to; a gradient with a greater delay is rejected. Default: 8, or twice the number of workers if that "
-        "is more.",
+        description="Maximum staleness of a gradient: the number of updates applied since the parameters it was "
+        "computed from. Staler gradients are rejected. Default: 8 or twice the number of workers, whichever is "
+        "greater.",
     )
     on_stale: OnStale = Field(
         default=OnStale.RECOMPUTE,
-        description="What a worker does after a rejection: Recompute the gradient of the same batch (needs the data "
-        "to come through paceline.shard) or go on with the NextBatch. Default: Recompute.",
+        description="What a worker does after a rejection: Recompute the gradient of the same batch (requires "
+        "paceline.shard) or continue with the NextBatch. Default: Recompute.",
     )
 
 
@@ -48,4 +48,4 @@ def knobs(settings: Asynchronous, world_size: int) -> Knobs:
     )
 
 
-ASYNCHRONOUS = Strategy("Asynchronous", "applies each as it arrives", knobs, Asynchronous)
+ASYNCHRONOUS = Strategy("Asynchronous", "applies each gradient as it arrives", knobs, Asynchronous)

@@ -18,8 +18,8 @@ class BackupWorkers(Strict):
         default=1,
         ge=1,
         le=GREATEST_COUNT,
-        description="How many workers each update does without: it is made of the gradients of all workers but the "
-        "slowest so many, whose gradients are rejected as stale when they come. Default: 1.",
+        description="Number of slowest workers that each update does not wait for. Their gradients are rejected as "
+        "stale when they arrive. Default: 1.",
     )
 
 
@@ -33,14 +33,14 @@ def problem(settings: BackupWorkers, world_size: int) -> str | None:
     if settings.backups < world_size:
         return None
     return (
-        f"`backupWorkers.backups` is {settings.backups}, but there are {world_size} workers: an update needs the "
-        "gradient of one at least"
+        f"`backupWorkers.backups` is {settings.backups}, but there are {world_size} workers: it must be less, because "
+        "an update needs at least one gradient"
     )
 
 
 BACKUP_WORKERS = Strategy(
     "BackupWorkers",
-    "applies the mean of those that come first, and does without the slowest",
+    "applies the mean of the first gradients to arrive and drops the slowest",
     knobs,
     BackupWorkers,
     problem,

@@ -30,5 +30,5 @@ def knobs(settings: None, world_size: int) -> Knobs:
 
 
 DELAY_ADAPTIVE = Strategy(
-    "DelayAdaptive", "applies each as it arrives, with a lower learning rate the more it is delayed", knobs
+    "DelayAdaptive", "applies each gradient as it arrives, with a lower learning rate the staler it is", knobs
 )

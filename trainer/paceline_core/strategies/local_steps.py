@@ -23,16 +23,16 @@ class Outer(Strict):
     """
 
     learning_rate: float = Field(
-        default=1.0, gt=0, le=10, description="Its learning rate; 0.7 with a momentum of 0.9. Default: 1."
+        default=1.0, gt=0, le=10, description="Outer learning rate; use 0.7 with a momentum of 0.9. Default: 1."
     )
     momentum: float = Field(
         default=0.0,
         ge=0,
         lt=1,
-        description="Its momentum; 0.9 may help a training of more than a hundred updates, and harms a shorter one. "
+        description="Outer momentum; 0.9 may help a training of over a hundred updates, but harms a shorter one. "
         "Default: 0, each update is the mean of the workers' parameters.",
     )
-    nesterov: bool = Field(default=True, description="Nesterov's form of momentum. Default: true.")
+    nesterov: bool = Field(default=True, description="Use Nesterov momentum. Default: true.")
 
 
 class LocalSteps(Strict):
@@ -42,51 +42,50 @@ class LocalSteps(Strict):
         default=100,
         ge=1,
         le=GREATEST_COUNT,
-        description="Steps that a worker makes with its own optimizer between two exchanges. Default: 100.",
+        description="Steps that a worker runs with its own optimizer between exchanges. Default: 100.",
     )
     outer: Outer = Field(default=Outer(), description="The servers' optimizer.")
     quorum: Literal["All"] | Annotated[int, Field(ge=1, le=GREATEST_COUNT)] = Field(
         default="All",
-        description="Workers that must have made their `steps` before an update is made; the others are then called, "
-        "and bring the steps that they have. A number, where more than there are mean all, or All. Default: All.",
+        description="Workers that must finish their `steps` before an update; the others are then asked for the "
+        "steps they have so far. A number (capped at the worker count) or All. Default: All.",
     )
     grace_seconds: float | None = Field(
         default=None,
         ge=0,
         le=LONGEST_SECONDS,
-        description="How long those that were called are waited for, in seconds; what comes later counts in the next "
-        "update. Default: 4 % of the time that the quorum took.",
+        description="Seconds to wait for the other workers once the quorum is reached; later changes count in the "
+        "next update. Default: 4% of the time that the quorum took.",
     )
     max_staleness: int | None = Field(
         default=None,
         ge=0,
         le=GREATEST_COUNT,
-        description="Updates after which a change that was begun before them is rejected. Default: none.",
+        description="Reject a change that was started more than this many updates ago. Default: none.",
     )
     weighting: Literal["Samples", "Equal"] = Field(
         default="Samples",
-        description="What a worker's change counts in the mean: as many times as there were Samples behind it, or each "
-        "Equal. Default: Samples.",
+        description="How workers' changes are weighted in the mean: by their number of Samples, or Equal. Default: "
+        "Samples.",
     )
     encoding: Encoding = Field(
         default=Encoding.FLOAT32,
-        description="How changes travel to the servers: as they are (Float32), or in half as many bytes (BFloat16), a "
-        "quarter (Int8) or an eighth (Int4). What rounding leaves out is kept by the worker, and sent with its next "
-        "change. Default: Float32.",
+        description="Encoding of changes sent to the servers: Float32 (full size), BFloat16 (half), Int8 (a quarter) "
+        "or Int4 (an eighth). The worker adds the rounding error to its next change. Default: Float32.",
     )
     overlap_steps: int = Field(
         default=0,
         ge=0,
         le=GREATEST_COUNT,
-        description="Steps that a worker goes on while its change travels and the others' come, so that a slow network "
-        "holds up nobody; fewer than `steps`. What they change is kept. Default: 0, each exchange is waited for.",
+        description="Steps that a worker keeps running during an exchange, to hide a slow network; must be less than "
+        "`steps`. Their changes are kept. Default: 0, workers wait for each exchange.",
     )
     updates: int | None = Field(
         default=None,
         ge=1,
         le=GREATEST_COUNT,
-        description="Updates after which the training is over: paceline.shard() gives no more batches, and "
-        "paceline.finished() is true. Default: none, each script ends by itself.",
+        description="Updates after which the training ends: paceline.shard() yields no more batches and "
+        "paceline.finished() returns true. Default: none, each script decides.",
     )
 
 
@@ -120,7 +119,7 @@ def problem(settings: LocalSteps, world_size: int) -> str | None:
 
 LOCAL_STEPS = Strategy(
     "LocalSteps",
-    "lets each worker make many steps of its own, and merges what these changed",
+    "lets each worker run many local steps, then merges their changes",
     knobs,
     LocalSteps,
     problem,

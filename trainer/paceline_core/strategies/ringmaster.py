@@ -22,8 +22,8 @@ class Ringmaster(Strict):
 
     threshold: Literal["Auto"] | Annotated[int, Field(ge=1, le=GREATEST_COUNT)] = Field(
         default="Auto",
-        description="Updates after which a gradient that was begun before them is rejected: a number, or Auto for "
-        "twice the number of workers. Default: Auto.",
+        description="Staleness, in updates, at which a gradient is rejected: a number, or Auto for twice the number "
+        "of workers. Default: Auto.",
     )
 
 
@@ -35,7 +35,7 @@ def knobs(settings: Ringmaster, world_size: int) -> Knobs:
 
 RINGMASTER = Strategy(
     "Ringmaster",
-    "applies each as it arrives, unless too many updates were made since it was begun",
+    "applies each gradient as it arrives, unless it is too stale",
     knobs,
     Ringmaster,
 )

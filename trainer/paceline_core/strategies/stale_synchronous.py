@@ -19,8 +19,8 @@ class StaleSynchronous(Strict):
         default=4,
         ge=0,
         le=GREATEST_COUNT,
-        description="Steps that a worker may be ahead of the slowest; one that is further ahead waits. With 0 all make "
-        "the same number of steps. Default: 4.",
+        description="Steps that a worker may be ahead of the slowest before it waits. With 0, all workers run the "
+        "same number of steps. Default: 4.",
     )
 
 
@@ -32,7 +32,7 @@ def knobs(settings: StaleSynchronous, world_size: int) -> Knobs:
 
 STALE_SYNCHRONOUS = Strategy(
     "StaleSynchronous",
-    "applies each as it arrives, and lets no worker get far ahead of the slowest",
+    "applies each gradient as it arrives, and limits how far a worker gets ahead",
     knobs,
     StaleSynchronous,
 )

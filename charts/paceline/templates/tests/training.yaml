@@ -34,7 +34,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
 ---
-# Trains digits with one server and two workers, and waits for the end.
+# Trains digits with one server and two workers, and waits for it to finish.
 apiVersion: v1
 kind: Pod
 metadata:
