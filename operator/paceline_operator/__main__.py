@@ -44,7 +44,7 @@ def main() -> int:
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stdout)
     logging.getLogger("kopf").setLevel(logging.WARNING)
-    garbage_collection.keep_short()
+    garbage_collection.enable_short_collections()
     deep_json.read_everywhere()
     try:
         settings = read(os.environ)

@@ -59,7 +59,7 @@ class Applier:
         elif observed.pods and observed.state.result is None:
             await self.owned_objects.update(subject)
         if isinstance(problem, CallFailed):  # Raised only now, so that the other pods are still replaced.
-            raise ObjectRefused.for_now(problem, "delete a pod")
+            raise ObjectRefused.retryable(problem, "delete a pod")
         if problem is not None:
             raise problem
         return any(gone)
@@ -70,7 +70,7 @@ class Applier:
         self.certificates.forget(key)
 
     async def _create_all(self, subject: Subject, observed: Observed, replicas: Sequence[tuple[Role, int]]) -> None:
-        options = {"resumes": resumption.resumes(observed), "rehearses": resumption.rehearses(observed)}
+        options = {"resumes": resumption.resumes(observed), "rehearses": resumption.needs_dry_run(observed)}
         in_place = Role.COORDINATOR if observed.coordinator_was_lost else None
         roles = {role for role, _ in replicas}
         builders = {
@@ -97,9 +97,9 @@ class Applier:
             if not observe.has_its_labels(created):  # The Service and the watch cannot see this pod.
                 await self._cluster.delete_pod(subject.namespace, name, created["metadata"]["uid"])
                 if labels.TRAINING not in created["metadata"].get("labels", {}):  # The watch reports other edits.
-                    self._cache.tell_pod_edit(Key(subject.namespace, subject.name), created)
+                    self._cache.record_pod_edit(Key(subject.namespace, subject.name), created)
                 raise Conflict
-        self._cache.tell_pod(Key(subject.namespace, subject.name), created)
+        self._cache.record_pod(Key(subject.namespace, subject.name), created)
 
     async def _delete(self, key: Key, pod: Pod, at_once: bool) -> bool:
         """Delete a pod. Return True if it was removed immediately."""
@@ -109,5 +109,5 @@ class Applier:
         metadata = response["metadata"]
         gone = not metadata.get("deletionGracePeriodSeconds") and not metadata.get("finalizers")
         if "resourceVersion" in metadata:  # Absent for a pod that was not yet scheduled.
-            self._cache.tell_pod(key, response, gone)
+            self._cache.record_pod(key, response, gone)
         return gone

@@ -17,7 +17,7 @@ class FailureBursts:
         self._clock = clock
         self._bursts: dict[Key, tuple[int, float]] = {}  # (lost pods, start of the burst)
 
-    def goes_on(self, key: Key, lost: int) -> bool:
+    def should_wait(self, key: Key, lost: int) -> bool:
         """Return True to requeue after QUIET_SECONDS instead of recording these `lost` pods now."""
         now = self._clock()
         before, since = self._bursts.pop(key, (0, now))

@@ -14,7 +14,7 @@ OLDEST = 2  # The generation whose collection scans all objects.
 OFTEN = (700, 10, 3)  # Python's defaults except the last: three times as often, a third as long.
 
 
-def keep_short() -> None:
+def enable_short_collections() -> None:
     """Enable short collections for the rest of this process."""
     gc.freeze()  # Exclude everything imported so far.
     gc.set_threshold(*OFTEN)

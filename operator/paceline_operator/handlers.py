@@ -23,7 +23,7 @@ from paceline_operator.workqueue import WorkQueue
 log = logging.getLogger("paceline.operator")
 WATCH_AGAIN_SECONDS = 5.0
 LONGEST_PAUSE_SECONDS = 15.0
-DEFINED_SECONDS = 0.5  # Interval between checks for the CRD.
+CRD_POLL_SECONDS = 0.5  # Interval between checks for the CRD.
 END_SECONDS = 10.0  # Time for kopf to stop its tasks. It gives them 5 seconds.
 
 
@@ -80,7 +80,7 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
         assert name is not None, "and this too"
         _record_event(health.trainings, event["type"], event["object"])
         key = Key(namespace, name)
-        cache.tell_training(key, event["object"], gone=event["type"] == "DELETED")
+        cache.record_training(key, event["object"], gone=event["type"] == "DELETED")
         queue.add(key)
 
     return out
@@ -90,7 +90,7 @@ def pod_changed(queue: WorkQueue[Key], cache: TrainingCache, health: Health, kin
     """Cache a pod event and enqueue its training."""
     _record_event(health.pods, kind, pod)
     key = Key(pod["metadata"]["namespace"], labels.training_of(pod["metadata"]))
-    cache.tell_pod(key, pod, gone=kind == "DELETED")
+    cache.record_pod(key, pod, gone=kind == "DELETED")
     queue.add(key)
 
 
@@ -113,7 +113,7 @@ def _record_event(watch: WatchHealth, kind: str | None, item: Object) -> None:
     watch.seen(metadata["uid"], version, first=kind is None)
 
 
-async def until_defined(cluster: Cluster) -> None:
+async def wait_for_crd(cluster: Cluster) -> None:
     """Wait for the CRD. kopf looks for it only once, and watches nothing if it appears later."""
     name = f"{labels.PLURAL}.{labels.GROUP}"
     last_problem = ""
@@ -129,7 +129,7 @@ async def until_defined(cluster: Cluster) -> None:
         if problem != last_problem:
             log.warning("%s", problem)
         last_problem = problem
-        await asyncio.sleep(DEFINED_SECONDS)
+        await asyncio.sleep(CRD_POLL_SECONDS)
 
 
 async def watch(
@@ -145,7 +145,7 @@ async def watch(
     # kopf would derive an identity from the user name, which a container's user may not have.
     scope["identity"] = settings.identity
     while not stop.is_set():
-        await until_defined(cluster)
+        await wait_for_crd(cluster)
         try:
             await _run(stop, registry=registry(queue, cache, health), standalone=True, **scope)
         except Exception:  # The API server can send any error through a watch, such as etcd having no leader.

@@ -37,7 +37,7 @@ SOON_SECONDS = 1.0
 REFUSED_SECONDS = 15.0
 BUSY_SECONDS = 2.0
 MANY_PODS = 500
-IN_THE_WAY = Trouble("PodsStarting", "waiting for the pods of an earlier training with this name to be deleted")
+OLD_PODS_MESSAGE = Trouble("PodsStarting", "waiting for the pods of an earlier training with this name to be deleted")
 P = ParamSpec("P")
 T = TypeVar("T")
 log = logging.getLogger("paceline.operator")
@@ -70,12 +70,12 @@ class Reconciler:
     async def reconcile(self, key: Key) -> float | None:
         """Reconcile until no step follows immediately. Return the seconds until the next requeue, or None."""
         for _ in range(STEPS):
-            wait = await self._look(key)
+            wait = await self._reconcile_once(key)
             if wait != 0:
                 return wait
         return 0.0
 
-    async def _look(self, key: Key) -> float | None:
+    async def _reconcile_once(self, key: Key) -> float | None:
         is_read = not self._cache.is_complete(key)
         if is_read:
             await self._read(key)
@@ -101,19 +101,19 @@ class Reconciler:
         observed, progress = await self._observe(key, training, subject, items)
         state = observed.state
         now = observed.now
-        earlier = await _apart(items, owner_references.earlier, items, subject.uid)
-        decision = await _apart(items, decide, observed)
+        earlier = await _offload(items, owner_references.earlier, items, subject.uid)
+        decision = await _offload(items, decide, observed)
         refusal = None
         pause = None
-        if not is_read and (again := await self._look_again(key, observed, decision)) is not None:
+        if not is_read and (again := await self._verify_cache(key, observed, decision)) is not None:
             return again
-        if progress is None and decision.may_be_premature(observed) and await self._poller.ask_first(key):
+        if progress is None and decision.may_be_premature(observed) and await self._poller.poll_first(key):
             return 0.0  # After an operator restart, missing workers may turn out to have been done.
         if decision.state == state:
             try:
                 if await self._applier.apply(training, subject, observed, decision, earlier):
                     return 0.0
-                refusal = IN_THE_WAY if decision.create and earlier else None
+                refusal = OLD_PODS_MESSAGE if decision.create and earlier else None
             except ObjectRefused as problem:
                 if state.result is not None:  # The result of a finished training does not change.
                     log.warning("%s/%s: %s", key.namespace, key.name, problem)
@@ -130,16 +130,16 @@ class Reconciler:
         observed = replace(observed, state=decision.state)
         before = training.get("status", {})
         volume_warning = pod_templates.volume_warning(subject.spec, subject.raw)
-        after = await _apart(
+        after = await _offload(
             items, status.status, observed, decision, progress, warnings, before, refusal, volume_warning
         )
         wait = await self._writer.write(training, after, now)
         return pause or min((t for t in (decision.requeue_after, wait) if t is not None), default=None)
 
-    async def _look_again(self, key: Key, observed: Observed, decision: Decision) -> float | None:
+    async def _verify_cache(self, key: Key, observed: Observed, decision: Decision) -> float | None:
         """Return a requeue delay if the cache may be incomplete for this decision, or None if it can be trusted."""
         lost = decision.state.lost_pods - observed.state.lost_pods
-        if self._bursts.goes_on(key, lost):
+        if self._bursts.should_wait(key, lost):
             return QUIET_SECONDS
         if decision.may_be_premature(observed) or (lost and await self._is_a_server_lost(key, observed)):
             self._cache.read_again(key)
@@ -160,16 +160,16 @@ class Reconciler:
         self, key: Key, training: Object, subject: Subject, items: Sequence[Object]
     ) -> tuple[Observed, TrainingProgress | None]:
         """Return the inputs of a decision and the training's progress."""
-        pods = await _apart(items, observe.pods, items, subject.uid)
+        pods = await _offload(items, observe.pods, items, subject.uid)
         state = PersistedState.from_status(training.get("status", {}))
         workers = subject.spec.workers
         generation = training["metadata"]["generation"]
         if state.reason == "InvalidSpec" and state.generation != generation:
-            state = state.mended(workers.replicas)
+            state = state.reset(workers.replicas)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _first_server(servers) if state.result is None else None
-        world_size = observed.as_begun.spec.world_size
+        world_size = observed.as_started.spec.world_size
         polled = self._poller.follow(key, first, world_size)
         progress = training_answer.final_progress(servers, world_size) or polled
         return _with_answer(observed, servers, progress), progress
@@ -184,10 +184,10 @@ class Reconciler:
         listed = 0
         async for part, version in self._cluster.in_parts("Pod", key.namespace, labels.selector(key.name)):
             for pod in part:  # Cache each page as it arrives, so that no step blocks the event loop for long.
-                self._cache.tell_pod(key, pod)
+                self._cache.record_pod(key, pod)
                 uids.add(pod["metadata"]["uid"])
             listed = int(version)
-        self._cache.tell_all(key, before, training, uids, listed)
+        self._cache.record_list(key, before, training, uids, listed)
 
     def _forget(self, key: Key) -> None:
         steps = self._validator, self._applier, self._writer
@@ -195,7 +195,7 @@ class Reconciler:
             part.forget(key)
 
 
-async def _apart(pods: Sequence[Object], work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def _offload(pods: Sequence[Object], work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `work`, in a thread above MANY_PODS pods so that it does not block the event loop."""
     return await asyncio.to_thread(work, *args, **kwargs) if len(pods) > MANY_PODS else work(*args, **kwargs)
 
@@ -230,7 +230,7 @@ def _with_answer(observed: Observed, servers: Sequence[Pod], progress: TrainingP
     return replace(
         observed,
         replaceable=progress.replaceable,
-        told_at=progress.time_spent.at if progress.time_spent else None,
+        reported_at=progress.time_spent.at if progress.time_spent else None,
         servers_end=progress.servers_end,
         done=progress.done,
         lost=progress.lost,

@@ -60,7 +60,7 @@ class StatusWriter:
             return wait
         self._edits.writes(key, after)
         written = await self._cluster.write_status(training, after)
-        self._cache.tell_training(key, written)
+        self._cache.record_training(key, written)
         self._edits.wrote(key, written)
         self._written[key] = clock
         self._series.update(key, {**training, "status": after})
@@ -73,7 +73,7 @@ class StatusWriter:
         """Return the seconds to skip a training that others keep editing, and post an event about it."""
         key = Key.of(training)
         wait = self._edits.wait(training, self._cache.pod_edits(key))
-        if wait and self._edits.is_news(key):
+        if wait and self._edits.should_report(key):
             await self._post(training, [("Warning", "EditedAgain", EDITED_AGAIN.format(math.ceil(wait)))], now)
         return wait
 

@@ -12,7 +12,7 @@ from paceline_operator.objects import pods
 from paceline_operator.objects.pods import Subject
 from paceline_operator.status_writer import StatusWriter
 
-LEFT_ALONE = (
+UNMANAGED_NOTE = (
     "the training had already started, so its pods keep running but are not replaced or deleted: revert the change, "
     "reinstall the earlier operator version, or delete the training"
 )
@@ -38,8 +38,8 @@ class Validator:
         if subject is not None and not problems:
             self._subjects[key] = version, subject
             return subject
-        if _goes_on(training):
-            await self._leave_alone(training, problems)
+        if _is_active(training):
+            await self._leave_unmanaged(training, problems)
         else:
             await self.fail(training, "InvalidSpec", problems)
         return None
@@ -49,7 +49,7 @@ class Validator:
         metadata = training["metadata"]
         ttl = (training["spec"].get("runPolicy") or {}).get("ttlSecondsAfterFinished")
         completion = observe.seconds(training.get("status", {}).get("completionTime"))
-        if ttl is None or _goes_on(training):
+        if ttl is None or _is_active(training):
             return None
         now = clock.now()
         left = float((completion or now) + ttl - now)
@@ -70,13 +70,13 @@ class Validator:
         """Drop the state kept for a deleted training."""
         self._subjects.pop(key, None)
 
-    async def _leave_alone(self, training: Object, problems: Sequence[str]) -> None:
+    async def _leave_unmanaged(self, training: Object, problems: Sequence[str]) -> None:
         """Report a started training that this operator cannot run. A less strict version may have started it."""
         now = clock.now()
         before = training["status"]
         generation = training["metadata"]["generation"]
         phase = before.get("phase", "Pending")
-        messages = [*problems, LEFT_ALONE]
+        messages = [*problems, UNMANAGED_NOTE]
         await self._writer.write(training, status.refused(generation, now, before, "InvalidSpec", messages, phase), now)
 
 
@@ -91,7 +91,7 @@ def _checked(training: Object) -> tuple[Subject | None, list[str]]:
         return None, [f"a pod template cannot be read: {type(error).__name__}: {error}"]
 
 
-def _goes_on(training: Object) -> bool:
+def _is_active(training: Object) -> bool:
     """Return True if the training has started and not finished."""
     status = training.get("status", {})
     return "startTime" in status and "completionTime" not in status

@@ -32,7 +32,7 @@ def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the
             operator.start()
             try:
                 await until(
-                    lambda: _has(tmp_path / "log", f"{NAME} is not there"), "the operator to say what is missing"
+                    lambda: _has(tmp_path / "log", f"{NAME} is not installed"), "the operator to say what is missing"
                 )
                 about = {"metadata": {"name": NAME}, "spec": definition["spec"]}
                 await admin.create(DEFINITIONS, {k: definition[k] for k in ("apiVersion", "kind")} | about)

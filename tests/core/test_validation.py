@@ -149,8 +149,8 @@ PLACE = "spec.workers.template.spec.containers[0]"
         ),
         (
             {"parameterServer": {"replication": 1, "replicas": 2}},
-            "spec: `parameterServer.replication` needs `checkpoint`: the servers that are left save one, and all go on "
-            "from it",
+            "spec: `parameterServer.replication` needs `checkpoint`: the remaining servers save one, and the training "
+            "resumes from it",
         ),
         (
             {
@@ -158,8 +158,8 @@ PLACE = "spec.workers.template.spec.containers[0]"
                 "checkpoint": {"everySteps": 5},
                 "runPolicy": {"backoffLimit": 0},
             },
-            "spec: `parameterServer.replication` needs `runPolicy.backoffLimit` of 1 at least: after a server is lost "
-            "all is started again",
+            "spec: `parameterServer.replication` needs a `runPolicy.backoffLimit` of at least 1: the training restarts "
+            "after a server is lost",
         ),
         (
             {

@@ -56,7 +56,7 @@ class Scene:
         self.now = NOW + 60
         self.pods: dict[str, Pod] = {}
         self.replaceable: frozenset[int] | None = None
-        self.told_at: float | None = None
+        self.reported_at: float | None = None
         self.servers_end = False
         self.done: frozenset[int] = frozenset()
         self.lost: dict[int, int] = {}
@@ -92,5 +92,5 @@ class Scene:
         pods = list(self.pods.values())
         return Observed(
             self.spec, "team", 1, self.state, pods, self.now, DecisionSettings(), replaceable=self.replaceable,
-            servers_end=self.servers_end, told_at=self.told_at, done=self.done, lost=self.lost,
+            servers_end=self.servers_end, reported_at=self.reported_at, done=self.done, lost=self.lost,
         )  # fmt: skip

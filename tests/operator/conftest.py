@@ -8,5 +8,5 @@ from paceline_operator.decisions import persisted_state
 @pytest.fixture
 def delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Already the first failure delays what begins anew, so that what is told meanwhile can be seen."""
-    monkeypatch.setattr(persisted_state, "FREE", 0)
-    monkeypatch.setattr(persisted_state, "FREE_OF_FAULT", 0)
+    monkeypatch.setattr(persisted_state, "UNDELAYED_FAILURES", 0)
+    monkeypatch.setattr(persisted_state, "UNDELAYED_DISRUPTIONS", 0)

@@ -22,7 +22,7 @@ from tests.operator.api import KEY, Api, Operator, answer, finished, run, runnin
 def watched(api: Api, operator: Operator, *names: str) -> None:
     """The watch tells of these pods."""
     for name in names:
-        operator.cache.tell_pod(KEY, api.pods[name])
+        operator.cache.record_pod(KEY, api.pods[name])
 
 
 def test_an_operator_that_begins_asks_nothing_about_a_finished_training() -> None:
@@ -31,7 +31,7 @@ def test_an_operator_that_begins_asks_nothing_about_a_finished_training() -> Non
         api.create()
         await running(api, before)
         await finished(api, before)
-        operator.cache.tell_training(KEY, api.trainings[KEY])
+        operator.cache.record_training(KEY, api.trainings[KEY])
         watched(api, operator, *api.pods)
         assert not operator.cache.is_complete(KEY), "more pods may follow"
         operator.cache.pods_listed.set()
@@ -111,7 +111,7 @@ def test_failures_that_come_in_a_burst_share_a_write(monkeypatch: pytest.MonkeyP
 
 def test_failures_that_do_not_stop_coming_are_not_waited_for() -> None:
     bursts = FailureBursts(itertools.count(step=failure_bursts.LONGEST_SECONDS / 2).__next__)
-    assert [bursts.goes_on(KEY, lost) for lost in (10, 20, 30)] == [True, True, False]
+    assert [bursts.should_wait(KEY, lost) for lost in (10, 20, 30)] == [True, True, False]
 
 
 def test_a_large_training_has_no_write_for_each_pod_that_starts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,9 +189,9 @@ def test_no_pods_are_listed_for_a_training_that_ends_well_and_is_deleted() -> No
         watched(api, operator, *api.pods)
         await operator.reconciler.reconcile(KEY)
         assert api.status()["phase"] == "Succeeded"
-        operator.cache.tell_training(KEY, api.trainings.pop(KEY), gone=True)
+        operator.cache.record_training(KEY, api.trainings.pop(KEY), gone=True)
         for pod in operator.cache.pods(KEY):
-            operator.cache.tell_pod(KEY, pod, gone=True)
+            operator.cache.record_pod(KEY, pod, gone=True)
         await operator.reconciler.reconcile(KEY)
         assert ("GET", "pods") not in api.calls
 
@@ -230,5 +230,5 @@ def test_a_new_training_is_not_polled_after_all_others(monkeypatch: pytest.Monke
         polling.cancel()
         return names
 
-    monkeypatch.setattr(StatusPoller, "_ask", ask)
+    monkeypatch.setattr(StatusPoller, "_poll", ask)
     assert asyncio.run(main())[-1] == "new"

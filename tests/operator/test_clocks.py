@@ -84,9 +84,9 @@ def test_who_was_seen_to_fail_first_is_why_whatever_their_nodes_clocks_say(skew:
     now = NOW
     cache = TrainingCache(wall_clock=lambda: now)
     for version, (name, off) in enumerate((("worker-1", skew), ("worker-0", 0.0)), 2):
-        cache.tell_pod(KEY, a_pod(name))
+        cache.record_pod(KEY, a_pod(name))
         now += 3
-        cache.tell_pod(KEY, a_pod(name, finished=now + off, version=version))
+        cache.record_pod(KEY, a_pod(name, finished=now + off, version=version))
     found = observe.pods(cache.pods(KEY), UID)
     assert all(pod.finished is not None and pod.finished <= now for pod in found), "nobody waits for an hour"
     first, _ = pod_failures.root_cause([(pod, cause) for pod in found if (cause := pod_failures.cause(pod))])
@@ -96,32 +96,32 @@ def test_who_was_seen_to_fail_first_is_why_whatever_their_nodes_clocks_say(skew:
 @pytest.mark.parametrize("skew", SKEWS)
 def test_one_that_ends_in_order_when_it_was_deleted_has_not_succeeded(skew: float) -> None:
     cache = TrainingCache(wall_clock=lambda: NOW)
-    cache.tell_pod(KEY, a_pod("worker-0"))
-    cache.tell_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
-    cache.tell_pod(KEY, a_pod("worker-0", NOW + 1 + skew, NOW, version=3, code=0))
+    cache.record_pod(KEY, a_pod("worker-0"))
+    cache.record_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
+    cache.record_pod(KEY, a_pod("worker-0", NOW + 1 + skew, NOW, version=3, code=0))
     assert not observe.pods(cache.pods(KEY), UID)[0].succeeded
 
 
 @pytest.mark.parametrize("skew", SKEWS)
 def test_one_that_was_deleted_after_its_end_has_succeeded(skew: float) -> None:
     cache = TrainingCache(wall_clock=lambda: NOW)
-    cache.tell_pod(KEY, a_pod("worker-0"))
-    cache.tell_pod(KEY, a_pod("worker-0", NOW + skew, version=2, code=0))
-    cache.tell_pod(KEY, a_pod("worker-0", NOW + skew, NOW + 1, version=3, code=0))
+    cache.record_pod(KEY, a_pod("worker-0"))
+    cache.record_pod(KEY, a_pod("worker-0", NOW + skew, version=2, code=0))
+    cache.record_pod(KEY, a_pod("worker-0", NOW + skew, NOW + 1, version=3, code=0))
     assert observe.pods(cache.pods(KEY), UID)[0].succeeded
 
 
 def test_what_a_node_ends_that_shuts_down_is_not_the_trainings_fault() -> None:
     """Its kubelet tells first that the containers have ended, and then why."""
     cache = TrainingCache(wall_clock=lambda: NOW + 1)
-    cache.tell_pod(KEY, a_pod("worker-0"))
+    cache.record_pod(KEY, a_pod("worker-0"))
     ending = a_pod("worker-0", NOW, version=2, code=143)
-    cache.tell_pod(KEY, {**ending, "status": {**ending["status"], "phase": "Running"}})
+    cache.record_pod(KEY, {**ending, "status": {**ending["status"], "phase": "Running"}})
     assert pod_failures.cause(observe.pods(cache.pods(KEY), UID)[0]) is None
     ended = a_pod("worker-0", NOW, version=3, code=143)
     why = {"type": "DisruptionTarget", "status": "True", "reason": observe.BY_KUBELET, "message": "shutdown"}
     ended["status"]["conditions"] = [{**why, "lastTransitionTime": text(NOW + 1)}]
-    cache.tell_pod(KEY, ended)
+    cache.record_pod(KEY, ended)
     cause = pod_failures.cause(observe.pods(cache.pods(KEY), UID)[0])
     assert cause is not None
     assert (cause.reason, cause.counted) == ("NodeShutdown", False)
@@ -130,7 +130,7 @@ def test_what_a_node_ends_that_shuts_down_is_not_the_trainings_fault() -> None:
 def test_after_a_restart_of_the_operator_the_nodes_clocks_say_who_failed_first() -> None:
     cache = TrainingCache(wall_clock=lambda: NOW + 100)
     for name, at in (("worker-0", 50), ("worker-1", 10)):
-        cache.tell_pod(KEY, a_pod(name, NOW + at))
+        cache.record_pod(KEY, a_pod(name, NOW + at))
     found = observe.pods(cache.pods(KEY), UID)
     first, _ = pod_failures.root_cause([(pod, cause) for pod in found if (cause := pod_failures.cause(pod))])
     assert first.replica == "worker-1"
@@ -138,8 +138,8 @@ def test_after_a_restart_of_the_operator_the_nodes_clocks_say_who_failed_first()
 
 def test_an_operator_whose_clock_is_ahead_leaves_pods_their_time_of_grace() -> None:
     cache = TrainingCache(wall_clock=lambda: NOW + 120)
-    cache.tell_pod(KEY, a_pod("worker-0"))
-    cache.tell_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
+    cache.record_pod(KEY, a_pod("worker-0"))
+    cache.record_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
     assert observe.pods(cache.pods(KEY), UID)[0].terminating == NOW + 120 + 30
 
 

@@ -305,7 +305,7 @@ def test_the_logs_of_an_init_container_are_named() -> None:
     scene.change("worker-1", phase="Failed", end=End(3, message="no such bucket", container="fetch"))
     settle(scene)
     assert scene.state.reason == "InitContainerFailed"
-    assert scene.state.message.startswith("worker-1's init container fetch exited with code 3: no such bucket. ")
+    assert scene.state.message.startswith("worker-1's init container fetch ended with exit code 3: no such bucket. ")
     assert scene.state.message.endswith("kubectl logs -n team digits-worker-1 -c fetch")
 
 

@@ -8,7 +8,7 @@ from kubernetes.aio import client
 
 from paceline_core.launch import Role
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.decision import NEEDLESS_SECONDS
+from paceline_operator.decisions.decision import UNNEEDED_SECONDS
 from paceline_operator.decisions.observe import End
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import Scene, a_spec
@@ -82,7 +82,7 @@ def test_another_that_was_made_in_its_place_before_that_was_told_is_not_waited_f
     scene.done = frozenset({0, 1})
     assert settle(scene).requeue_after is not None
     assert scene.state.result is None, "it may be about to end"
-    scene.now += NEEDLESS_SECONDS + 1
+    scene.now += UNNEEDED_SECONDS + 1
     settle(scene)
     assert scene.state.result == "Succeeded"
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from kubernetes.aio import client
 
-from paceline_operator.decisions.persisted_state import CALM_SECONDS
+from paceline_operator.decisions.persisted_state import BACKOFF_RESET_SECONDS
 from paceline_operator.objects import labels
 from tests.operator.api import KEY, TIME, Api, Operator, run, running
 
@@ -58,7 +58,7 @@ def test_the_first_edit_is_repaired_at_once_and_others_later_and_later(edit: Edi
         api.create(strategy="Asynchronous")
         await running(api, operator)
         assert await repaired(api, operator, edit, range(0, 200, 5)) == [0, 5, 15, 35, 75, 135, 195]
-        calm = 195 + 60 + int(CALM_SECONDS) + 1
+        calm = 195 + 60 + int(BACKOFF_RESET_SECONDS) + 1
         assert await repaired(api, operator, edit, range(calm, calm + 10)) == [calm, calm + 5]
 
     run(test)

@@ -207,6 +207,6 @@ def test_the_ledger_agrees_with_the_training(stretches: list[tuple[float, str, b
 
 def test_the_ledger_is_not_edited() -> None:
     ledger = after(*FIRST)
-    copy = replace(ledger, seconds=dict(ledger.seconds), told=dict(ledger.told))
+    copy = replace(ledger, seconds=dict(ledger.seconds), reported=dict(ledger.reported))
     account(ledger, RESTART, START + 90, spent(99, 90, productive=70))
     assert ledger == copy

@@ -143,7 +143,7 @@ class History(RuleBasedStateMachine):
         """At /status: for which workers it keeps the places; the operator that begins anew does not know it."""
         processes = range(self.scene.spec.workers.replicas)
         self.scene.replaceable = frozenset(processes) if keeps else None
-        self.scene.told_at = self.scene.now if keeps else None
+        self.scene.reported_at = self.scene.now if keeps else None
 
     @invariant()
     def limits_hold(self) -> None:

@@ -14,7 +14,7 @@ LOST = VICTIM | {"message": "ps-1 was lost"}
 
 def a_training() -> Scene:
     scene = Scene(a_spec(workers=4, servers=2, strategy="Asynchronous")).running()
-    scene.replaceable, scene.told_at = frozenset(range(4)), scene.now
+    scene.replaceable, scene.reported_at = frozenset(range(4)), scene.now
     return scene
 
 
@@ -23,7 +23,7 @@ def pass_time(scene: Scene, seconds: int, answers: bool) -> None:
     for _ in range(seconds):
         scene.now += 1
         if answers and scene.now % POLL_SECONDS == 0:
-            scene.told_at = scene.now
+            scene.reported_at = scene.now
         if settle(scene).delete:
             return
 

@@ -20,7 +20,7 @@ DETAILS: Object = {"kind": "WorkerQuarantined", "message": WORDS, "victim": Fals
 
 def quarantined(**spec: object) -> Scene:
     scene = Scene({**a_spec(), **spec}, joined=True).running()
-    scene.replaceable, scene.told_at = frozenset({0, 1}), scene.now + 1
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
     return scene.fail("worker-1", details=DETAILS)
 
 
@@ -46,7 +46,7 @@ def test_it_is_replaced_alone_where_a_lost_one_is(spec: Object, alone: bool) -> 
 def test_so_is_one_that_the_others_have_gone_on_without_and_it_is_not_counted() -> None:
     spec = {"checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}
     scene = Scene({**a_spec(), **spec}, joined=True).running()
-    scene.replaceable, scene.told_at = frozenset({0, 1}), scene.now + 1
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
     found = settled(scene.fail("worker-1", details={"kind": "PlaceTaken", "message": "x", "victim": True}))
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason, scene.state.restarts) == ("worker-1", "WorkerLost", 0)

@@ -10,7 +10,7 @@ from paceline_operator.decisions import observe
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.failure_policy import SETTLE_SECONDS
 from paceline_operator.decisions.observe import Trouble
-from paceline_operator.decisions.persisted_state import CALM_SECONDS, PersistedState
+from paceline_operator.decisions.persisted_state import BACKOFF_RESET_SECONDS, PersistedState
 from tests.operator.builders import Scene, a_spec
 from tests.operator.test_decide import VICTIM, names, settle
 
@@ -41,17 +41,17 @@ def test_a_worker_whose_place_is_not_kept_takes_everything_with_it() -> None:
 
 def test_what_was_said_before_it_ended_is_asked_again() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
-    scene.told_at = scene.now - 1
+    scene.reported_at = scene.now - 1
     decision = decide(scene.observed)
     assert decision.state == scene.state
     assert (decision.requeue_after, decision.delete) == (1.0, ())
-    scene.replaceable, scene.told_at, scene.now = frozenset({0, 1, 2}), scene.now + 1.5, scene.now + 2
+    scene.replaceable, scene.reported_at, scene.now = frozenset({0, 1, 2}), scene.now + 1.5, scene.now + 2
     assert names(settle(scene)) == ["worker-1"]
 
 
 def test_a_node_whose_clock_is_ahead_is_not_waited_for() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
-    scene.told_at = scene.now - 1
+    scene.reported_at = scene.now - 1
     scene.change("worker-1", **observe.ends(scene.now + 300, seen=scene.now))  # type: ignore[arg-type]
     scene.now += SETTLE_SECONDS
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
@@ -59,7 +59,7 @@ def test_a_node_whose_clock_is_ahead_is_not_waited_for() -> None:
 
 def test_an_answer_that_does_not_come_is_not_waited_for_long() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
-    scene.told_at, scene.now = scene.now - 1, scene.now + 3
+    scene.reported_at, scene.now = scene.now - 1, scene.now + 3
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
@@ -191,6 +191,6 @@ def test_how_often_a_replica_failed_in_a_row_is_known_from_its_pod() -> None:
         scene.now += delay + 1
         scene.add(Role.WORKER, 1, uid=f"uid-1-{delay}")
         scene.add(Role.WORKER, 0, uid=f"uid-0-{delay}")
-    scene.now += CALM_SECONDS + 1
+    scene.now += BACKOFF_RESET_SECONDS + 1
     settle(scene.fail("worker-1"))
     assert scene.state.delays["worker-1"].count == 1, "it had run for long"

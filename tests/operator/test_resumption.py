@@ -12,7 +12,7 @@ from paceline_operator.decisions import resumption, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import End
 from paceline_operator.decisions.persisted_state import PersistedState
-from paceline_operator.decisions.training_answer import CheckpointTold, TrainingProgress
+from paceline_operator.decisions.training_answer import CheckpointReport, TrainingProgress
 from paceline_operator.objects import pods
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
@@ -21,7 +21,7 @@ from tests.operator.test_pods import environment
 from tests.operator.test_status import SLOW, status_of
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
-SAVED = CheckpointTold(150, NOW, 12)
+SAVED = CheckpointReport(150, NOW, 12)
 TOLD = {"step": 150, "time": NOW, "updates_since": 12, "failed": 2, "resumed_from": 100}
 
 
@@ -81,7 +81,7 @@ def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> 
     scene.state = replace(scene.state, attempt=1)
     assert status_of(scene, None, first)["checkpoint"] == first["checkpoint"], "in a new attempt too"
     assert status_of(scene, SLOW, first)["checkpoint"] == first["checkpoint"], "an answer of an older trainer"
-    none = status_of(scene, replace(SLOW, checkpoint=CheckpointTold(failed=1)), first)
+    none = status_of(scene, replace(SLOW, checkpoint=CheckpointReport(failed=1)), first)
     assert none["checkpoint"] == {"failedSaves": 1}
     assert "checkpoint" not in status_of(Scene().running(), replace(SLOW, checkpoint=SAVED)), "it saves none"
 
@@ -93,20 +93,22 @@ def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> 
         (saving(), None, "The training restarts from the beginning, because no checkpoint has been saved yet"),
         (
             saving(),
-            CheckpointTold(failed=3),
+            CheckpointReport(failed=3),
             "The training restarts from the beginning, because no checkpoint has been saved yet",
         ),
         (saving("Auto"), None, "The training resumes from its latest checkpoint, if there is one"),
         (saving(), SAVED, "The training resumes from the checkpoint at step 150 (12 updates are repeated)"),
         (
             saving(),
-            CheckpointTold(150, NOW, 1),
+            CheckpointReport(150, NOW, 1),
             "The training resumes from the checkpoint at step 150 (1 update is repeated)",
         ),
-        (saving(), CheckpointTold(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
+        (saving(), CheckpointReport(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
     ],
 )
-def test_a_restart_says_from_where_it_goes_on(raw: dict[str, Any], told: CheckpointTold | None, expected: str) -> None:
+def test_a_restart_says_from_where_it_goes_on(
+    raw: dict[str, Any], told: CheckpointReport | None, expected: str
+) -> None:
     scene = Scene(raw).running()
     before = status_of(scene, replace(SLOW, checkpoint=told))
     scene.change("ps-0", terminating=scene.now + 30)
@@ -155,18 +157,18 @@ SAID: dict[str, Any] = {"workers": [], "verdict": None, "missing": []}
 @pytest.mark.parametrize(
     ("told", "expected"),
     [
-        (TOLD, CheckpointTold(150, NOW, 12, 2, 100)),
-        ({"step": None, "time": None, "updates_since": None, "failed": 0, "resumed_from": None}, CheckpointTold()),
+        (TOLD, CheckpointReport(150, NOW, 12, 2, 100)),
+        ({"step": None, "time": None, "updates_since": None, "failed": 0, "resumed_from": None}, CheckpointReport()),
         (None, None),
         (7, None),
         ({"step": -1}, None),
         ({"step": True}, None),
         ({"step": "150"}, None),
         ({"step": 1, "failed": "many"}, None),
-        ({"step": 1, "time": 1e300}, CheckpointTold(1)),
+        ({"step": 1, "time": 1e300}, CheckpointReport(1)),
     ],
 )
-def test_what_a_pod_tells_of_checkpoints_is_read_with_care(told: Any, expected: CheckpointTold | None) -> None:
+def test_what_a_pod_tells_of_checkpoints_is_read_with_care(told: Any, expected: CheckpointReport | None) -> None:
     found = TrainingProgress.from_status(SAID | {"checkpoint": told}, NOW).checkpoint
     assert found == expected
     scene = Scene(saving()).running().fail("ps-0", details={"kind": "PeerLost", "checkpoint": told})
@@ -305,11 +307,11 @@ def test_pods_that_the_operator_makes_anew_go_on(heard: bool) -> None:
 def test_a_script_that_needs_a_batch_of_each_epoch_is_started_again_with_one() -> None:
     spec = {**a_spec(), "checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}
     scene = Scene(spec, joined=True).running()
-    scene.replaceable, scene.told_at = frozenset({0, 1}), scene.now + 1
-    assert not resumption.rehearses(scene.observed)
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
+    assert not resumption.needs_dry_run(scene.observed)
     scene.fail("worker-1", details={"kind": "BatchNeeded", "message": "no batch", "victim": False})
     scene.state = decide(scene.observed).state
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason, failure.message) == ("worker-1", "BatchNeeded", "worker-1: no batch")
     assert scene.state.restarts_by_reason == {"worker": {"batch": 1}}
-    assert resumption.rehearses(scene.observed)
+    assert resumption.needs_dry_run(scene.observed)

@@ -251,7 +251,8 @@ def test_it_says_who_keeps_a_pod_from_being_deleted() -> None:
     scene = Scene().running().change("worker-1", terminating=NOW + 30, finalizers=("example.org/backup",))
     assert "finalizer" not in status_of(Scene().running().change("worker-1", terminating=NOW + 30))["message"]
     assert status_of(scene)["message"].endswith(
-        "; waiting for digits-worker-1 to go, which the finalizer example.org/backup holds: whoever set it has to take it away"
+        "; waiting for digits-worker-1 to be deleted, which is blocked by the finalizer example.org/backup: "
+        "its owner must remove it"
     )
     scene.now = NOW + 31
     assert "finalizer" not in status_of(scene)["message"], "it may end by itself"

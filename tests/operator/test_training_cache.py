@@ -25,8 +25,8 @@ def an_object(uid: str, version: int) -> Object:
 def read(cache: TrainingCache, training: Object, pods: list[Object], version: int) -> None:
     """As a reconciliation tells what it has read."""
     for pod in pods:
-        cache.tell_pod(KEY, pod)
-    cache.tell_all(KEY, None, training, {pod["metadata"]["uid"] for pod in pods}, version)
+        cache.record_pod(KEY, pod)
+    cache.record_list(KEY, None, training, {pod["metadata"]["uid"] for pod in pods}, version)
 
 
 def shown(cache: TrainingCache) -> dict[str, int]:
@@ -54,7 +54,7 @@ def test_what_comes_late_or_twice_changes_nothing(changes: list[tuple[str, bool]
     newest: dict[str, int] = {}
     for event, listed in steps:
         if event is not None:
-            cache.tell_pod(KEY, an_object(event[0], event[1]), gone=event[2])
+            cache.record_pod(KEY, an_object(event[0], event[1]), gone=event[2])
         else:
             version, pods = listed
             read(cache, an_object("training", 1), [an_object(*pod) for pod in pods.items()], version)
@@ -79,9 +79,9 @@ def test_what_a_watch_has_missed_is_found() -> None:
 def test_another_training_of_that_name_is_known_whatever_is_told_late(order: list[tuple[str, int, bool]]) -> None:
     """Watches tell of each object in order, but not of one after the other."""
     cache = TrainingCache()
-    cache.tell_training(KEY, an_object("old", 1))
+    cache.record_training(KEY, an_object("old", 1))
     for uid, version, gone in order:
-        cache.tell_training(KEY, an_object(uid, version), gone)
+        cache.record_training(KEY, an_object(uid, version), gone)
     known = cache.training(KEY)
     assert known is not None
     assert known["metadata"] == {"uid": "new", "resourceVersion": "4"}, "without managedFields"
@@ -90,12 +90,12 @@ def test_another_training_of_that_name_is_known_whatever_is_told_late(order: lis
 
 def test_one_that_was_made_after_the_list_is_not_gone() -> None:
     cache = TrainingCache()
-    cache.tell_training(KEY, an_object("new", 4))
-    cache.tell_all(KEY, None, None, (), 5)
+    cache.record_training(KEY, an_object("new", 4))
+    cache.record_list(KEY, None, None, (), 5)
     known = cache.training(KEY)
     assert known is not None
     assert known["metadata"] == {"uid": "new", "resourceVersion": "4"}, "without managedFields"
-    cache.tell_all(KEY, cache.training(KEY), None, (), 5)
+    cache.record_list(KEY, cache.training(KEY), None, (), 5)
     assert cache.training(KEY) is None
 
 
@@ -104,8 +104,8 @@ def test_nothing_is_kept_of_what_is_gone() -> None:
     cache = TrainingCache(lambda: now)
     for number in range(100):
         read(cache, an_object(f"training-{number}", 2 * number), [an_object(f"pod-{number}", 2 * number)], number)
-        cache.tell_training(KEY, an_object(f"training-{number}", 2 * number + 1), gone=True)
-        cache.tell_pod(KEY, an_object(f"pod-{number}", 2 * number + 1), gone=True)
+        cache.record_training(KEY, an_object(f"training-{number}", 2 * number + 1), gone=True)
+        cache.record_pod(KEY, an_object(f"pod-{number}", 2 * number + 1), gone=True)
         now += GONE_SECONDS / 2
     assert not cache._known
     assert len(cache._versions) == len(cache._gone) < 10
@@ -115,11 +115,11 @@ def test_a_pod_that_lost_its_label_and_has_it_again_is_there_again() -> None:
     """To a watch with a selector it was deleted."""
     cache = TrainingCache()
     read(cache, an_object("training", 1), [an_object("a", 2)], 3)
-    cache.tell_pod(KEY, an_object("a", 4), gone=True)
-    cache.tell_pod(KEY, an_object("a", 2))
+    cache.record_pod(KEY, an_object("a", 4), gone=True)
+    cache.record_pod(KEY, an_object("a", 2))
     assert shown(cache) == {}
     assert cache.missed({"training": Listed(KEY, 1), "a": Listed(KEY, 5)}, 5, 5) == {KEY}
-    cache.tell_pod(KEY, an_object("a", 5))
+    cache.record_pod(KEY, an_object("a", 5))
     assert shown(cache) == {"a": 5}
 
 
@@ -147,7 +147,7 @@ def test_a_pod_is_not_taken_for_lost_because_no_watch_told_of_it() -> None:
             await operator.reconciler.reconcile(KEY)
         assert api.status()["failures"] == []
         del api.pods["digits-worker-1"]
-        operator.cache.tell_pod(KEY, worker, gone=True)
+        operator.cache.record_pod(KEY, worker, gone=True)
         for _ in range(4):
             await operator.reconciler.reconcile(KEY)
         assert [it["reason"] for it in api.status()["failures"]] == ["PodDeleted"]

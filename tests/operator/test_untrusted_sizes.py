@@ -26,7 +26,7 @@ SERVER = Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Size alone decides: on a busy machine the test's own server takes longer for 14 MB than anybody waits."""
-    monkeypatch.setattr(status_poller, "ASK_SECONDS", 120.0)
+    monkeypatch.setattr(status_poller, "POLL_TIMEOUT_SECONDS", 120.0)
 
 
 def told(workers: int, values: int) -> dict[str, Any]:
@@ -51,7 +51,7 @@ def test_which_answers_are_read(claimed: int, workers: int, values: int, letters
     async def test(api: Api, _: object) -> None:
         api.answer, poller = told(workers, values) | {"training": "x" * letters}, StatusPoller(1.0, lambda _: None)
         poller.follow(KEY, SERVER, claimed)
-        assert await poller.ask_first(KEY) == is_read
+        assert await poller.poll_first(KEY) == is_read
         assert api.asked == 1
 
     run(test)
@@ -93,7 +93,7 @@ def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: p
         claims = {"a/first": CLAIMED, "a/second": CLAIMED, "a/small": 2, "b/other": CLAIMED}
         for name, workers in claims.items():
             poller.follow(Key(*name.split("/")), Pod(**vars(SERVER) | {"uid": name}), workers)
-        answers = asyncio.gather(*(poller.ask_first(Key(*name.split("/"))) for name in claims))
+        answers = asyncio.gather(*(poller.poll_first(Key(*name.split("/"))) for name in claims))
         while "b/other" not in asked:
             await asyncio.sleep(0)
         assert asked == ["a/first", "a/small", "b/other"]

@@ -57,8 +57,8 @@ ONCE = 'os.environ["PACELINE_INCARNATION"] == "0"'
 MODES = ("Synchronous", "AllReduce", "Asynchronous")
 WORDS = (
     "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite; "
-    r"worker-1: the gradient of [02].(weight|bias) is not finite at step 12\. If it is well in its place, look at the "
-    "machine that this process ran on"
+    r"worker-1: the gradient of [02].(weight|bias) is not finite at step 12\. If its replacement is healthy, check the "
+    "machine that it ran on"
 )
 
 
@@ -110,8 +110,8 @@ def test_where_the_one_in_its_place_is_not_well_either_the_training_ends(run: Ru
     assert outcome.code == 1, outcome.output
     message = outcome.result["error"]["message"]
     assert message.startswith(
-        "NotFinite: worker-1: gradients were not finite in 100 steps in a row, the first 10 of a process that was put "
-        "in quarantine, the others of the one in its place: look for the cause in the data or the script; "
+        "NotFinite: worker-1: gradients were not finite in 100 steps in a row, the first 10 from a quarantined "
+        "process and the rest from its replacement: check the data and the script; "
     ), outcome.output
     assert [it["replica"] for it in outcome.result["restarts"]] == ["worker-1"]
 

@@ -11,7 +11,7 @@ UNJOINED_SECONDS = 60.0
 # Servers get longer if they may have weights to write: the workers joined, or the servers could not be polled.
 SAVING_SECONDS = 3600.0
 # Wait for a replacement coordinator, which may never exit: the workers reported their end to its predecessor.
-UNHEARD_SECONDS = 15.0
+REJOIN_SECONDS = 15.0
 
 
 def workers_are_done(observed: Observed) -> bool:
@@ -29,12 +29,12 @@ def complete(observed: Observed) -> Decision:
     servers = [p for p in observed.current if not p.is_worker and p.phase != "Succeeded" and p not in late]
     failed = [(p, c) for p, c in failure_policy.unrecorded(observed, servers) if c.counted or saves]
     # A lost coordinator that would be replaced has nothing to write, so its loss is ignored.
-    failed = [(p, c) for p, c in failed if c.said or not observed.replaces_alone(p.role, p.ordinal)]
+    failed = [(p, c) for p, c in failed if c.self_reported or not observed.replaces_alone(p.role, p.ordinal)]
     if failed:
         return failure_policy.apply(observed, failed)
     if saves and (missing := failure_policy.check_missing(observed)) is not None:
         return missing
-    if not late or (observed.is_unheard and seconds_since_the_last(observed) >= UNHEARD_SECONDS):
+    if not late or (observed.awaits_rejoin and seconds_since_last_worker(observed) >= REJOIN_SECONDS):
         non_finite = training_answer.not_finite(observed.current)
         return finish(
             observed,
@@ -44,7 +44,7 @@ def complete(observed: Observed) -> Decision:
         )
     may_save = observed.state.joined or observed.replaceable is None
     limit = SAVING_SECONDS if may_save else UNJOINED_SECONDS
-    wait = seconds_since_the_last(observed) - limit
+    wait = seconds_since_last_worker(observed) - limit
     if wait < 0:
         return Decision(observed.state, requeue_after=min(REQUEUE_SECONDS, -wait))
     names = ", ".join(p.replica for p in late)
@@ -63,7 +63,7 @@ def waited_for(observed: Observed) -> list[Pod]:
     return [p for p in running if p.terminating is None or observed.now < p.terminating]
 
 
-def seconds_since_the_last(observed: Observed) -> float:
+def seconds_since_last_worker(observed: Observed) -> float:
     """Return the seconds since the last script ended."""
     return observed.now - (observed.state.ended_time or observed.now)
 

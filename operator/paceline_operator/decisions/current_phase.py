@@ -139,7 +139,7 @@ def _held(observed: Observed) -> str:
 
 def _ending(observed: Observed) -> CurrentPhase | None:
     """Return the phase for servers that are slow to exit after all scripts have ended, or None."""
-    if not completion.workers_are_done(observed) or completion.seconds_since_the_last(observed) < ENDING_SECONDS:
+    if not completion.workers_are_done(observed) or completion.seconds_since_last_worker(observed) < ENDING_SECONDS:
         return None
     names = ", ".join(p.replica for p in completion.waited_for(observed))
     task = "write the weights and exit" if pod_templates.saves(observed.spec) else "exit"

@@ -35,7 +35,7 @@ def decide(observed: Observed) -> Decision:
     if policy.suspend and not (has_ended or is_ending):
         return _suspend(observed)
     if state.suspended or state.start is None:
-        return _begin(observed)
+        return _start(observed)
     deadline = None if has_ended or (is_ending and state.joined) else policy.active_deadline_seconds
     if deadline is not None and observed.now >= state.start + deadline:
         limit = words(Limit(deadline, "spec.runPolicy.activeDeadlineSeconds"))
@@ -45,19 +45,19 @@ def decide(observed: Observed) -> Decision:
 
 def _has_ended(observed: Observed) -> bool:
     """Return True if all workers and servers have succeeded, possibly while no operator was running."""
-    begun = observed.as_begun
+    begun = observed.as_started
     return not observed.state.suspended and begun.servers_ended and workers_are_done(begun)
 
 
 def _is_ending(observed: Observed) -> bool:
     """Return True if all scripts have succeeded and only servers remain. A restart now would redo all the work."""
-    return not observed.state.suspended and observed.state.broken is None and workers_are_done(observed.as_begun)
+    return not observed.state.suspended and observed.state.broken is None and workers_are_done(observed.as_started)
 
 
 def _continue(observed: Observed) -> Decision:
     if observed.state.broken is not None:
         return _restart(observed)
-    begun = observed.as_begun
+    begun = observed.as_started
     updated = _updated_state(begun)
     known = replace(begun, state=updated)
     if workers_are_done(known):
@@ -84,7 +84,7 @@ def _updated_state(observed: Observed) -> PersistedState:
     )
 
 
-def _begin(observed: Observed) -> Decision:
+def _start(observed: Observed) -> Decision:
     """Start the first attempt, or resume from suspension once the old pods have saved what they can and exited."""
     if observed.state.suspended and observed.pods:
         return clear(observed, observed.pods)
@@ -102,7 +102,7 @@ def _suspend(observed: Observed) -> Decision:
 
 def _restart(observed: Observed) -> Decision:
     """Delete a failed attempt's pods, back off and start the next attempt, unless it completed despite the failure."""
-    if workers_are_done(begun := observed.as_begun) and begun.servers_ended:
+    if workers_are_done(begun := observed.as_started) and begun.servers_ended:
         return complete(begun)
     if observed.pods:
         return clear(observed, observed.pods)

@@ -11,7 +11,7 @@ from paceline_operator.decisions.persisted_state import PersistedState
 
 COORDINATOR = f"{Role.COORDINATOR}-0"
 SIGNALLED = 128  # A higher exit code means that a signal killed the process.
-NEEDLESS_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
+UNNEEDED_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
 REQUEUE_SECONDS = 5.0  # Requeue interval while pods are starting, slow to exit or terminating.
 
 
@@ -36,7 +36,7 @@ class Observed:
     joined: bool = False  # The training reports that all workers have joined.
     # Ranks that a replacement can resume, as the training reports. None until it has been polled.
     replaceable: frozenset[int] | None = None
-    told_at: float | None = None  # Time of that report. None for a termination message, which is final.
+    reported_at: float | None = None  # Time of that report. None for a termination message, which is final.
     servers_end: bool = False  # The training reports that a server is terminating.
     lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers reported lost
     done: frozenset[int] = frozenset()  # Ranks that have reported that they have no work left.
@@ -47,7 +47,7 @@ class Observed:
         return self.state.workers not in (None, self.spec.workers.replicas)
 
     @property  # Not cached: it would create a reference cycle that only the garbage collector can free.
-    def as_begun(self) -> "Observed":
+    def as_started(self) -> "Observed":
         """Return this observation with the worker count that the attempt started with."""
         if not self.scales:
             return self
@@ -84,7 +84,7 @@ class Observed:
         A worker that reported being done counts even if its pod has since been deleted or killed.
         """
         workers = [p for p in self.current if p.is_worker]
-        running = {p.ordinal for p in workers if p.runs and not (self._is_needless(p) or _is_overdue(self, p))}
+        running = {p.ordinal for p in workers if p.runs and not (self._is_unneeded(p) or _is_overdue(self, p))}
         # If a node's clock is behind, a terminated worker appears to have finished before its termination.
         ended = {p.ordinal for p in workers if p.succeeded and not self.state.has_failure_of(p)}
         return self.state.ended | ended | (self.done_workers - running)
@@ -97,7 +97,7 @@ class Observed:
         fails by itself is excluded.
         """
         processes = self.spec.workers.processes
-        failed = {p.ordinal for p in self.current if p.is_worker and has_ended_itself_as_failed(p)}
+        failed = {p.ordinal for p in self.current if p.is_worker and failed_on_its_own(p)}
         candidates = {n // processes for n in self.done} - failed
         return frozenset(w for w in candidates if self.done.issuperset(range(w * processes, (w + 1) * processes)))
 
@@ -107,7 +107,7 @@ class Observed:
         return COORDINATOR in self.state.delays
 
     @property
-    def is_unheard(self) -> bool:
+    def awaits_rejoin(self) -> bool:
         """Return True if the workers joined an earlier coordinator and have not rejoined its replacement."""
         return self.spec.ring and self.state.joined and self.replaceable is not None and not self.joined
 
@@ -118,9 +118,9 @@ class Observed:
         wanted = sum(role is not Role.WORKER for role, _ in pods_of(self.spec))
         return len(servers) == wanted and all(p.phase == "Succeeded" for p in servers)
 
-    def _is_needless(self, pod: Pod) -> bool:
+    def _is_unneeded(self, pod: Pod) -> bool:
         """Return True if the pod is a replacement that still has not exited well after all servers have ended."""
-        return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + NEEDLESS_SECONDS
+        return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + UNNEEDED_SECONDS
 
     @cached_property  # Read once for each pod.
     def _end_of_servers(self) -> float:
@@ -138,7 +138,7 @@ class Decision:
     remove: bool = False  # Delete the training itself.
     requeue_after: float | None = None
 
-    def cannot_be_undone(self, before: PersistedState) -> bool:
+    def is_irreversible(self, before: PersistedState) -> bool:
         """Return True if the decision ends the training or attempt, or declares a missing pod lost.
 
         Deleting a pod of a later attempt also counts, because the cached training may be older than that pod.
@@ -151,7 +151,7 @@ class Decision:
     def may_be_premature(self, observed: Observed) -> bool:
         """Return True if the decision is irreversible and newer information could change it. Full success is safe."""
         has_succeeded = observed.state.result is None and self.state.result == "Succeeded" and observed.servers_ended
-        return self.cannot_be_undone(observed.state) and not has_succeeded
+        return self.is_irreversible(observed.state) and not has_succeeded
 
 
 def pods_of(spec: TrainingSpec) -> list[tuple[Role, int]]:
@@ -183,7 +183,7 @@ def soonest(decision: Decision, seconds: float | None) -> Decision:
     return replace(decision, requeue_after=max(0.0, min(times)) if times else None)
 
 
-def has_ended_itself_as_failed(pod: Pod) -> bool:
+def failed_on_its_own(pod: Pod) -> bool:
     """Return True if the pod's script or Paceline failed it, rather than a signal or another process."""
     if pod.phase != "Failed" or pod.stopped or pod.end is None:
         return False

@@ -10,7 +10,7 @@ from paceline_core.launch import Role
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions import pod_failures
-from paceline_operator.decisions.decision import Decision, Observed, finish, has_ended_itself_as_failed, pods_of
+from paceline_operator.decisions.decision import Decision, Observed, failed_on_its_own, finish, pods_of
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import TRAINING, Failure
 from paceline_operator.decisions.pod_failures import FailureCause
@@ -28,14 +28,12 @@ def check_failures(observed: Observed) -> Decision | None:
     failed = unrecorded(observed, observed.current)
     victims = all(cause.victim for _, cause in failed)  # Also True if nothing has failed.
     missing = (
-        check_missing(observed)
-        if observed.state.formed and (victims or _went_with_a_server(observed, failed))
-        else None
+        check_missing(observed) if observed.state.formed and (victims or _lost_with_server(observed, failed)) else None
     )
     return missing or (apply(observed, failed) if failed else None)
 
 
-def _went_with_a_server(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> bool:
+def _lost_with_server(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> bool:
     """Return True if a server pod is gone and the failures are all disruptions of individually replaceable workers."""
     is_gone = not observed.spec.ring and sum(not p.is_worker for p in observed.current) < observed.spec.server.replicas
     return is_gone and all(not cause.counted and observed.replaces_alone(p.role, p.ordinal) for p, cause in failed)
@@ -48,10 +46,10 @@ def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, Failu
     """
     done = observed.done_workers
     trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
-    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _out_of_reach(observed, p))]
+    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _unreachable(observed, p))]
 
 
-def _out_of_reach(observed: Observed, pod: Pod) -> FailureCause | None:
+def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
     """Return a failure cause for a worker that the training has lost although its pod still runs, or None."""
     if not observed.lost or not pod.is_worker or pod.incarnation is None:
         return None
@@ -92,36 +90,31 @@ def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> boo
         return None
     others_wait = observed.spec.knobs.replaced_where_it_was and cause.victim  # They wait for a different worker.
     # For example, a coordinator that found that the workers' weights differ.
-    ended_itself = cause.said and not pod.is_worker
+    ended_itself = cause.self_reported and not pod.is_worker
     alone = observed.replaces_alone(pod.role, pod.ordinal) and not others_wait and not ended_itself
-    if (
-        alone
-        and observed.spec.knobs.replaced_where_it_was
-        and not observed.state.joined
-        and has_ended_itself_as_failed(pod)
-    ):
+    if alone and observed.spec.knobs.replaced_where_it_was and not observed.state.joined and failed_on_its_own(pod):
         alone = False  # A startup failure usually hits every worker in turn, so count it once.
     if not alone:
-        return None if _may_be_told_otherwise(observed, pod) else False
-    return _servers_go_on(observed, pod.noticed or observed.now) if cause.victim else True
+        return None if _report_may_be_stale(observed, pod) else False
+    return _servers_continue(observed, pod.noticed or observed.now) if cause.victim else True
 
 
-def _servers_go_on(observed: Observed, since: float) -> bool | None:
+def _servers_continue(observed: Observed, since: float) -> bool | None:
     """Return whether the training continues after a worker failed as a victim, or None if that is not yet known."""
     if any(p.phase != "Running" or p.unreachable for p in observed.current if not p.is_worker):
         return False
-    # `told_at` is None if the operator has just started. A failed server keeps responding for a few seconds.
-    if observed.told_at is None or observed.told_at > since + Timeouts.refusal:
+    # `reported_at` is None if the operator has just started. A failed server keeps responding for a few seconds.
+    if observed.reported_at is None or observed.reported_at > since + Timeouts.refusal:
         return True
     return None if observed.now < since + UNANSWERED_SECONDS else False
 
 
-def _may_be_told_otherwise(observed: Observed, pod: Pod) -> bool:
+def _report_may_be_stale(observed: Observed, pod: Pod) -> bool:
     """Return True if the last report may predate the worker's exit, so a newer one may show it as replaceable."""
-    if not pod.is_worker or not observed.spec.replaces_alone or observed.told_at is None or pod.noticed is None:
+    if not pod.is_worker or not observed.spec.replaces_alone or observed.reported_at is None or pod.noticed is None:
         return False
     # The exit time has a resolution of one second.
-    return observed.told_at < pod.noticed + 1 and observed.now < pod.noticed + SETTLE_SECONDS
+    return observed.reported_at < pod.noticed + 1 and observed.now < pod.noticed + SETTLE_SECONDS
 
 
 def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:

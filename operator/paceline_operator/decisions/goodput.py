@@ -55,7 +55,7 @@ class Ledger:
     until: float
     stage: Stage = Stage.PENDING
     seconds: Mapping[str, float] = field(default_factory=dict)
-    told: Mapping[str, float] = field(default_factory=dict)  # Cumulative seconds last reported in this attempt.
+    reported: Mapping[str, float] = field(default_factory=dict)  # Cumulative seconds last reported in this attempt.
     step: int = 0  # Step reached in this attempt.
     repeated: int = 0  # Step reached by earlier attempts. Steps up to it are replayed.
 
@@ -79,7 +79,7 @@ class Ledger:
         lost = {str(reason): self.seconds[reason] for reason in Loss if self.seconds.get(reason)}
         shares = {} if self.ratio is None else {"ratio": round(self.ratio, 4), "summary": f"{self.ratio:.0%}"}
         times = {"productiveSeconds": self.productive, "lostSeconds": lost, "accountedTime": exact(self.until)}
-        attempt = {"told": dict(self.told), "step": self.step, "repeatedSteps": self.repeated}
+        attempt = {"told": dict(self.reported), "step": self.step, "repeatedSteps": self.repeated}
         return {**shares, **times, "stage": str(self.stage), **attempt}
 
     @classmethod
@@ -89,7 +89,7 @@ class Ledger:
             until=observe.seconds(status["accountedTime"]) or 0.0,
             stage=Stage(status["stage"]),
             seconds={PRODUCTIVE: status["productiveSeconds"], **status["lostSeconds"]},
-            told=status["told"],
+            reported=status["told"],
             step=status["step"],
             repeated=status["repeatedSteps"],
         )
@@ -101,7 +101,7 @@ def account(ledger: Ledger, stage: Stage, now: float, time_spent: TimeSpent | No
     # When the training stops, the report is its termination message.
     trains = Stage.TRAINING in (ledger.stage, stage) or stage is Stage.STOPPED
     if time_spent is not None and trains and ledger.stage is not Stage.STOPPED:
-        ledger = _account_told(ledger, time_spent, now)
+        ledger = _account_reported(ledger, time_spent, now)
     return _enter_stage(ledger, stage, now)
 
 
@@ -112,7 +112,7 @@ def settled(ledger: Ledger, now: float) -> Ledger:
     return _add(ledger, {str(ledger.stage): now - ledger.until}, now)
 
 
-def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
+def _account_reported(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
     """Book the time that the training reports."""
     at = now if time_spent.at is None else round(min(time_spent.at, now), 3)
     length = max(0.0, at - ledger.until)
@@ -120,7 +120,7 @@ def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
     known = sum(gain.values())
     begins = ledger.stage is not Stage.TRAINING
     if known <= 0 or length <= 0:
-        return ledger if begins else replace(ledger, told=time_spent.seconds or {})
+        return ledger if begins else replace(ledger, reported=time_spent.seconds or {})
     before = round(max(0.0, length - known), 3) if begins else 0.0
     if time_spent.at is None and not begins:  # A termination message does not cover the time after it.
         length = round(min(length, known), 3)
@@ -128,16 +128,18 @@ def _account_told(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
     if before:
         split[str(ledger.stage)] = split.get(str(ledger.stage), 0.0) + before
     ledger = _add(ledger, split, ledger.until + length)
-    return replace(ledger, stage=Stage.TRAINING, told=time_spent.seconds or {}, step=max(ledger.step, time_spent.step))
+    return replace(
+        ledger, stage=Stage.TRAINING, reported=time_spent.seconds or {}, step=max(ledger.step, time_spent.step)
+    )
 
 
 def _gain(ledger: Ledger, time_spent: TimeSpent, length: float) -> Mapping[str, float]:
     """Return the seconds by reason since the last report, or all of them if a new process has restarted from 0."""
     if time_spent.seconds is None:
         return {PRODUCTIVE: length} if ledger.stage is Stage.TRAINING else {}
-    if sum(time_spent.seconds.values()) < sum(ledger.told.values()):
+    if sum(time_spent.seconds.values()) < sum(ledger.reported.values()):
         return time_spent.seconds
-    return {reason: max(0.0, spent - ledger.told.get(reason, 0.0)) for reason, spent in time_spent.seconds.items()}
+    return {reason: max(0.0, spent - ledger.reported.get(reason, 0.0)) for reason, spent in time_spent.seconds.items()}
 
 
 def _repeated_share(ledger: Ledger, step: int) -> float:
@@ -172,7 +174,7 @@ def _enter_stage(ledger: Ledger, stage: Stage, now: float) -> Ledger:
     # Unreported time was either lost with the attempt or spent after the last step.
     reason = Loss.RESTART if stage is Stage.RESTART else Loss.SHUTDOWN
     ledger = _add(ledger, {reason: now - ledger.until}, now)
-    return replace(ledger, stage=stage, told={}, step=0, repeated=max(ledger.repeated, ledger.step))
+    return replace(ledger, stage=stage, reported={}, step=0, repeated=max(ledger.repeated, ledger.step))
 
 
 def _add(ledger: Ledger, split: Mapping[str, float], until: float) -> Ledger:

@@ -164,7 +164,9 @@ def pod(item: Object) -> Pod:
         created=seconds(metadata["creationTimestamp"]) or 0.0,
         ready="Ready" in holding,
         unreachable="ContainersReady" in holding and "Ready" not in holding,
-        lingers=phase in ENDED and status.get("phase") not in ENDED and any(map(_goes_on, containers.values())),
+        lingers=phase in ENDED
+        and status.get("phase") not in ENDED
+        and any(map(_has_not_terminated, containers.values())),
         scheduled=seconds(scheduled.get("lastTransitionTime")) if scheduled.get("status") == "True" else None,
         creating=main.get("state", {}).get("waiting", {}).get("reason") in STARTING,
         ip=status.get("podIP"),
@@ -206,7 +208,7 @@ def _number(metadata: Object, annotation: str) -> int | None:
     return int(value) if value.isdecimal() and len(value) <= LONGEST_NUMBER else None
 
 
-def _goes_on(container: Object) -> bool:
+def _has_not_terminated(container: Object) -> bool:
     return "terminated" not in container.get("state", {})
 
 
@@ -220,7 +222,7 @@ def _phase(metadata: Object, status: Object, terminated: Object | None) -> str:
     if terminated is None or (phase == "Failed" and status.get("reason")):
         return phase
     containers = (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ()))
-    if phase not in ENDED and "deletionTimestamp" not in metadata and not any(map(_goes_on, containers)):
+    if phase not in ENDED and "deletionTimestamp" not in metadata and not any(map(_has_not_terminated, containers)):
         return phase
     return "Failed" if terminated["exitCode"] else "Succeeded"
 

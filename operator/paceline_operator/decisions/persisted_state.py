@@ -14,10 +14,10 @@ from paceline_operator.decisions.observe import ENDED, LONGEST_NUMBER, Pod, seco
 KEPT_FAILURES = 10
 # Users can write any number into the status, but the next incarnation must still be readable from a pod.
 MOST_INCARNATION = 10 ** (LONGEST_NUMBER - 1)
-CALM_SECONDS = 600.0  # Backoff resets after this long without a failure.
+BACKOFF_RESET_SECONDS = 600.0  # Backoff resets after this long without a failure.
 # Consecutive failures that cause no backoff: the first one, or the first few that are not the training's fault.
-FREE = 1
-FREE_OF_FAULT = 3
+UNDELAYED_FAILURES = 1
+UNDELAYED_DISRUPTIONS = 3
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 300.0
 TRAINING = "training"  # The scope of a failure that restarts the whole training.
@@ -38,7 +38,7 @@ class Failure:
 
     def delay(self, in_a_row: int) -> float:
         """Return the backoff in seconds before this failure's scope is retried."""
-        delayed = in_a_row - (FREE if self.counted else FREE_OF_FAULT)
+        delayed = in_a_row - (UNDELAYED_FAILURES if self.counted else UNDELAYED_DISRUPTIONS)
         return backoff(delayed, FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS) if delayed > 0 else 0.0
 
     def to_json(self) -> dict[str, Any]:
@@ -143,7 +143,7 @@ class PersistedState:
             "failures": [f.to_json() for f in self.failures],
             "delays": [
                 {"scope": scope, "count": d.count, "until": text(d.until), "incarnation": d.incarnation}
-                for scope, d in _in_few(self.delays)
+                for scope, d in _grouped(self.delays)
             ],
         }
         times = {
@@ -209,7 +209,7 @@ class PersistedState:
         """Return the failure that ended this attempt, if any."""
         return next((f for f in self.failures if f.scope == TRAINING and f.attempt == self.attempt), None)
 
-    def mended(self, workers: int) -> "PersistedState":
+    def reset(self, workers: int) -> "PersistedState":
         """Return a fresh state that keeps only `scalings`: existing certificates may be for another worker count."""
         return PersistedState(scalings=self._scalings_with(workers))
 
@@ -229,12 +229,12 @@ class PersistedState:
 def _in_a_row(failure: Failure, before: Delay | None, pod: Pod | None) -> int:
     """Return how many failures of the same scope preceded this one without a calm period in between."""
     if before is not None:
-        return before.count if failure.time - before.until <= CALM_SECONDS else 0
+        return before.count if failure.time - before.until <= BACKOFF_RESET_SECONDS else 0
     alone = pod is not None and failure.scope == pod.replica
-    return pod.failures if pod and alone and failure.time - pod.created <= CALM_SECONDS else 0
+    return pod.failures if pod and alone and failure.time - pod.created <= BACKOFF_RESET_SECONDS else 0
 
 
-def _in_few(delays: Mapping[str, Delay]) -> Iterable[tuple[str, Delay]]:
+def _grouped(delays: Mapping[str, Delay]) -> Iterable[tuple[str, Delay]]:
     """Group a role's replicas with equal delays into ranges, such as worker-3-302. A node failure hits many at once."""
     alike: dict[tuple[str, Delay], list[int]] = {}
     for scope, delay in delays.items():

@@ -44,7 +44,7 @@ class FailureCause:
     counted: bool = True
     victim: bool = False
     permanent: bool = False
-    said: bool = False  # The program exited by itself and reported why.
+    self_reported: bool = False  # The program exited by itself and reported why.
 
 
 def cause(pod: Pod) -> FailureCause | None:
@@ -78,7 +78,7 @@ def _exited(pod: Pod, end: End) -> FailureCause:
         return FailureCause("NodeLost", f"{source}: its node rebooted or lost track of the container", counted=False)
     if end.container:
         detail = f": {end.message[-SHOWN:].strip()}" if end.message else ""
-        return FailureCause("InitContainerFailed", f"{source} exited with code {end.code}{detail}")
+        return FailureCause("InitContainerFailed", f"{source} ended with exit code {end.code}{detail}")
     if "kind" in end.details:
         kind = str(end.details["kind"])
         message = " ".join(str(end.details.get("message", "")).split())[:SHOWN]
@@ -93,9 +93,9 @@ def _exited(pod: Pod, end: End) -> FailureCause:
             f"{pod.replica} failed: {kind}: {message}",
             victim=bool(end.details.get("victim")),
             permanent=kind in PERMANENT,
-            said=kind != STOPPED,
+            self_reported=kind != STOPPED,
         )
-    return FailureCause("ExitCode", f"{pod.replica} exited with code {end.code}", victim=end.code == ABORTED)
+    return FailureCause("ExitCode", f"{pod.replica} ended with exit code {end.code}", victim=end.code == ABORTED)
 
 
 def _deleted(pod: Pod) -> FailureCause:

@@ -9,10 +9,10 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import pod_failures, training_answer
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.persisted_state import text
-from paceline_operator.decisions.training_answer import CheckpointTold, TrainingProgress
+from paceline_operator.decisions.training_answer import CheckpointReport, TrainingProgress
 
 Object = dict[str, Any]
-ANEW = "The training restarts from the beginning"
+FROM_SCRATCH = "The training restarts from the beginning"
 
 
 def resumes(observed: Observed) -> bool:
@@ -25,12 +25,12 @@ def resumes(observed: Observed) -> bool:
     return policy is not None and (policy.resume is Resume.AUTO or observed.state.trained)
 
 
-def rehearses(observed: Observed) -> bool:
+def needs_dry_run(observed: Observed) -> bool:
     """Return True if the script has shown that it needs a batch in every epoch, even those that a resume skips."""
     return pod_failures.kind(pod_failures.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})
 
 
-def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointTold | None:
+def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointReport | None:
     """Return what the training reports about its checkpoints, or left in its termination message."""
     return progress.checkpoint if progress else training_answer.checkpoint_at_failure(observed.current)
 
@@ -55,13 +55,14 @@ def figures(observed: Observed, progress: TrainingProgress | None, before: Mappi
 def next_attempt(spec: TrainingSpec, status: Mapping[str, Any]) -> str:
     """Describe where the next attempt starts, as a sentence without a full stop."""
     if spec.checkpoint is None:
-        return ANEW
+        return FROM_SCRATCH
     known = status.get("checkpoint")
     if known is not None and "step" in known:
-        return f"The training resumes from the checkpoint at step {known['step']}{_again(known.get('updatesSince'))}"
+        repeated = _repeated_updates(known.get("updatesSince"))
+        return f"The training resumes from the checkpoint at step {known['step']}{repeated}"
     if known is None and spec.checkpoint.resume is Resume.AUTO:
         return "The training resumes from its latest checkpoint, if there is one"
-    return f"{ANEW}, because no checkpoint has been saved yet"
+    return f"{FROM_SCRATCH}, because no checkpoint has been saved yet"
 
 
 def after_suspension(status: Mapping[str, Any]) -> str:
@@ -76,7 +77,7 @@ def this_attempt(status: Mapping[str, Any]) -> str:
     return "" if step is None else f"; this attempt resumed from the checkpoint at step {step}"
 
 
-def _again(updates: int | None) -> str:
+def _repeated_updates(updates: int | None) -> str:
     if not updates:
         return ""
     return f" ({updates} updates are repeated)" if updates > 1 else " (1 update is repeated)"

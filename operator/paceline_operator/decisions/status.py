@@ -36,7 +36,7 @@ NOBODY_WAITS = (False, "NobodyWaits", "no worker makes the others wait")
 NO_ADVICE = (False, "NothingFaster", "no other strategy is known to be faster")
 NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker has been quarantined")
 SLOW = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
-BECAUSE = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
+CAUSE_TEXT = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
 
 
 def status(
@@ -51,7 +51,7 @@ def status(
     """Return the complete new status. `refusal` is why a missing pod could not be created."""
     saved = resumption.figures(observed, progress, before)
     desired_workers = observed.spec.workers.replicas
-    observed = observed.as_begun
+    observed = observed.as_started
     current = current_phase(observed, decision, desired_workers, progress, warnings, {**before, **saved})
     if refusal is not None:
         current = replace(current, reason=refusal.reason, message=refusal.message)
@@ -122,18 +122,22 @@ def _straggling(state: PersistedState, progress: TrainingProgress | None, before
     if state.result is not None or state.suspended or state.broken is not None:
         return NOBODY_WAITS
     if progress is None:
-        return _as_before(STRAGGLING, state, before) or NOBODY_WAITS
+        return _previous_condition(STRAGGLING, state, before) or NOBODY_WAITS
     if progress.straggler is not None:
-        return True, SLOW.get(progress.straggler.cause or Cause.UNKNOWN, "SlowWorker"), _waiting(progress.straggler)
+        return (
+            True,
+            SLOW.get(progress.straggler.cause or Cause.UNKNOWN, "SlowWorker"),
+            _straggler_message(progress.straggler),
+        )
     if progress.slow_worker is not None:
-        return False, "NobodyWaits", _alone(progress.slow_worker)
+        return False, "NobodyWaits", _slow_worker_message(progress.slow_worker)
     return NOBODY_WAITS
 
 
 def _advice(state: PersistedState, progress: TrainingProgress | None, before: Object) -> Fact:
     """Return the Advice condition, which names a faster strategy. It is kept after the training ends."""
     if progress is None or state.result is not None:
-        return _as_before(ADVICE, state, before) or NO_ADVICE
+        return _previous_condition(ADVICE, state, before) or NO_ADVICE
     advice = progress.advice
     if advice is None:
         return NO_ADVICE
@@ -144,7 +148,7 @@ def _advice(state: PersistedState, progress: TrainingProgress | None, before: Ob
     )
 
 
-def _as_before(name: str, state: PersistedState, before: Object) -> Fact | None:
+def _previous_condition(name: str, state: PersistedState, before: Object) -> Fact | None:
     """Return the previous value of a condition, or None if it is absent or from another attempt."""
     old = next((c for c in before.get("conditions", ()) if c["type"] == name), None)
     if old is None or state.attempt != before.get("attempt", 0):
@@ -158,21 +162,21 @@ def _quarantined(state: PersistedState) -> Fact:
     return NOBODY_QUARANTINED if newest is None else (True, newest.reason, f"{text(newest.time)}: {newest.message}")
 
 
-def _waiting(straggler: Straggler) -> str:
+def _straggler_message(straggler: Straggler) -> str:
     since = f" since {datetime.fromtimestamp(straggler.since, UTC):%H:%M:%S} UTC" if straggler.since else ""
     of_round = f" of {straggler.round * 1e3:.0f} ms" if straggler.round else ""
     cost = f"; it costs {straggler.cost:.0%} of the throughput" if straggler.cost is not None else ""
     lag = f"{straggler.share:.0%} of all waiting, {straggler.lag * 1e3:.0f} ms in each round{of_round}"
-    return f"{straggler.worker} makes the others wait{since}: {lag}{cost}{_because(straggler.cause)}"
+    return f"{straggler.worker} makes the others wait{since}: {lag}{cost}{_cause_note(straggler.cause)}"
 
 
-def _alone(worker: SlowWorker) -> str:
+def _slow_worker_message(worker: SlowWorker) -> str:
     adjective = "slow and stale" if worker.stale else "slow"
-    return f"{worker.worker} is {adjective}, but nobody waits for it{_because(worker.cause)}"
+    return f"{worker.worker} is {adjective}, but nobody waits for it{_cause_note(worker.cause)}"
 
 
-def _because(cause: Cause | None) -> str:
-    return f"; cause: {BECAUSE[cause]}" if cause else ""
+def _cause_note(cause: Cause | None) -> str:
+    return f"; cause: {CAUSE_TEXT[cause]}" if cause else ""
 
 
 def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:

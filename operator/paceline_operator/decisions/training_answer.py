@@ -1,7 +1,7 @@
 """Parse a training's reports: /status while it runs, the termination message afterwards. Pure.
 
-Pods are not trusted. An invalid required field raises one of `WRONG` (KeyError, TypeError, ValueError, AttributeError
-or ArithmeticError), and the report is discarded. An invalid or missing optional field is left out.
+Pods are not trusted. An invalid required field raises one of `PARSE_ERRORS` (KeyError, TypeError, ValueError,
+AttributeError or ArithmeticError), and the report is discarded. An invalid or missing optional field is left out.
 """
 
 import math
@@ -19,7 +19,7 @@ from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
 from paceline_operator.decisions.observe import Pod
 
 LOST_SECONDS = 5.0  # Once a worker has been lost this long, its running pod is not about to be reported as failed.
-WRONG = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
+PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED = 20  # Maximum number of script-reported values.
 NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
@@ -52,7 +52,7 @@ class SlowWorker:
 
 
 @dataclass(frozen=True)
-class CheckpointTold:
+class CheckpointReport:
     """A training's report on its checkpoints. A field is None if nothing is saved or it was not reported."""
 
     step: int | None = None  # Number of updates in the newest checkpoint.
@@ -75,7 +75,7 @@ class TrainingProgress:
     slow_worker: SlowWorker | None = None
     advice: Advice | None = None
     training: bool = False  # All workers have joined.
-    checkpoint: CheckpointTold | None = None
+    checkpoint: CheckpointReport | None = None
     time_spent: TimeSpent | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
     replaceable: frozenset[int] = frozenset()  # Ranks that a replacement can resume where they stopped.
     servers_end: bool = False  # A server is terminating, which restarts the whole training.
@@ -132,7 +132,7 @@ def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
 def _done(written: Any, world_size: int) -> frozenset[int]:
     try:
         return numbers(written, min(world_size, MOST_DONE))
-    except WRONG:
+    except PARSE_ERRORS:
         return frozenset()
 
 
@@ -144,12 +144,12 @@ def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | N
                 progress = TrainingProgress.from_summary(pod.end.details["summary"], world_size)
                 # A terminated training stopped midway, so its last step is not the total.
                 return replace(progress, total_steps=None) if pod.stopped else progress
-            except WRONG:
+            except PARSE_ERRORS:
                 return None
     return None
 
 
-def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointTold | None:
+def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointReport | None:
     """Return the checkpoint report that shard 0 or the coordinator left when it failed or was terminated."""
     details = next((p.end.details for p in pods if p.end and not p.is_worker and p.ordinal == 0), {})
     summary = details.get("summary")
@@ -167,7 +167,7 @@ def not_finite(pods: Sequence[Pod]) -> list[str]:
     try:
         if loss is not None and loss["value"] in NOT_FINITE:
             messages.append(finiteness.of_loss(_count(loss["worker"]), _count(loss["step"]), loss["value"]))
-    except WRONG:
+    except PARSE_ERRORS:
         pass  # Paceline did not write this.
     if isinstance(weights, str):
         messages.append(finiteness.of_weights("".join(c for c in weights[:NAME_LENGTH] if c.isprintable())))
@@ -230,11 +230,11 @@ def _advice(report: Any) -> Advice | None:
     return Advice(name, times) if name.partition(",")[0] in modes.MODES else None
 
 
-def _checkpoint(report: Any) -> CheckpointTold | None:
+def _checkpoint(report: Any) -> CheckpointReport | None:
     if not isinstance(report, Mapping):
         return None
     try:
-        return CheckpointTold(
+        return CheckpointReport(
             step=_count_or_none(report.get("step")),
             time=_figure(report.get("time"), GREATEST_SECONDS),
             updates_since=_count_or_none(report.get("updates_since")),
@@ -242,7 +242,7 @@ def _checkpoint(report: Any) -> CheckpointTold | None:
             resumed_from=_count_or_none(report.get("resumed_from")),
             error=_error(report.get("error")),
         )
-    except WRONG:
+    except PARSE_ERRORS:
         return None
 
 

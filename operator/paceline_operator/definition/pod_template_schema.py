@@ -20,7 +20,7 @@ UNKNOWN = "x-kubernetes-preserve-unknown-fields"
 
 def with_kubernetes_fields(own: Schema) -> Schema:
     """Extend Paceline's own template schema with every other field that Kubernetes defines."""
-    schema = _merged(_definition(f"{CORE}.PodTemplateSpec"), own)
+    schema = _merged(_type_schema(f"{CORE}.PodTemplateSpec"), own)
     schema["properties"]["metadata"] = _metadata(own["properties"]["metadata"]["description"])
     return schema
 
@@ -49,7 +49,7 @@ def _merged(theirs: Schema, own: Schema) -> Schema:
 
 
 @cache
-def _definition(name: str) -> Schema:
+def _type_schema(name: str) -> Schema:
     """Return the schema of an API type. It is one shared object per type, so that YAML need not repeat it."""
     if name == QUANTITY:  # Accept a number or a string, such as 0.5 or 500m, but no object or list with content.
         return {UNKNOWN: True, "maxProperties": 0, "maxItems": 0}
@@ -66,7 +66,7 @@ def _openapi() -> dict[str, Schema]:
 def _structural(node: Schema) -> Schema:
     """Convert an OpenAPI schema to a structural one: inline references and drop null, which the API server prunes."""
     if "$ref" in node:
-        return _definition(node["$ref"].rpartition("/")[2])
+        return _type_schema(node["$ref"].rpartition("/")[2])
     out = {name: value for name, value in node.items() if name in KEPT}
     if isinstance(node["type"], list):
         out["type"] = node["type"][0]

@@ -103,8 +103,9 @@ REPLICATION_RULES = [
     {
         "rule": f"{NOT_REPLICATED} || (has(self.checkpoint) && {REPLICAS.format(SERVERS)} >= {LEAST_REPLICATED} && "
         f"!has(self.workers.minReplicas) && ({_mode_is_in(HOLDING)}))",
-        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, `checkpoint`, at least "
-        f"{LEAST_REPLICATED} servers and no `workers.minReplicas`: change these, or remove the field",
+        "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, "
+        f"`checkpoint`, at least {LEAST_REPLICATED} servers and no `workers.minReplicas`: change these, or remove "
+        "the field",
     },
     {
         "rule": f"{NOT_REPLICATED} || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || "

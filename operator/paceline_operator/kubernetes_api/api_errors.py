@@ -32,7 +32,7 @@ class CallFailed(Exception):
         return any(words in self.message for words in DENIED)
 
     @property
-    def is_the_servers(self) -> bool:
+    def is_server_side(self) -> bool:
         """Return True if the API server is busy or unhealthy and the request itself is fine."""
         return (self.code == TOO_MANY or self.code >= INTERNAL) and "webhook" not in self.message and not self.denied
 
@@ -56,7 +56,7 @@ class ObjectRefused(Exception):
     @classmethod
     def from_error(cls, error: CallFailed, kind: str) -> "ObjectRefused":
         """Convert a failed create call. Only a malformed or invalid object is a permanent refusal."""
-        if error.is_the_servers:
+        if error.is_server_side:
             return cls(SERVER_BUSY, f"the API server cannot create a {kind} now (will retry): {error.message}")
         permanent = error.code in (BAD_REQUEST, INVALID) and not error.denied
         again = "" if permanent else " (will retry)"
@@ -64,9 +64,9 @@ class ObjectRefused(Exception):
         return cls(reason, f"the API server rejected a {kind}{again}: {error.message}", permanent)
 
     @classmethod
-    def for_now(cls, error: CallFailed, action: str) -> "ObjectRefused":
+    def retryable(cls, error: CallFailed, action: str) -> "ObjectRefused":
         """Convert a failed change to an existing object, which is retried. `action` is, for example, "delete a pod"."""
-        reason = SERVER_BUSY if error.is_the_servers else "PodRefused"
+        reason = SERVER_BUSY if error.is_server_side else "PodRefused"
         return cls(reason, f"the API server did not {action} (will retry): {error.message}")
 
 

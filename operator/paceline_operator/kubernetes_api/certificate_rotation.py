@@ -7,7 +7,7 @@ from paceline_core.spec import Transport
 from paceline_credentials.rotation import Rotation, RotationStep
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
-from paceline_operator.kubernetes_api.owned_objects import is_of_now
+from paceline_operator.kubernetes_api.owned_objects import is_current
 from paceline_operator.objects import credentials, labels, owned, owner_references
 from paceline_operator.objects.pods import Subject
 
@@ -30,7 +30,7 @@ class CertificateRotation:
         self._cluster = cluster
         # training -> ((uid, scalings), rotation, Unix time of the next check)
         self._known: dict[Key, tuple[tuple[str, int], Rotation, float]] = {}
-        self._told: dict[Key, str] = {}  # The last problem reported.
+        self._reported: dict[Key, str] = {}  # The last problem reported.
         self._secrets: dict[Key, Object] = {}  # The Secret as last read or written.
 
     async def update(self, training: Object, subject: Subject, now: float) -> None:
@@ -47,17 +47,17 @@ class CertificateRotation:
         due = now + RETRY_SECONDS
         try:
             due = await self._step(training, subject, Key(subject.namespace, name), rotation, now)
-            self._told.pop(key, None)
+            self._reported.pop(key, None)
         except Conflict:
             due = now
         except (*TEMPORARY_ERRORS, ObjectRefused, KeyError, TypeError, ValueError) as error:
-            await self._tell(training, key, f"cannot renew the certificates in the Secret {name}: {error}", now)
+            await self._report(training, key, f"cannot renew the certificates in the Secret {name}: {error}", now)
         self._known[key] = version, rotation, due
 
     def last_seen(self, subject: Subject) -> Object | None:
         """Return the training's last known Secret, to restore it if it is deleted: running pods trust only its CA."""
         stored = self._secrets.get(Key(subject.namespace, subject.name))
-        if stored is None or not is_of_now(stored, subject):
+        if stored is None or not is_current(stored, subject):
             return None
         return {**stored, "metadata": owned.secret(subject, {})["metadata"]}
 
@@ -65,7 +65,7 @@ class CertificateRotation:
         """Drop the state kept for a deleted training."""
         self._secrets.pop(key, None)
         self._known.pop(key, None)
-        self._told.pop(key, None)
+        self._reported.pop(key, None)
 
     async def _step(self, training: Object, subject: Subject, secret: Key, rotation: Rotation, now: float) -> float:
         """Read the Secret, write any step that is due, and return the time of the next check.
@@ -93,10 +93,10 @@ class CertificateRotation:
             await self._cluster.post_event(training, "Normal", "CertificatesRenewed", EVENTS[change.step], now)
         return due
 
-    async def _tell(self, training: Object, key: Key, problem: str, now: float) -> None:
-        if self._told.get(key) == problem:
+    async def _report(self, training: Object, key: Key, problem: str, now: float) -> None:
+        if self._reported.get(key) == problem:
             return
-        self._told[key] = problem
+        self._reported[key] = problem
         log.warning("%s/%s: %s", key.namespace, key.name, problem)
         try:
             await self._cluster.post_event(training, "Warning", "CertificatesNotRenewed", problem, now)

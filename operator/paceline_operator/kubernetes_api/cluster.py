@@ -161,7 +161,7 @@ class Cluster:
             try:
                 return await self._replace(path, item, {"fieldManager": labels.MANAGER})
             except CallFailed as error:
-                raise ObjectRefused.for_now(error, f"change the {item['kind']} {metadata['name']}") from error
+                raise ObjectRefused.retryable(error, f"change the {item['kind']} {metadata['name']}") from error
 
     async def create_pod(self, pod: Object) -> Object | None:
         """Create a pod and return it as stored, or None if the name already exists. Raises ObjectRefused or Conflict.

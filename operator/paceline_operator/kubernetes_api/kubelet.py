@@ -11,7 +11,7 @@ from paceline_operator.kubernetes_api.cluster import Cluster, Key
 log = logging.getLogger("paceline.operator")
 CREATING_SECONDS = 10.0  # Time allowed for container creation before the kubelet's warnings are read.
 # Late pods checked per reconcile, in rotation: one node may be slow to pull an image while a volume fails on another.
-ASKED_ABOUT = 3
+PODS_PER_POLL = 3
 
 
 class KubeletWarnings:
@@ -19,14 +19,14 @@ class KubeletWarnings:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._said: dict[Key, dict[str, Trouble | None]] = {}  # By UID, least recently checked first.
+        self._warnings: dict[Key, dict[str, Trouble | None]] = {}  # By UID, least recently checked first.
 
     async def warnings(self, key: Key, pods: Sequence[Pod], now: float) -> Mapping[str, Trouble]:
         """Return the newest warning, by UID, for each pod that is slow to start and has one."""
         creating = {p.uid: p for p in pods if p.creating and p.trouble is None}
         late = {uid: p for uid, p in creating.items() if now - (p.scheduled or p.created) > CREATING_SECONDS}
-        known = {uid: trouble for uid, trouble in self._said.get(key, {}).items() if uid in late}
-        to_poll = [late[uid] for uid in (*(u for u in late if u not in known), *known)][:ASKED_ABOUT]
+        known = {uid: trouble for uid, trouble in self._warnings.get(key, {}).items() if uid in late}
+        to_poll = [late[uid] for uid in (*(u for u in late if u not in known), *known)][:PODS_PER_POLL]
         try:
             answers = await asyncio.gather(*(self._cluster.events(key.namespace, p.uid) for p in to_poll))
         except TEMPORARY_ERRORS as error:  # Warnings are informational, and no decision depends on them.
@@ -36,12 +36,12 @@ class KubeletWarnings:
         for pod, events in zip(to_poll, answers, strict=True):
             known.pop(pod.uid, None)
             known[pod.uid] = newest_warning(pod, events)
-        self._said[key] = known
+        self._warnings[key] = known
         return {uid: trouble for uid, trouble in known.items() if trouble is not None}
 
     def forget(self, key: Key) -> None:
         """Drop the state kept for a deleted training."""
-        self._said.pop(key, None)
+        self._warnings.pop(key, None)
 
 
 def newest_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
@@ -49,7 +49,7 @@ def newest_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
 
     Warnings from before it was scheduled, or before its latest image pull, are obsolete.
     """
-    about = [(_said(e), e) for e in events if e["involvedObject"].get("uid") == pod.uid]
+    about = [(_event_time(e), e) for e in events if e["involvedObject"].get("uid") == pod.uid]
     since = max([pod.scheduled or 0.0, *(time for time, e in about if e.get("reason") == "Pulling")])
     warnings = [(t, e) for t, e in about if e.get("type") == "Warning" and t >= since]
     warnings = [(t, e) for t, e in warnings if e.get("reason") != "FailedScheduling"]
@@ -59,7 +59,7 @@ def newest_warning(pod: Pod, events: Iterable[Object]) -> Trouble | None:
     return Trouble(newest.get("reason", "Warning"), newest.get("message", ""))
 
 
-def _said(event: Object) -> float:
+def _event_time(event: Object) -> float:
     """Return when an event last occurred. The scheduler's events have no `lastTimestamp`."""
     again = (event.get("series") or {}).get("lastObservedTime")
     return seconds(again or event.get("lastTimestamp") or event.get("eventTime")) or 0.0

@@ -55,7 +55,7 @@ class OwnedObjects:
             if stored is None:
                 raise Conflict  # It was created between the read and the create call.
             if owner_references.is_owned(stored, subject.uid):
-                stored = await self._mend(stored, wanted)
+                stored = await self._repair(stored, wanted)
             versions[wanted["kind"]] = stored["metadata"]["resourceVersion"]
         self._settled[key] = subject.uid, versions
 
@@ -89,11 +89,11 @@ class OwnedObjects:
             stored = await self._cluster.create_owned(wanted)
             if stored is None:
                 existing = await self._cluster.owned(wanted["kind"], key)
-                stored = await self._mend(check_owner(existing, subject, wanted["kind"], subject.name), wanted)
+                stored = await self._repair(check_owner(existing, subject, wanted["kind"], subject.name), wanted)
             versions[wanted["kind"]] = stored["metadata"]["resourceVersion"]
         self._settled[key] = subject.uid, versions
 
-    async def _mend(self, existing: Object, wanted: Object) -> Object:
+    async def _repair(self, existing: Object, wanted: Object) -> Object:
         """Restore an object's labels and desired spec fields. Write nothing if they are already correct."""
         merged_labels = {**existing["metadata"].get("labels", {}), **wanted["metadata"]["labels"]}
         repaired = {
@@ -109,7 +109,7 @@ class OwnedObjects:
         name = labels.secret_name(subject.name, subject.uid)
         if subject.scalings:
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
-            if old is not None and is_of_now(old, subject):
+            if old is not None and is_current(old, subject):
                 return
         elif again and not await self._cluster.create_owned(owned.secret(subject, {}), dry_run=True):
             return
@@ -128,7 +128,7 @@ class OwnedObjects:
             await self._cluster.replace_owned({**before, "metadata": {**before["metadata"], **version}})
 
 
-def is_of_now(secret: Object, subject: Subject) -> bool:
+def is_current(secret: Object, subject: Subject) -> bool:
     """Return True if a Secret belongs to this training and has certificates for the current worker count."""
     scalings = secret["metadata"].get("annotations", {}).get(labels.SCALINGS)
     return owner_references.is_owned(secret, subject.uid) and scalings == str(subject.scalings)

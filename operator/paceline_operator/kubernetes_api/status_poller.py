@@ -13,12 +13,12 @@ import aiohttp
 from paceline_operator import clock
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import backoff
-from paceline_operator.decisions.training_answer import WRONG, TrainingProgress
+from paceline_operator.decisions.training_answer import PARSE_ERRORS, TrainingProgress
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
 from paceline_operator.objects.pods import METRICS_PORT
 
-ASK_SECONDS = 3.0
+POLL_TIMEOUT_SECONDS = 3.0
 AT_ONCE = 64
 OF_ONE_NAMESPACE = 32
 # Response limits: a base, an allowance per worker, and a cap, because any spec may claim 640,000 workers.
@@ -36,7 +36,7 @@ log = logging.getLogger("paceline.operator")
 
 
 @dataclass(frozen=True)
-class _Asked:
+class _Target:
     """A pod to poll, and how many workers it may report. The UID is kept because an IP address can be reused."""
 
     uid: str
@@ -50,9 +50,9 @@ class StatusPoller:
     def __init__(self, period: float, changed: Callable[[Key], None]) -> None:
         self._period = period
         self._changed = changed
-        self._followed: dict[Key, _Asked] = {}
+        self._followed: dict[Key, _Target] = {}
         self._known: dict[Key, TrainingProgress] = {}
-        self._unasked = set[Key]()
+        self._unpolled = set[Key]()
         self._wrong: dict[Key, tuple[int, float]] = {}  # (consecutive invalid responses, time of the next poll)
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
         self._large = NamespaceLimit(LARGE_AT_ONCE, 1)
@@ -62,12 +62,12 @@ class StatusPoller:
         if server is None or server.ip is None:
             self.forget(key)
             return None
-        target = _Asked(server.uid, server.ip, workers)
+        target = _Target(server.uid, server.ip, workers)
         if self._followed.get(key) != target:
             self._known.pop(key, None)
             self._wrong.pop(key, None)
             self._followed[key] = target
-            self._unasked.add(key)
+            self._unpolled.add(key)
         return self._known.get(key)
 
     @property
@@ -80,13 +80,13 @@ class StatusPoller:
         self._followed.pop(key, None)
         self._known.pop(key, None)
         self._wrong.pop(key, None)
-        self._unasked.discard(key)
+        self._unpolled.discard(key)
 
-    async def ask_first(self, key: Key) -> bool:
+    async def poll_first(self, key: Key) -> bool:
         """Poll a never-polled pod now, ahead of other small trainings. Return True if its progress is known."""
-        if key in self._unasked:
+        if key in self._unpolled:
             async with _session() as session:
-                await self._ask_in_turn(session, key, self._followed[key], is_first=True)
+                await self._poll_in_turn(session, key, self._followed[key], is_first=True)
         return key in self._known
 
     async def run(self) -> None:
@@ -103,23 +103,23 @@ class StatusPoller:
                     if (early := start + self._period * number / len(keys) - loop.time()) > 0:
                         await asyncio.sleep(early)
                     if self._is_due(key) and (key not in asking or asking[key].done()):
-                        asking[key] = group.create_task(self._ask_in_turn(session, key, self._followed[key]))
+                        asking[key] = group.create_task(self._poll_in_turn(session, key, self._followed[key]))
                 await asyncio.sleep(start + self._period - loop.time())
 
     def _is_due(self, key: Key) -> bool:
         return key in self._followed and (key not in self._wrong or self._wrong[key][1] <= time.monotonic())
 
-    async def _ask_in_turn(
-        self, session: aiohttp.ClientSession, key: Key, target: _Asked, is_first: bool = False
+    async def _poll_in_turn(
+        self, session: aiohttp.ClientSession, key: Key, target: _Target, is_first: bool = False
     ) -> None:
         if target.workers > MANY_WORKERS:
             async with self._large.turn(key.namespace):
-                await asyncio.sleep(REST * await self._ask(session, key, target))
+                await asyncio.sleep(REST * await self._poll(session, key, target))
         else:
             async with nullcontext() if is_first else self._limit.turn(key.namespace):
-                await self._ask(session, key, target)
+                await self._poll(session, key, target)
 
-    async def _ask(self, session: aiohttp.ClientSession, key: Key, target: _Asked) -> float:
+    async def _poll(self, session: aiohttp.ClientSession, key: Key, target: _Target) -> float:
         """Poll one pod. Return the CPU seconds spent parsing its response."""
         progress = None
         spent = 0.0
@@ -136,13 +136,13 @@ class StatusPoller:
             progress = await asyncio.to_thread(read, await _answer(session, target), clock.now())
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             log.debug("%s: no progress from %s: %s", key, target.ip, error)
-        except (*WRONG, RecursionError) as error:  # Pods are not trusted.
+        except (*PARSE_ERRORS, RecursionError) as error:  # Pods are not trusted.
             self._back_off(key, target, error)
         if self._followed.get(key) == target:
             self._keep(key, progress)
         return spent
 
-    def _back_off(self, key: Key, target: _Asked, error: Exception) -> None:
+    def _back_off(self, key: Key, target: _Target, error: Exception) -> None:
         """Poll less often after each invalid response. Only the first in a row is logged as a warning."""
         if self._followed.get(key) != target:
             return
@@ -152,7 +152,7 @@ class StatusPoller:
         log.log(level, "%s: %s returned an invalid status: %s", key, target.ip, error)
 
     def _keep(self, key: Key, progress: TrainingProgress | None) -> None:
-        self._unasked.discard(key)
+        self._unpolled.discard(key)
         if progress is not None:
             self._wrong.pop(key, None)
             changed = self._known.get(key) != progress
@@ -163,10 +163,10 @@ class StatusPoller:
 
 def _session() -> aiohttp.ClientSession:
     connector = aiohttp.TCPConnector(force_close=True)  # There may be more trainings than file descriptors.
-    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS))
+    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=POLL_TIMEOUT_SECONDS))
 
 
-async def _answer(session: aiohttp.ClientSession, target: _Asked) -> bytes:
+async def _answer(session: aiohttp.ClientSession, target: _Target) -> bytes:
     """Return the body of a pod's /status response. Raises ValueError if it is too long."""
     body = bytearray()
     host = f"[{target.ip}]" if ":" in target.ip else target.ip
@@ -179,8 +179,8 @@ async def _answer(session: aiohttp.ClientSession, target: _Asked) -> bytes:
     return bytes(body)
 
 
-def _progress(answer: bytes, target: _Asked, at: float) -> TrainingProgress:
-    """Parse a /status response. Raises RecursionError or one of `WRONG` if it is invalid."""
+def _progress(answer: bytes, target: _Target, at: float) -> TrainingProgress:
+    """Parse a /status response. Raises RecursionError or one of `PARSE_ERRORS` if it is invalid."""
     most = min(VALUES + target.workers * WORKER_VALUES, MOST_VALUES)
     # The number of values determines time and memory: `[]` is two bytes of JSON but sixty in Python.
     if sum(map(answer.count, b",[{")) > most:

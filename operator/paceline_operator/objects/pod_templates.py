@@ -60,7 +60,7 @@ def mounts(container: Raw) -> set[str]:
     return {str(m.get("mountPath", "")).rstrip("/") for m in container.get("volumeMounts") or ()}
 
 
-def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
+def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     """Return why the checkpoint writers cannot use `checkpoint.to`, or None if they can or checkpoints are off.
 
     Servers write their own shards. In a ring, each worker writes a share and the coordinator completes the checkpoint.
@@ -72,7 +72,7 @@ def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     to = spec.checkpoint.to
     writers = _writers(spec)
     if to is None:
-        names = " and ".join(f"{name} ({_place(spec, role)})" for role, name in writers)
+        names = " and ".join(f"{name} ({_mounts_field(spec, role)})" for role, name in writers)
         return (
             f"{field}: is required in a cluster: use a folder on a volume that is mounted by {names}, or an object "
             "store URL such as s3://BUCKET/PREFIX"
@@ -81,7 +81,7 @@ def place_problem(spec: TrainingSpec, raw: Raw) -> str | None:
         return None
     for role, name in writers:
         pod = of_role(spec, raw, role)["spec"]
-        problem = _mount_problem(pod, _container(role), to, name, _place(spec, role))
+        problem = _mount_problem(pod, _container(role), to, name, _mounts_field(spec, role))
         if problem is not None:
             return f"{field}: {to} is on {problem}"
     return None
@@ -111,7 +111,7 @@ def _writers(spec: TrainingSpec) -> list[tuple[Role, str]]:
     return [(Role.SERVER, "the servers")]
 
 
-def _place(spec: TrainingSpec, role: Role) -> str:
+def _mounts_field(spec: TrainingSpec, role: Role) -> str:
     """Return where a role's mounts are declared in the spec, for messages."""
     member = "workers" if role is Role.WORKER else spec.member
     return f"spec.{member}.template, container `{_container(role)}`"

@@ -86,7 +86,7 @@ class PodBuilder:
         rehearses: bool = False,
     ) -> None:
         template = pod_templates.of_role(subject.spec, subject.raw, role)
-        self._it = subject
+        self._subject = subject
         self._role = role
         self._attempt = attempt
         self._metadata = template.get("metadata", {})
@@ -102,17 +102,17 @@ class PodBuilder:
         self._main = _confined(_container(subject, container, launch))
         self._spec = _pod_spec(subject, template["spec"], self._main)
         own = len(self._main["env"]) - len(container.get("env", ()))  # The template's variables come last and are kept.
-        self._places = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
+        self._env_index = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
 
     def pod(self, ordinal: int, incarnation: int = 0, failures: int = 0) -> Object:
         """Return one replica's pod. `failures` counts the consecutive failures of its earlier pods."""
-        subject = self._it
+        subject = self._subject
         role = self._role
-        name = labels.pod_name(self._it.name, self._role, ordinal)
+        name = labels.pod_name(self._subject.name, self._role, ordinal)
         main = {**self._main, "env": list(self._main["env"])}
         for variable, value in self._launch.of_replica(ordinal, incarnation).items():
-            if variable in self._places:
-                main["env"][self._places[variable]] = {"name": variable, "value": value}
+            if variable in self._env_index:
+                main["env"][self._env_index[variable]] = {"name": variable, "value": value}
         own = {labels.INCARNATION: str(incarnation)} | ({labels.FAILURES: str(failures)} if failures else {})
         scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(subject.spec, role) else ({}, {})
         names = labels.of_pod(subject.name, role, ordinal, self._attempt)
@@ -157,7 +157,7 @@ def problems(subject: Subject) -> list[str]:
             f"spec.security.certificateSeconds: is {security.certificate_seconds:g}, but must be at least {least} in "
             "a cluster"
         )
-    checkpoint_problem = None if out else pod_templates.place_problem(subject.spec, subject.raw)
+    checkpoint_problem = None if out else pod_templates.storage_problem(subject.spec, subject.raw)
     return out if checkpoint_problem is None else [checkpoint_problem]
 
 

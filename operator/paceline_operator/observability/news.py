@@ -6,7 +6,15 @@ from typing import Any
 from paceline_operator.decisions import checkpoint_condition, status
 
 Object = Mapping[str, Any]
-GOOD = ("PodsStarting", "WorkersJoining", "Training", "ServersEnding", "Suspended", "Scaling", "TrainingSucceeded")
+NORMAL_REASONS = (
+    "PodsStarting",
+    "WorkersJoining",
+    "Training",
+    "ServersEnding",
+    "Suspended",
+    "Scaling",
+    "TrainingSucceeded",
+)
 
 
 def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
@@ -17,7 +25,7 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Warning", quarantine["reason"], quarantine["message"]
     is_duplicate = after["phase"] == "Running" and after["reason"] == quarantine["reason"]
     if (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"]) and not is_duplicate:
-        yield "Normal" if after["reason"] in GOOD else "Warning", after["reason"], after["message"]
+        yield "Normal" if after["reason"] in NORMAL_REASONS else "Warning", after["reason"], after["message"]
     for reason, message in checkpoint_condition.warnings(before, after):
         yield "Warning", reason, message
     was = _straggler(before)

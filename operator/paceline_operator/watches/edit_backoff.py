@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paceline_operator.decisions.persisted_state import CALM_SECONDS, backoff
+from paceline_operator.decisions.persisted_state import BACKOFF_RESET_SECONDS, backoff
 from paceline_operator.kubernetes_api.cluster import Key, Object
 
 # Bounds on the delay between one repair and the next.
@@ -26,7 +26,7 @@ class _Accepted:
     sent: tuple[Object, ...] = ()  # Statuses sent for this version. One may have been written without a response.
     repairs: int = 0  # Consecutive repairs.
     until: float = 0.0  # Earliest time of the next repair.
-    is_told: bool = False
+    is_reported: bool = False
 
 
 class EditBackoff:
@@ -49,18 +49,18 @@ class EditBackoff:
             now = self._clock()
             if now < accepted.until:
                 return accepted.until - now
-            accepted.repairs = 1 + (accepted.repairs if now - accepted.until <= CALM_SECONDS else 0)
+            accepted.repairs = 1 + (accepted.repairs if now - accepted.until <= BACKOFF_RESET_SECONDS else 0)
             accepted.until = now + backoff(accepted.repairs, FIRST_SECONDS, LONGEST_SECONDS)
-            accepted.is_told = False
+            accepted.is_reported = False
         accepted.training = training
         accepted.pod_edits = pod_edits
         accepted.sent = () if is_newer else accepted.sent
         return 0.0
 
-    def is_news(self, key: Key) -> bool:
+    def should_report(self, key: Key) -> bool:
         """Return True on the first call in each backoff period."""
-        was_reported = self._accepted[key].is_told
-        self._accepted[key].is_told = True
+        was_reported = self._accepted[key].is_reported
+        self._accepted[key].is_reported = True
         return not was_reported
 
     def writes(self, key: Key, status: Object) -> None:

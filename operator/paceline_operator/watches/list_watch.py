@@ -17,7 +17,7 @@ from paceline_operator.kubernetes_api.cluster import Cluster, Object
 AT_ONCE = 20  # Events handled before yielding to the event loop.
 FIRST_PAUSE_SECONDS = 0.1
 LONGEST_PAUSE_SECONDS = 15.0
-Tell = Callable[[str | None, Object], None]
+EventHandler = Callable[[str | None, Object], None]
 log = logging.getLogger("paceline.operator")
 
 
@@ -31,7 +31,7 @@ def is_cancelled() -> bool:
 
 
 class ListWatch:
-    """A list and watch of one kind. It calls `tell(None, item)` per listed object, then `tell(type, item)` per event.
+    """A list and watch of one kind. It calls `on_event(None, item)` per listed object, then once per event.
 
     `missed` is called after a relist, because a list does not report the objects deleted in the meantime. `listed` is
     set after the first list.
@@ -42,17 +42,17 @@ class ListWatch:
         cluster: Cluster,
         kind: str,
         namespace: str | None,
-        tell: Tell,
+        on_event: EventHandler,
         missed: Callable[[], None] = lambda: None,
         listed: asyncio.Event | None = None,
     ) -> None:
         self._cluster = cluster
         self._kind = kind
         self._namespace = namespace
-        self._tell = tell
+        self._on_event = on_event
         self._missed = missed
         self._listed = listed or asyncio.Event()
-        self._has_told = False  # True once at least one page of a list has been delivered.
+        self._has_delivered = False  # True once at least one page of a list has been delivered.
         self._version: str | None = None  # Everything up to this version is delivered. None if a list is needed.
         self._pause = FIRST_PAUSE_SECONDS
 
@@ -88,12 +88,12 @@ class ListWatch:
 
     async def _list(self) -> None:
         listed = None
-        is_relist = self._has_told
+        is_relist = self._has_delivered
         async for items, version in self._cluster.in_parts(self._kind, self._namespace):
             listed = version
-            self._has_told = True
+            self._has_delivered = True
             for number, item in enumerate(items, 1):
-                self._pass_on(None, item)
+                self._deliver(None, item)
                 if not number % AT_ONCE:
                     await asyncio.sleep(0)
         self._version = listed
@@ -108,13 +108,13 @@ class ListWatch:
         async for event in self._cluster.changes(self._kind, self._namespace, self._version):
             self._pause = FIRST_PAUSE_SECONDS
             if event["type"] != "BOOKMARK":
-                self._pass_on(event["type"], event["object"])
+                self._deliver(event["type"], event["object"])
             self._version = event["object"]["metadata"]["resourceVersion"]
             if not next(numbers) % AT_ONCE:
                 await asyncio.sleep(0)
 
-    def _pass_on(self, event: str | None, item: Object) -> None:
+    def _deliver(self, event: str | None, item: Object) -> None:
         try:
-            self._tell(event, item)
+            self._on_event(event, item)
         except Exception:  # One malformed object must not affect the others.
             log.exception("could not parse a %s: %.200r", self._kind, item.get("metadata"))

@@ -63,13 +63,13 @@ class TrainingCache:
         """Return how often someone has edited a pod's training, role, ordinal, attempt or incarnation."""
         return self._known[key].pod_edits if key in self._known else 0
 
-    def tell_pod_edit(self, key: Key, pod: Object) -> None:
+    def record_pod_edit(self, key: Key, pod: Object) -> None:
         """Count an edit of this pod's labels or incarnation, if the training owns the pod."""
         training = self.training(key)
         if training is not None and owner_references.is_owned(pod, _uid(training)):
             self._known[key].pod_edits += 1
 
-    def tell_training(self, key: Key, training: Object, gone: bool = False) -> None:
+    def record_training(self, key: Key, training: Object, gone: bool = False) -> None:
         """Record a training's state or deletion. Of two with the same name, the newer wins: the other is gone."""
         if self._is_late(training, gone):
             return
@@ -78,7 +78,7 @@ class TrainingCache:
             known.training = None if gone else {**training, "metadata": _without_fields(training["metadata"])}
         self._drop_empty(key)
 
-    def tell_pod(self, key: Key, pod: Object, gone: bool = False) -> None:
+    def record_pod(self, key: Key, pod: Object, gone: bool = False) -> None:
         """Record the state or deletion of a pod with this training's label."""
         before = self._known[key].pods.get(_uid(pod)) if key in self._known else None
         entry = before
@@ -92,29 +92,29 @@ class TrainingCache:
             pods.pop(_uid(pod), None)
         else:
             pods[_uid(pod)] = entry
-            if before is not None and _place(before) != _place(entry):
-                self.tell_pod_edit(key, before)
+            if before is not None and _slot(before) != _slot(entry):
+                self.record_pod_edit(key, before)
         self._drop_empty(key)
 
-    def tell_all(
+    def record_list(
         self, key: Key, before: Object | None, training: Object | None, pods: Container[str], version: int
     ) -> None:
         """Record a direct read of a training and its pods, and mark the entry complete.
 
         `before` is the training cached when the read began. It counts as deleted if `training` is None.
 
-        `pods` holds the UIDs that were listed, each already passed to `tell_pod`, and `version` is that list's version.
+        `pods` holds the UIDs that were listed, each already passed to `record_pod`. `version` is the list's version.
         A cached pod counts as deleted if it is not listed and not newer than the list.
         """
         known = self._known.setdefault(key, _Known())
         known.complete = True
         if training is not None:
-            self.tell_training(key, training)
+            self.record_training(key, training)
         elif before is not None and known.training is before:
-            self.tell_training(key, before, gone=True)
+            self.record_training(key, before, gone=True)
         for uid, pod in list(known.pods.items()):
             if uid not in pods and self._versions.get(uid, 0) <= version:
-                self.tell_pod(key, _at(pod, version), gone=True)
+                self.record_pod(key, _at(pod, version), gone=True)
         self._drop_empty(key)
 
     def missed(self, listed: Mapping[str, Listed], trainings: int, pods: int) -> set[Key]:
@@ -178,7 +178,7 @@ def _without_fields(metadata: Object) -> Object:
     return {name: value for name, value in metadata.items() if name != "managedFields"}
 
 
-def _place(pod: Object) -> list[object]:
+def _slot(pod: Object) -> list[object]:
     pod_labels = pod["metadata"].get("labels", {})
     names = (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)
     return [*map(pod_labels.get, names), pod["pod"] and pod["pod"].incarnation]

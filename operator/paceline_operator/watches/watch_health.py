@@ -19,7 +19,7 @@ class WatchHealth:
         self._metrics = metrics
         self._clock = clock
         self._seen: dict[str, str] = {}  # UID -> resource version, from the watch
-        self._unheard: dict[str, tuple[str, float]] = {}  # UID -> (version, when it was first listed)
+        self._undelivered: dict[str, tuple[str, float]] = {}  # UID -> (version, when it was first listed)
         self._dead: set[str] = set()
         self._listed: set[str] = set()  # UIDs in the watch's initial list.
         self._unlisted: set[str] = set()  # UIDs that the watch delivered but the last list did not show.
@@ -33,7 +33,7 @@ class WatchHealth:
             self._listed.discard(uid)
         else:
             self._seen[uid] = version
-        self._unheard.pop(uid, None)
+        self._undelivered.pop(uid, None)
         self._dead.discard(uid)
         self._unlisted.discard(uid)
         self._metrics.watch_alive(self._resource)
@@ -43,12 +43,12 @@ class WatchHealth:
         now = self._clock()
         self._forget_all_but(versions)
         for uid, version in versions.items():
-            before, since = self._unheard.get(uid, ("", now))
+            before, since = self._undelivered.get(uid, ("", now))
             if self._seen.get(uid) == version:
-                self._unheard.pop(uid, None)
+                self._undelivered.pop(uid, None)
                 self._dead.discard(uid)
             elif before != version:
-                self._unheard[uid] = (version, now)
+                self._undelivered[uid] = (version, now)
             elif now - since >= LATE_SECONDS:
                 self._dead.add(uid)
 
@@ -68,7 +68,7 @@ class WatchHealth:
         A watch does not report deletions from while it was disconnected. An object that only one list lacks may be
         newer than that list.
         """
-        self._unheard = {uid: entry for uid, entry in self._unheard.items() if uid in listed}
+        self._undelivered = {uid: entry for uid, entry in self._undelivered.items() if uid in listed}
         self._dead &= listed.keys()
         unlisted = self._seen.keys() - listed.keys()
         for uid in unlisted & self._unlisted:
