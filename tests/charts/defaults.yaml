@@ -22,16 +22,14 @@ spec:
       - distributedtrainings
   validations:
   - expression: object.spec.workers.template == oldObject.spec.workers.template
-    message: 'spec.workers.template cannot be changed: delete the training and create
-      it anew'
+    message: 'spec.workers.template cannot be changed: delete and recreate the training'
   - expression: '!has(object.spec.parameterServer) || !has(object.spec.parameterServer.template)
       || object.spec.parameterServer.template == oldObject.spec.?parameterServer.?template.orValue(null)'
-    message: 'spec.parameterServer.template cannot be changed: delete the training
-      and create it anew'
+    message: 'spec.parameterServer.template cannot be changed: delete and recreate
+      the training'
   - expression: '!has(object.spec.allReduce) || !has(object.spec.allReduce.template)
       || object.spec.allReduce.template == oldObject.spec.?allReduce.?template.orValue(null)'
-    message: 'spec.allReduce.template cannot be changed: delete the training and create
-      it anew'
+    message: 'spec.allReduce.template cannot be changed: delete and recreate the training'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

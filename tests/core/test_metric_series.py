@@ -32,7 +32,7 @@ def spec(workers: int, asked: str = "Auto") -> TrainingSpec:
 )
 def test_the_level_fits_the_size_unless_it_is_asked_for(workers: int, asked: str, expected: Level) -> None:
     assert level(spec(workers, asked)) is expected
-    assert ("asked for" in why(spec(workers, asked))) is (asked != "Auto")
+    assert ("set by" in why(spec(workers, asked))) is (asked != "Auto")
 
 
 def test_each_level_exports_what_the_one_below_does() -> None:

@@ -105,7 +105,7 @@ def test_a_training_whose_scripts_have_ended_is_not_suspended_any_more() -> None
 
 
 def test_what_is_waited_for_is_said_when_it_takes_long() -> None:
-    for spec, words in ((a_spec(), "end"), (a_spec(), "write the weights and exit")):
+    for spec, words in ((a_spec(), "exit"), (a_spec(), "write the weights and exit")):
         if "write" in words:
             spec["parameterServer"] |= SAVES
         scene = an_end(spec=spec)

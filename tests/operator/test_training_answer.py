@@ -131,7 +131,7 @@ def test_no_answer_breaks_a_status(path: tuple[Any, ...], odd: Any) -> None:
     place[path[-1]] = odd
     try:
         progress = TrainingProgress.from_status(whole, AT)
-    except training_answer.WRONG:
+    except training_answer.PARSE_ERRORS:
         return
     scene = Scene().running()
     first = status_of(scene, progress)
@@ -162,7 +162,7 @@ def test_no_answer_breaks_a_status(path: tuple[Any, ...], odd: Any) -> None:
     ],
 )
 def test_what_is_not_a_status_is_refused(wrong: Any) -> None:
-    with pytest.raises(training_answer.WRONG):
+    with pytest.raises(training_answer.PARSE_ERRORS):
         TrainingProgress.from_status(wrong, AT)
 
 
