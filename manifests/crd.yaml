@@ -2183,7 +2183,7 @@ spec:
                     pattern: ^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)
                     type: string
                     description: 'Storage location; each training uses a subfolder with its name. Either a folder on a volume
-                      that every server mounts (AllReduce: the coordinator and every worker), or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX
+                      that every server mounts (in a ring: the coordinator and every worker), or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX
                       or az://CONTAINER/PREFIX, with credentials from the environment or service account. Required in a cluster.
                       Default with `paceline run`: `checkpoints` in the run folder.'
                   resume:
@@ -2198,7 +2198,7 @@ spec:
                   message: 'has no interval: set everySteps, everySeconds or both'
                 - rule: has(self.to)
                   message: '`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every
-                    server mounts (`parameterServer.template`; with AllReduce, the coordinator and every worker), or an object
+                    server mounts (`parameterServer.template`; in a ring, the coordinator and every worker), or an object
                     store URL, for example s3://BUCKET/PREFIX'
               observability:
                 description: Exported metrics.

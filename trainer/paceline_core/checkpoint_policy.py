@@ -37,7 +37,7 @@ class Checkpoint(Strict):
         default=None,
         pattern=PLACE,
         description="Storage location; each training uses a subfolder with its name. Either a folder on a volume "
-        "that every server mounts (AllReduce: the coordinator and every worker), or s3://BUCKET/PREFIX, "
+        "that every server mounts (in a ring: the coordinator and every worker), or s3://BUCKET/PREFIX, "
         "gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, with credentials from the environment or service account. "
         "Required in a cluster. Default with `paceline run`: `checkpoints` in the run folder.",
     )

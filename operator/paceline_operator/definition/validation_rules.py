@@ -39,7 +39,7 @@ CHECKPOINT_RULES = [
     {
         "rule": "has(self.to)",
         "message": "`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every "
-        "server mounts (`parameterServer.template`; with AllReduce, the coordinator and every worker), or an object "
+        "server mounts (`parameterServer.template`; in a ring, the coordinator and every worker), or an object "
         "store URL, for example s3://BUCKET/PREFIX",
     },
 ]
