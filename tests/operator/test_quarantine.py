@@ -12,13 +12,15 @@ from tests.operator.builders import NOW, Scene, a_spec
 from tests.operator.test_decide import settle
 from tests.operator.test_status import condition
 
-WORDS = "worker-1 was put in quarantine: its gradients were not finite in 10 steps in a row, those of the others were"
+WORDS = (
+    "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite"
+)
 DETAILS: Object = {"kind": "WorkerQuarantined", "message": WORDS, "victim": False}
 
 
 def quarantined(**spec: object) -> Scene:
     scene = Scene({**a_spec(), **spec}, joined=True).running()
-    scene.replaceable, scene.told_at = frozenset({0, 1}), scene.now + 1
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
     return scene.fail("worker-1", details=DETAILS)
 
 
@@ -44,7 +46,7 @@ def test_it_is_replaced_alone_where_a_lost_one_is(spec: Object, alone: bool) -> 
 def test_so_is_one_that_the_others_have_gone_on_without_and_it_is_not_counted() -> None:
     spec = {"checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}
     scene = Scene({**a_spec(), **spec}, joined=True).running()
-    scene.replaceable, scene.told_at = frozenset({0, 1}), scene.now + 1
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
     found = settled(scene.fail("worker-1", details={"kind": "PlaceTaken", "message": "x", "victim": True}))
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason, scene.state.restarts) == ("worker-1", "WorkerLost", 0)
@@ -55,7 +57,7 @@ def test_no_more_than_the_backoff_limit() -> None:
     scene = quarantined(runPolicy={"backoffLimit": 0})
     found = settled(scene)
     assert (found["phase"], found["reason"]) == ("Failed", "WorkerQuarantined")
-    assert found["message"].startswith(f"{WORDS}. This was after 0 restarts")
+    assert found["message"].startswith(f"{WORDS}. The limit of 0 restarts")
 
 
 def test_nobody_was() -> None:

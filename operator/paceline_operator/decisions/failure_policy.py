@@ -10,7 +10,7 @@ from paceline_core.launch import Role
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions import pod_failures
-from paceline_operator.decisions.decision import Decision, Observed, finish, has_ended_itself_as_failed, pods_of
+from paceline_operator.decisions.decision import Decision, Observed, failed_on_its_own, finish, pods_of
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import TRAINING, Failure
 from paceline_operator.decisions.pod_failures import FailureCause
@@ -28,14 +28,12 @@ def check_failures(observed: Observed) -> Decision | None:
     failed = unrecorded(observed, observed.current)
     victims = all(cause.victim for _, cause in failed)  # Also True if nothing has failed.
     missing = (
-        check_missing(observed)
-        if observed.state.formed and (victims or _went_with_a_server(observed, failed))
-        else None
+        check_missing(observed) if observed.state.formed and (victims or _lost_with_server(observed, failed)) else None
     )
     return missing or (apply(observed, failed) if failed else None)
 
 
-def _went_with_a_server(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> bool:
+def _lost_with_server(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> bool:
     """Return True if a server pod is gone and the failures are all disruptions of individually replaceable workers."""
     is_gone = not observed.spec.ring and sum(not p.is_worker for p in observed.current) < observed.spec.server.replicas
     return is_gone and all(not cause.counted and observed.replaces_alone(p.role, p.ordinal) for p, cause in failed)
@@ -48,10 +46,10 @@ def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, Failu
     """
     done = observed.done_workers
     trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
-    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _out_of_reach(observed, p))]
+    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _unreachable(observed, p))]
 
 
-def _out_of_reach(observed: Observed, pod: Pod) -> FailureCause | None:
+def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
     """Return a failure cause for a worker that the training has lost although its pod still runs, or None."""
     if not observed.lost or not pod.is_worker or pod.incarnation is None:
         return None
@@ -59,8 +57,10 @@ def _out_of_reach(observed: Observed, pod: Pod) -> FailureCause | None:
     numbers = range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
     if all(observed.lost.get(n) != pod.incarnation for n in numbers):
         return None
-    why = "its node, or the network to it, may have gone"
-    return FailureCause("WorkerLost", f"{pod.replica}: the training has lost it, though its pod runs: {why}", False)
+    why = "its node may be down or unreachable"
+    return FailureCause(
+        "WorkerLost", f"{pod.replica}: the training lost contact with it, although its pod is running: {why}", False
+    )
 
 
 def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision:
@@ -90,43 +90,38 @@ def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> boo
         return None
     others_wait = observed.spec.knobs.replaced_where_it_was and cause.victim  # They wait for a different worker.
     # For example, a coordinator that found that the workers' weights differ.
-    ended_itself = cause.said and not pod.is_worker
+    ended_itself = cause.self_reported and not pod.is_worker
     alone = observed.replaces_alone(pod.role, pod.ordinal) and not others_wait and not ended_itself
-    if (
-        alone
-        and observed.spec.knobs.replaced_where_it_was
-        and not observed.state.joined
-        and has_ended_itself_as_failed(pod)
-    ):
+    if alone and observed.spec.knobs.replaced_where_it_was and not observed.state.joined and failed_on_its_own(pod):
         alone = False  # A startup failure usually hits every worker in turn, so count it once.
     if not alone:
-        return None if _may_be_told_otherwise(observed, pod) else False
-    return _servers_go_on(observed, pod.noticed or observed.now) if cause.victim else True
+        return None if _report_may_be_stale(observed, pod) else False
+    return _servers_continue(observed, pod.noticed or observed.now) if cause.victim else True
 
 
-def _servers_go_on(observed: Observed, since: float) -> bool | None:
+def _servers_continue(observed: Observed, since: float) -> bool | None:
     """Return whether the training continues after a worker failed as a victim, or None if that is not yet known."""
     if any(p.phase != "Running" or p.unreachable for p in observed.current if not p.is_worker):
         return False
-    # `told_at` is None if the operator has just started. A failed server keeps responding for a few seconds.
-    if observed.told_at is None or observed.told_at > since + Timeouts.refusal:
+    # `reported_at` is None if the operator has just started. A failed server keeps responding for a few seconds.
+    if observed.reported_at is None or observed.reported_at > since + Timeouts.refusal:
         return True
     return None if observed.now < since + UNANSWERED_SECONDS else False
 
 
-def _may_be_told_otherwise(observed: Observed, pod: Pod) -> bool:
+def _report_may_be_stale(observed: Observed, pod: Pod) -> bool:
     """Return True if the last report may predate the worker's exit, so a newer one may show it as replaceable."""
-    if not pod.is_worker or not observed.spec.replaces_alone or observed.told_at is None or pod.noticed is None:
+    if not pod.is_worker or not observed.spec.replaces_alone or observed.reported_at is None or pod.noticed is None:
         return False
     # The exit time has a resolution of one second.
-    return observed.told_at < pod.noticed + 1 and observed.now < pod.noticed + SETTLE_SECONDS
+    return observed.reported_at < pod.noticed + 1 and observed.now < pod.noticed + SETTLE_SECONDS
 
 
 def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:
     """Return the cause when all failed pods are victims: a lost node, a pod that never started, or a missing pod."""
     lost = next((p for p in observed.current if p.unreachable), None)
     if lost is not None:
-        return FailureCause("NodeLost", f"{lost.replica}: nothing is heard of its node", counted=False)
+        return FailureCause("NodeLost", f"{lost.replica}: its node is unreachable", counted=False)
     troubled = [p for p in observed.current if p.trouble is not None]
     stuck = min(troubled, key=lambda p: p.trouble is not None and p.trouble.reason in NO_ROOM, default=None)
     if stuck is not None and stuck.trouble is not None:
@@ -135,7 +130,7 @@ def _cause_of_victims(observed: Observed, cause: FailureCause) -> FailureCause:
     present = {(p.role, p.ordinal) for p in observed.current} | {(Role.WORKER, i) for i in observed.state.ended}
     missing = next((replica for replica in pods_of(observed.spec) if replica not in present), None)
     if missing is not None:
-        why = f"{labels.replica_name(*missing)} has no pod: the API server refuses it"
+        why = f"{labels.replica_name(*missing)} has no pod: the API server rejected it"
         return FailureCause("PodRefused", why, counted=False)
     return cause
 
@@ -163,10 +158,10 @@ def _record(observed: Observed, failures: Sequence[Failure], permanent: bool) ->
     last = next((f for f in failures if f.counted), None) if state.restarts > limit else None
     if permanent:
         last = failures[0]
-        explanation = "Another attempt would fail alike"
+        explanation = "A restart would fail in the same way"
     elif last is not None:
         times = "restarts" if limit != 1 else "restart"
-        explanation = f"This was after {limit} {times}, as runPolicy.backoffLimit allows"
+        explanation = f"The limit of {limit} {times} (runPolicy.backoffLimit) was reached"
     else:
         for failure in failures:
             role = "worker" if failure.replica.startswith(Role.WORKER) else "server"
