@@ -54,6 +54,8 @@ lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
+	@$(BIN)/python docs/generate_api.py --check
+	@$(BIN)/python docs/generate_cli.py --check
 	@$(BIN)/python docs/generate_reference.py --check
 	@$(BIN)/python docs/generate_metrics.py --check
 	@$(BIN)/python docs/generate_compatibility.py --check
@@ -77,7 +79,9 @@ bench-operator: $(READY) ## pods a second beside JobSet, Jobs and Kubeflow, on a
 	@tests/cluster/cluster rivals
 	@$(BIN)/python -m benchmarks operator "operator repair" "operator recovery"
 
-docs: $(READY) ## write reference.md, metrics.md, compatibility.md, the chart's README.md and the dashboards anew
+docs: $(READY) ## regenerate the reference pages, the chart's README.md and the dashboards
+	@$(BIN)/python docs/generate_api.py
+	@$(BIN)/python docs/generate_cli.py
 	@$(BIN)/python docs/generate_reference.py
 	@$(BIN)/python docs/generate_metrics.py
 	@$(BIN)/python docs/generate_compatibility.py

@@ -34,6 +34,8 @@ def test_examples_are_valid(file: Path) -> None:
     manifest.read(file)
 
 
-@pytest.mark.parametrize("script", ["generate_reference.py", "generate_metrics.py"])
+@pytest.mark.parametrize(
+    "script", ["generate_api.py", "generate_cli.py", "generate_reference.py", "generate_metrics.py"]
+)
 def test_generated_pages_are_current(script: str) -> None:
     subprocess.run([sys.executable, ROOT / "docs" / script, "--check"], check=True)
