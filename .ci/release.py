@@ -23,7 +23,7 @@ NEXT = """
 {version} is written, and dist/ holds what people get:
 {files}
 
-What is left to do, in this order (docs/releasing.md):
+What is left to do, in this order (CONTRIBUTING.md):
   git diff                                   read it
   .ci/run                                    must pass
   git commit -am "Paceline {version}"; git tag v{version}

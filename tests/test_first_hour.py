@@ -14,7 +14,7 @@ from paceline import cli
 from tests.trainer.conftest import command, environment
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
@@ -36,14 +36,14 @@ def test_the_commands_of_a_page_are_ones_that_there_are(page: Path) -> None:
 
 def test_every_pages_commands_are_run_by_a_test() -> None:
     """Below, in tests/cluster/test_documented_commands.py, or for a release in tests/test_packaging.py."""
-    here = {"README", "tutorial", "reading-a-run", "monitoring"}
+    here = {"README", "tutorial", "stragglers", "monitoring"}
     on_cluster = {
         "kubernetes",
         "operations",
         "security",
         *(page.stem for page in PAGES if page.parent.name == "runbooks"),
     }
-    assert {page.stem for page in PAGES if commands(page)} <= here | on_cluster | {"releasing"}
+    assert {page.stem for page in PAGES if commands(page)} <= here | on_cluster | {"CONTRIBUTING"}
 
 
 def snippet(kind: str) -> str:
@@ -73,7 +73,7 @@ def test_the_pages_commands_run_one_after_another(tmp_path: Path) -> None:
     (tmp_path / "manifests").symlink_to(ROOT / "manifests")
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml") + "  checkpoint: {everySteps: 50}\n")
-    typed = [tuple(words[1:]) for name in ("README.md", "docs/tutorial.md", "docs/reading-a-run.md", "docs/monitoring.md")
+    typed = [tuple(words[1:]) for name in ("README.md", "docs/tutorial.md", "docs/stragglers.md", "docs/monitoring.md")
              for words in commands(ROOT / name) if Path(words[0]).name == "paceline"]  # fmt: skip
     for arguments in dict.fromkeys(typed):
         if arguments == ("run", "manifests/examples/fine-tuning.yaml"):

@@ -11,7 +11,7 @@ from tests.trainer.conftest import Run, run
 __all__ = ["run"]
 
 HERE = Path(__file__).parent / "frameworks"
-PAGE = (Path(__file__).parents[2] / "docs/coming-from.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/migrating.md").read_text()
 LIBRARIES = {"accelerate_loop": "accelerate", "trainer": "transformers", "lightning_module": "lightning"}
 pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
 

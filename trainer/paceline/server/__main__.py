@@ -69,7 +69,7 @@ def _compact_heap() -> None:
     """Make glibc allocate large tensors with mmap, and use a single arena for everything else.
 
     An optimizer's temporaries would otherwise fragment the main heap and each thread's, wasting up to half the shard's
-    size. The extra page faults are negligible next to an Adam step (docs/decisions/0005).
+    size. The extra page faults are negligible next to an Adam step (docs/design.md).
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt

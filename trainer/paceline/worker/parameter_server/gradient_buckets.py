@@ -175,7 +175,7 @@ class GradientBuckets:
         log.warning(
             "gradients were changed between backward() and step(): on a parameter server clipping is done by each "
             "worker to its own gradient, before the mean is taken; to clip the mean, as one process does, set "
-            "gradients.maxNorm in the file instead (docs/concepts.md)"
+            "gradients.maxNorm in the file instead (docs/scripts.md)"
         )
 
     def _slices(self, bucket: Bucket) -> list[Flat | None]:
