@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from paceline.cli import _parser
+from paceline.cli.commands import _parser
 
 TARGET = Path(__file__).with_name("cli.md")
 HEAD = """# Command line

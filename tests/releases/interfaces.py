@@ -7,7 +7,6 @@ import argparse
 import importlib
 import inspect
 import json
-import runpy
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,7 +28,7 @@ def python_api(_: Path) -> Iterator[str]:
         yield f"paceline.{name}"
         if inspect.isclass(getattr(paceline, name)):
             continue
-        for position, parameter in enumerate(inspect.signature(_function(name)).parameters.values()):
+        for position, parameter in enumerate(inspect.signature(getattr(paceline, name)).parameters.values()):
             yield f"paceline.{name} argument {position}: {parameter.name}"
             if parameter.default is not parameter.empty:
                 yield f"paceline.{name} default: {parameter.name}={parameter.default!r}"
@@ -73,11 +72,6 @@ INTERFACES: dict[str, Callable[[Path], Iterator[str]]] = {
     lister.__name__: lister
     for lister in (python_api, command_line, resource_fields, manifest_fields, chart_values, metric_names)
 }
-
-
-def _function(name: str) -> Callable[..., object]:
-    """Return a public function from a fresh copy of the package: importing `paceline.report` hides `report()`."""
-    return runpy.run_path(paceline.__file__)[name]
 
 
 def _arguments(parser: argparse.ArgumentParser, command: str) -> Iterator[str]:
