@@ -1,8 +1,8 @@
-"""The GPU's own clock: events in its stream, read when they have passed, so that nobody waits for the GPU.
+"""Time phases on a GPU with CUDA events, which are read after they have completed, so that nothing waits for the GPU.
 
-A CPU clock shows when work was handed to the GPU, not when it was done: forward and backward look short, and whatever
-first needs a result looks long. CUDA events around both tell the true times; the difference is moved between phases.
-So it is with NCCL, which has the stream wait for the others' gradients, and not the CPU.
+A CPU clock shows when work was queued, not when it ran: forward and backward look short, and whatever first needs a
+result looks long. The same holds for NCCL, which makes the stream wait instead of the CPU. Events give the true times,
+and the difference is moved between phases.
 """
 
 from collections.abc import Mapping
@@ -10,60 +10,62 @@ from typing import Any
 
 import torch
 
-LAST = "ready", "reduced"  # of several in a step, as of accumulated passes, the last counts
-ABSORBING = ("encode", "wait", "other", "apply", "send")  # where the CPU waits for the GPU, the likeliest first
+LAST = "ready", "reduced"  # If a step has several of these marks, as with accumulation, the last one counts.
+# The phases in which the CPU waits for the GPU, the likeliest first.
+ABSORBING = ("encode", "wait", "other", "apply", "send")
 Marks = dict[str, Any]
 
 
 class DeviceClock:
-    """Records nothing: for models on the CPU, whose phases the CPU's clock shows as they are."""
+    """A clock that records nothing, for models on the CPU."""
 
     @staticmethod
     def of(device: torch.device) -> "DeviceClock":
-        """The clock of a device."""
+        """Return the clock for a device."""
         return CudaClock(device) if device.type == "cuda" else DeviceClock()
 
     def mark(self, name: str) -> None:
-        """The device begins here with `name` (forward, backward), or has gradients (ready) or means (reduced)."""
+        """Mark the start of `forward` or `backward`, or that gradients are `ready` or `reduced`."""
 
     def end_step(self) -> Marks:
-        """The marks of the step that ends, to be read later."""
+        """Return the marks of the step that ends, to be read later."""
         return {}
 
     def read(self, marks: Marks) -> tuple[float, float, float] | None:
-        """Seconds of forward, of backward, and in which the device waited for the others' gradients.
+        """Return the seconds of forward, of backward, and of waiting for other workers' gradients.
 
-        None while the device has not come so far, or for a step without the first two.
+        Return None until the device has finished, and for a step without a forward and a backward pass.
         """
         del marks
         return None
 
     def memory(self) -> Mapping[str, int]:
-        """Bytes of the device's memory, by state."""
+        """Return the device's memory use in bytes, by state."""
         return {}
 
 
 class CudaClock(DeviceClock):
-    """Events in the current stream of a CUDA device."""
+    """A clock that records events in a CUDA device's current stream."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._marks: Marks = {}
 
     def mark(self, name: str) -> None:
-        """Put an event into the stream, unless the step has one of this name (accumulated backward passes)."""
+        """Record an event. With accumulated passes, the first `forward` and `backward` of the step count."""
         if name in LAST or name not in self._marks:
             event = torch.cuda.Event(enable_timing=True)
             event.record(torch.cuda.current_stream(self._device))
             self._marks[name] = event
 
     def end_step(self) -> Marks:
-        """The events of the step that ends."""
-        marks, self._marks = self._marks, {}
+        """Return the events of the step that ends."""
+        marks = self._marks
+        self._marks = {}
         return marks
 
     def read(self, marks: Marks) -> tuple[float, float, float] | None:
-        """Seconds between the events, once the last has passed."""
+        """Return the seconds between the events, once the last has completed."""
         if not {"forward", "backward", "ready"} <= marks.keys():
             return None
         reduced: Any = marks.get("reduced", marks["ready"])
@@ -74,7 +76,7 @@ class CudaClock(DeviceClock):
         return forward, backward, max(0.0, marks["ready"].elapsed_time(reduced) / 1e3)
 
     def memory(self) -> Mapping[str, int]:
-        """What the caching allocator tells."""
+        """Return the caching allocator's statistics."""
         return {
             "allocated": torch.cuda.memory_allocated(self._device),
             "reserved": torch.cuda.memory_reserved(self._device),
@@ -85,10 +87,9 @@ class CudaClock(DeviceClock):
 def with_device_times(
     phases: Mapping[str, float], forward: float, backward: float, wait: float = 0.0
 ) -> dict[str, float]:
-    """The phases with the device's times of forward, backward and waiting; the sum stays what it was.
+    """Correct the phases with the device's times, keeping their sum.
 
-    What the device needed more than the CPU showed is taken from the phases in which the CPU waited for it, and no
-    more than they hold.
+    Time that the device needed beyond the CPU's measurement is taken from the phases in which the CPU waited for it.
     """
     out = dict(phases)
     for phase, seconds in (("forward", forward), ("backward", backward), ("wait", wait)):

@@ -1,9 +1,8 @@
-"""Whether a worker of a ring waits for others or still sends: seen at its sockets, because gloo does not tell.
+"""Find gloo's sockets, to shut down a broken ring and to tell sending from waiting, neither of which gloo offers.
 
-Its ring hides who is slow at sending: everyone waits alike. But on the slow one's side of the connection there are
-bytes that have not left the machine yet. A thread samples the sockets many times a second; the share of the samples
-during a wait in which it found such bytes is the share of the wait that was sending. Each sample takes Python's lock
-from the training: where a worker hardly waits, there are fewer.
+In a ring, everyone waits equally for a worker that sends slowly, but only that worker has unsent bytes in its sockets.
+A thread samples them. The share of samples during waits that find unsent bytes is the share of the wait that was
+sending. Each sample takes the GIL, so a worker that hardly waits is sampled less often.
 """
 
 import logging
@@ -16,17 +15,19 @@ from typing import Any, NamedTuple
 
 from paceline.transport import tcp_state
 
-SAMPLE_SECONDS = 0.01  # between two samples of up to 16 connections
-WEIGHT = 0.02  # of the newest sample
-HARDLY, RARELY = 0.3, 10  # below this share of the time in waits, so many times as long between two samples
+SAMPLE_SECONDS = 0.01  # The sampling interval for up to 16 connections.
+WEIGHT = 0.02  # The weight of the newest sample.
+# If less than this share of the time is spent waiting, the interval is this many times longer.
+HARDLY = 0.3
+RARELY = 10
 log = logging.getLogger("paceline")
 
 
 def sockets() -> set[tuple[int, str]]:
-    """The descriptors of this process's sockets, each with a name that no other socket has (Linux; elsewhere none)."""
+    """Return the descriptor and unique name of each socket of this process. This works only on Linux."""
     found = set()
     for descriptor in os.listdir("/proc/self/fd") if tcp_state.KNOWN else ():
-        with suppress(OSError):  # closed meanwhile: the listing's own, for example
+        with suppress(OSError):  # It was closed in the meantime, like the listing's own descriptor.
             name = os.readlink(f"/proc/self/fd/{descriptor}")
             if name.startswith("socket:"):
                 found.add((int(descriptor), name))
@@ -37,11 +38,11 @@ class Ends(NamedTuple):
     """The addresses of a TCP socket."""
 
     here: str
-    there: str | None  # None: it listens
+    there: str | None  # None for a listener.
 
 
 def connections_since(before: set[tuple[int, str]]) -> dict[int, Ends]:
-    """The TCP sockets that are new, by their descriptors; whatever this process has connected meanwhile."""
+    """Return the TCP sockets that this process has opened since `before`, by descriptor."""
     found = {}
     for descriptor, _ in sockets() - before:
         with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as copy:
@@ -52,20 +53,22 @@ def connections_since(before: set[tuple[int, str]]) -> dict[int, Ends]:
 
 
 class SocketQueues:
-    """The connections of a ring; `sending` is the share of the recent waits in which they sent."""
+    """The connections of a ring. `sending` is the share of recent waits during which they were sending."""
 
     def __init__(self, descriptors: Iterable[int], waits: Callable[[], bool]) -> None:
         self._sockets: list[socket.socket] = []
-        self._waits, self._over = waits, threading.Event()
-        self.sending, self._began = 0.0, False
-        self._waited = HARDLY  # share of the recent time in waits
+        self._waits = waits
+        self._over = threading.Event()
+        self.sending = 0.0
+        self._began = False
+        self._waited = HARDLY  # The share of recent time spent waiting.
         self._thread = threading.Thread(target=self._sample, name="socket-queues", daemon=True)
         self.add(descriptors)
 
     def add(self, descriptors: Iterable[int]) -> None:
-        """Sample these too."""
+        """Watch these sockets too."""
         for descriptor in descriptors:
-            with suppress(OSError):  # it has ended already, as whoever waits at it will see
+            with suppress(OSError):  # It is already closed, which its user will notice.
                 self._sockets = [*self._sockets, socket.socket(fileno=os.dup(descriptor))]
         self._seconds = SAMPLE_SECONDS * max(1.0, len(self._sockets) / 16)
         if self._sockets and not self._began:
@@ -73,34 +76,35 @@ class SocketQueues:
             self._thread.start()
 
     def shut_down(self) -> None:
-        """End the connections: whoever waits at one, here or at its other end, is told so at once."""
+        """Shut down the connections, which wakes anyone waiting at either end."""
         for each in self._sockets:
-            with suppress(OSError):  # it has ended, or is closed meanwhile
-                # not of one that listens: torch.distributed ends the process when it can accept no more
+            with suppress(OSError):  # It is already closed.
+                # Spare listeners: torch.distributed aborts the process if it cannot accept.
                 if not each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                     each.shutdown(socket.SHUT_RDWR)
 
     def has_ended(self) -> bool:
-        """Whether one of the connections has ended, at either end."""
+        """Return True if a connection has been closed at either end."""
         try:
             return any(tcp_state.has_ended(each) for each in self._sockets)
         except OSError:
             return True
 
     def replace(self, descriptors: Iterable[int]) -> None:
-        """Sample these from now on, and the others no more."""
-        before, self._sockets = self._sockets, []
+        """Watch these sockets instead of the current ones."""
+        before = self._sockets
+        self._sockets = []
         for each in before:
             each.close()
         self.add(descriptors)
 
     def pace(self, bytes_per_second: float) -> None:
-        """Send no faster than this on any of them."""
+        """Limit the sending rate of each connection."""
         for each in self._sockets:
             tcp_state.pace(each, bytes_per_second)
 
     def close(self) -> None:
-        """Sample no more."""
+        """Stop sampling."""
         self._over.set()
         if self._began:
             self._thread.join()
@@ -117,13 +121,13 @@ class SocketQueues:
                     self.sending += WEIGHT * times * (self._sends() - self.sending)
                 times = RARELY if self._waited < HARDLY else 1
         except Exception as error:
-            log.warning("from here on waiting and sending are not told apart: %r", error)
+            log.warning("sending is counted as waiting from now on: %r", error)
 
     def _sends(self) -> bool:
         try:
             return any(tcp_state.unsent(each) for each in self._sockets)
         except OSError:
-            return False  # the peer has gone; torch.distributed will tell
+            return False  # The peer is gone, which torch.distributed will report.
 
 
 def _name(address: Sequence[Any]) -> str:

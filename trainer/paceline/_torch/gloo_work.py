@@ -1,7 +1,7 @@
-"""A collective operation of gloo that is on its way. Its wait ends when the ring's connections have.
+"""Wait for gloo operations in a way that ends when the ring's connections close.
 
-gloo tells most operations when a connection ends, but not each: one that is about to send may wait for its whole
-time-out for an answer that cannot come (gloo::transport::tcp::UnboundBuffer::waitSend).
+gloo fails most operations when a connection closes, but one that is about to send may wait for its whole timeout
+(gloo::transport::tcp::UnboundBuffer::waitSend).
 """
 
 import ctypes
@@ -10,20 +10,22 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-SLICE = timedelta(seconds=0.25)  # of a wait, after which to look at the connections
+SLICE = timedelta(seconds=0.25)  # The interval at which a wait checks the connections.
 
 
 class RingWork:
-    """`group` is torch's process group that does it; `has_ended` tells whether a connection of the ring has ended."""
+    """An operation of torch's process `group`. `has_ended` returns True if a connection of the ring has closed."""
 
     def __init__(self, work: Any, group: Any, has_ended: Callable[[], bool]) -> None:
-        self._work, self._group, self._has_ended = work, group, has_ended
+        self._work = work
+        self._group = group
+        self._has_ended = has_ended
 
     def wait(self) -> None:
-        """Wait until it is done. Raises RuntimeError when it failed, or cannot end any more."""
+        """Wait for completion. Raises RuntimeError if the operation failed or can never complete."""
         ended = False
         while True:
-            is_over = self._work.is_completed()  # asked before: else it might end between the time-out and the question
+            is_over = self._work.is_completed()  # Checked first, because it could complete right after the timeout.
             try:
                 self._work.wait(SLICE)
                 return
@@ -32,30 +34,32 @@ class RingWork:
                     raise
                 if ended and not self._work.is_completed():
                     _keep_for_ever(self._group)
-                    raise RuntimeError("gloo: Connection closed by peer, while an operation waited on") from error
-            ended = self._has_ended()  # then it has another slice to fail by itself
+                    raise RuntimeError("gloo: Connection closed by peer, while an operation was waiting") from error
+            ended = self._has_ended()  # It then gets one more interval to fail by itself.
 
 
 class Transfer:
-    """What one worker sends to another, or receives, in the place of torch's `work` for it.
+    """A point-to-point send or receive whose `wait` can be repeated.
 
-    gloo ends the connection when a wait for it is given up. So another thread waits, for `longest`, and `wait` can be
-    called again. (Without a limit of its own the work has that with which its group was made, whatever was set since.)
+    gloo closes the connection when a wait times out, so a thread waits instead, for `longest`. Without an explicit
+    limit, the work would use the timeout that its group was created with.
     """
 
     def __init__(self, work: Any, longest: timedelta) -> None:
-        self._work, self._longest, self._over = work, longest, threading.Event()
+        self._work = work
+        self._longest = longest
+        self._over = threading.Event()
         self._error: Exception | None = None
         threading.Thread(target=self._finish, name="transfer", daemon=True).start()
 
     def is_completed(self) -> bool:
-        """Whether it has ended, well or not."""
+        """Return True if the transfer has succeeded or failed."""
         return self._over.is_set()
 
     def wait(self, limit: timedelta) -> None:
-        """Wait for so long. Raises RuntimeError when it has not ended then, or has failed."""
+        """Wait up to `limit`. Raises RuntimeError if the transfer is still running or has failed."""
         if not self._over.wait(limit.total_seconds()):
-            raise RuntimeError("the transfer goes on")
+            raise RuntimeError("the transfer is still running")
         if self._error is not None:
             raise self._error
 
@@ -68,5 +72,5 @@ class Transfer:
 
 
 def _keep_for_ever(group: Any) -> None:
-    """Its destructor would wait for the operation."""
+    """Leak the group, because its destructor would wait for the operation."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))

@@ -41,12 +41,11 @@ class TensorWatcher:
         self._current = current
         self._sampled = sampled
         self._versions: list[int] = []
-        self._addresses: dict[int, int] = {}
-        self._views: dict[int, torch.Tensor] = {}  # The sampled elements, in the tensors' own memory.
-        self._arrays: dict[int, Any] = {}  # The views on the CPU, for NumPy, whose small copies are faster.
-        self._on_device: dict[torch.device, dict[int, torch.Tensor]] = {}  # The other views.
+        self._layouts: dict[int, Any] = {}  # Of the sampled tensors.
+        self._views = _Views({}, {})  # Only a strict watcher caches them, because they keep replaced memory alive.
         self._bytes: dict[int, bytes] = {}
         self._device_samples: dict[torch.device, torch.Tensor] = {}
+        self._device_slices: dict[int, tuple[torch.device, slice]] = {}
         self._compared_whole: set[int] = set()
         self._copies: dict[int, torch.Tensor] = {}
         self.reset()
@@ -63,12 +62,15 @@ class TensorWatcher:
         """Make the tensors' current values the baseline."""
         tensors = self._current()
         self._versions = versions(tensors)
-        addresses = self._addresses_of(tensors, sorted(self._sampled()) if self._sampled else range(len(tensors)))
-        if addresses != self._addresses:
-            self._addresses = addresses
-            self._make_views(tensors)
-        self._bytes = self._read_bytes()
-        self._device_samples = self._read_devices()
+        layouts = self._layouts_of(tensors, sorted(self._sampled()) if self._sampled else range(len(tensors)))
+        if self._sampled is None and layouts != self._layouts:
+            self._views = _Views.of(tensors, layouts)
+            self.compare_whole(n for n, tensor in enumerate(tensors) if tensor is not None and samples(tensor) is None)
+        self._layouts = layouts
+        views = self._views_of(tensors)
+        self._bytes = views.read_cpu()
+        self._device_samples = views.read_devices()
+        self._device_slices = views.device_slices()
         for index in self._compared_whole:
             if index < len(tensors) and (tensor := tensors[index]) is not None:
                 self._copies[index] = tensor.detach().clone()
@@ -81,18 +83,18 @@ class TensorWatcher:
         """Return the tensors that have changed since the last `reset`."""
         tensors = self._current()
         changed = Changed([], [])
-        if not self._copies and self._looks_untouched(tensors) and not any(self._device_differences()):
+        if not self._copies and not any(self._differences(tensors)):
             return changed
+        layouts = self._layouts_of(tensors, self._layouts)
         for index, (tensor, version) in enumerate(zip(tensors, versions(tensors), strict=True)):
             if tensor is None:
                 continue
-            moved = index in self._addresses and tensor.data_ptr() != self._addresses[index]
             if index in self._copies:
                 if not _identical(self._copies[index], tensor):
                     changed.certain.append(index)
-            elif index in self._addresses and not self._same_samples(index, tensor):
+            elif index in layouts and not self._same_samples(index, tensor):
                 changed.certain.append(index)
-            elif moved or version != self._versions[index]:
+            elif layouts.get(index) != self._layouts.get(index) or version != self._versions[index]:
                 changed.possible.append(index)
         if self._sampled is None:
             self._compared_whole.update(changed.all)
@@ -103,68 +105,81 @@ class TensorWatcher:
         return len(self._current()) != len(self._versions) or bool(self.changes().all)
 
     def was_overwritten(self) -> bool:
-        """Return True if in-place operations left different values, and not just the same ones or another dtype."""
+        """Return True if in-place operations left different values of the same dtype. This needs `sampled`."""
         tensors = self._current()
         if versions(tensors) == self._versions:
             return False
-        pairs = ((tensors[index], view) for index, view in self._views.items())
-        converted = any(tensor is not None and bits(tensor).dtype != view.dtype for tensor, view in pairs)
+        layouts = self._layouts_of(tensors, self._layouts)
+        converted = any(layouts[index][-1] != before[-1] for index, before in self._layouts.items())
         return not converted and bool(self.changes().certain)
 
     def changed_flag(self, device: torch.device) -> torch.Tensor:
         """Return 1 if a sample shows a change and 0 otherwise, as a tensor on `device`, without waiting for a GPU."""
-        flag = torch.tensor(int(not self._looks_untouched(self._current())), dtype=torch.int64, device=device)
-        for difference in self._device_differences():
-            flag |= difference.to(device)
+        flag = torch.tensor(0, dtype=torch.int64, device=device)
+        for difference in self._differences(self._current()):
+            flag |= difference if isinstance(difference, bool) else difference.to(device)
         return flag
 
-    @staticmethod
-    def _addresses_of(tensors: Tensors, indices: Iterable[int]) -> dict[int, int]:
-        return {index: 0 if (tensor := tensors[index]) is None else tensor.data_ptr() for index in indices}
+    def _layouts_of(self, tensors: Tensors, indices: Iterable[int]) -> dict[int, Any]:
+        if self._sampled is None:
+            return {index: None if (each := tensors[index]) is None else each.data_ptr() for index in indices}
+        return {
+            index: None if (each := tensors[index]) is None else (each.data_ptr(), each.shape, each.dtype)
+            for index in indices
+        }
 
-    def _make_views(self, tensors: Tensors) -> None:
-        self._views = {}
-        self._arrays = {}
-        self._on_device = {}
-        for index in self._addresses:
-            tensor = tensors[index]
-            if tensor is None:
-                continue
-            if self._sampled is None and samples(tensor) is None:
-                self._compared_whole.add(index)
-            view = self._views[index] = _samples_of_a_dense_part(tensor)
-            if view.is_cpu:
-                self._arrays[index] = view.numpy()
-            else:
-                self._on_device.setdefault(view.device, {})[index] = view
+    def _views_of(self, tensors: Tensors) -> "_Views":
+        return self._views if self._sampled is None else _Views.of(tensors, self._layouts)
 
-    def _looks_untouched(self, tensors: Tensors) -> bool:
-        """Compare everything that can be compared without a GPU."""
-        return (
-            versions(tensors) == self._versions
-            and self._addresses_of(tensors, self._addresses) == self._addresses
-            and self._read_bytes() == self._bytes
-        )
+    def _differences(self, tensors: Tensors) -> list[bool | torch.Tensor]:
+        """Compare version counters, layouts and samples. The result for a GPU is a tensor on it."""
+        if versions(tensors) != self._versions or self._layouts_of(tensors, self._layouts) != self._layouts:
+            return [True]
+        views = self._views_of(tensors)
+        on_devices = ((now != self._device_samples[device]).any() for device, now in views.read_devices().items())
+        return [views.read_cpu() != self._bytes, *on_devices]
 
     def _same_samples(self, index: int, tensor: torch.Tensor) -> bool:
-        view = self._views.get(index)
-        now = view if tensor.data_ptr() == self._addresses[index] else _samples_of_a_dense_part(tensor)
-        if view is None or now is None or now.dtype != view.dtype:
-            return False
         if index in self._bytes:
-            return bool(now.cpu().numpy().tobytes() == self._bytes[index])
-        start = sum(other.numel() for number, other in self._on_device[view.device].items() if number < index)
-        baseline = self._device_samples[view.device][start : start + view.numel()]
-        return torch.equal(baseline, now.to(baseline))
+            return bool(_sample_array(tensor).tobytes() == self._bytes[index])
+        if index not in self._device_slices:
+            return False
+        device, part = self._device_slices[index]
+        baseline = self._device_samples[device][part]
+        return torch.equal(baseline, _samples_of_a_dense_part(tensor).to(baseline))
 
-    def _read_bytes(self) -> dict[int, bytes]:
-        return {index: array.tobytes() for index, array in self._arrays.items()}
 
-    def _read_devices(self) -> dict[torch.device, torch.Tensor]:
-        return {device: torch.cat(list(views.values())) for device, views in self._on_device.items()}
+class _Views(NamedTuple):
+    """The sampled elements of tensors, by index, in the tensors' own memory."""
 
-    def _device_differences(self) -> list[torch.Tensor]:
-        return [(now != self._device_samples[device]).any() for device, now in self._read_devices().items()]
+    cpu: dict[int, Any]  # NumPy arrays, whose small copies are faster than torch's.
+    devices: dict[torch.device, dict[int, torch.Tensor]]
+
+    @classmethod
+    def of(cls, tensors: Tensors, indices: Iterable[int]) -> "_Views":
+        views = cls({}, {})
+        for index in indices:
+            tensor = tensors[index]
+            if tensor is not None and tensor.is_cpu:
+                views.cpu[index] = _sample_array(tensor)
+            elif tensor is not None:
+                views.devices.setdefault(tensor.device, {})[index] = _samples_of_a_dense_part(tensor)
+        return views
+
+    def read_cpu(self) -> dict[int, bytes]:
+        return {index: array.tobytes() for index, array in self.cpu.items()}
+
+    def read_devices(self) -> dict[torch.device, torch.Tensor]:
+        return {device: torch.cat(list(views.values())) for device, views in self.devices.items()}
+
+    def device_slices(self) -> dict[int, tuple[torch.device, slice]]:
+        slices = {}
+        for device, views in self.devices.items():
+            end = 0
+            for index, view in views.items():
+                slices[index] = device, slice(end, end + view.numel())
+                end += view.numel()
+        return slices
 
 
 def bits(tensor: torch.Tensor) -> torch.Tensor:
@@ -189,6 +204,12 @@ def _samples_of_a_dense_part(tensor: torch.Tensor) -> torch.Tensor:
     while (view := samples(tensor)) is None:
         tensor = tensor.detach()[len(tensor) // 2]
     return view
+
+
+def _sample_array(tensor: torch.Tensor) -> Any:
+    if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous():  # The common case is kept fast.
+        return tensor.detach().numpy().reshape(-1)[:: max(1, tensor.numel() // SAMPLES)]
+    return _samples_of_a_dense_part(tensor).cpu().numpy()
 
 
 def _identical(copy: torch.Tensor, tensor: torch.Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""The states of the global random generators, as a checkpoint has them."""
+"""Save and restore the global random generators."""
 
 import random
 import sys
@@ -10,11 +10,11 @@ import torch
 
 from paceline.data.sampling import mix
 
-WORD = "I"  # the 4 bytes of which the states of Python's and of numpy's generator consist, as `array` calls them
+WORD = "I"  # The `array` type code of the 4-byte words in Python's and NumPy's generator states.
 
 
 def random_states() -> dict[str, Any]:
-    """The states now, as texts: tensors, and numbers one by one, take several times as long to write."""
+    """Return the current states. They are hex strings, which serialize several times faster than tensors or lists."""
     version, words, gauss = random.getstate()
     found: dict[str, Any] = {
         "torch": torch.get_rng_state().numpy().tobytes().hex(),
@@ -29,24 +29,24 @@ def random_states() -> dict[str, Any]:
     return found
 
 
-def set_random_states(held: Mapping[str, Any]) -> None:
-    """Set them to these; of GPUs as many as there are now."""
-    own = held["torch"]
+def set_random_states(saved: Mapping[str, Any]) -> None:
+    """Restore the states, for as many GPUs as there are now."""
+    own = saved["torch"]
     torch.set_rng_state(torch.frombuffer(bytearray.fromhex(own), dtype=torch.uint8) if isinstance(own, str) else own)
-    version, words, gauss = held["python"]
+    version, words, gauss = saved["python"]
     random.setstate((version, tuple(_numbers(words)), gauss))
-    if "cuda" in held and torch.cuda.is_available():
-        torch.cuda.set_rng_state_all(held["cuda"][: torch.cuda.device_count()])
-    if "numpy" in held:
+    if "cuda" in saved and torch.cuda.is_available():
+        torch.cuda.set_rng_state_all(saved["cuda"][: torch.cuda.device_count()])
+    if "numpy" in saved:
         import numpy
 
-        kind, keys, *rest = held["numpy"]
+        kind, keys, *rest = saved["numpy"]
         state: Any = (kind, _numbers(keys), *rest)
         numpy.random.set_state(state)
 
 
 def draw_otherwise(rank: int) -> None:
-    """Have a worker that was not there before draw other numbers than the one whose state it has."""
+    """Reseed a new worker, so that it draws other numbers than the worker whose state it started from."""
     seed = mix(torch.initial_seed(), rank)
     torch.manual_seed(seed)
     random.seed(seed)
@@ -55,9 +55,9 @@ def draw_otherwise(rank: int) -> None:
         numpy.random.seed(seed % (1 << 32))
 
 
-def _numbers(held: Any) -> Sequence[int]:
-    """Of a text, or as checkpoints of before have them: of a tensor, or one by one."""
-    if isinstance(held, str):
-        return array(WORD, bytes.fromhex(held))
-    found: Sequence[int] = held.tolist() if isinstance(held, torch.Tensor) else held
+def _numbers(saved: Any) -> Sequence[int]:
+    """Decode a hex string, or the tensor or list that older checkpoints have."""
+    if isinstance(saved, str):
+        return array(WORD, bytes.fromhex(saved))
+    found: Sequence[int] = saved.tolist() if isinstance(saved, torch.Tensor) else saved
     return found

@@ -1,6 +1,6 @@
-"""What a script makes of frozen parameters and buffers after a step, as of a target network.
+"""Detect changes to frozen parameters and buffers after a step, such as the update of a target network.
 
-A checkpoint of the step has them as they were before.
+The checkpoint of that step would otherwise hold their earlier values.
 """
 
 import math
@@ -12,21 +12,23 @@ from paceline._torch.tensor_watcher import TensorWatcher
 
 
 class UntrainedWatcher:
-    """Those since a step's end, when this is made; `current` gives the tensors, None where one is gone."""
+    """A watcher from the end of a step on. `current` returns the tensors, with None for one that is gone."""
 
     def __init__(self, current: Callable[[], Sequence[torch.Tensor | None]]) -> None:
-        self._current, self._watcher = current, TensorWatcher(current)
+        self._current = current
+        self._watcher = TensorWatcher(current)
 
     def found(self, is_computed: bool, most: float = math.inf) -> dict[int, torch.Tensor]:
-        """The tensors that have changed, by their numbers.
+        """Return the changed tensors by index.
 
-        Once the next step `is_computed` those alone that this does not change: buffers it may. Of more than `most`
-        bytes only those that are known to hold something else, and not only to have been written to.
+        Once the next step `is_computed`, buffers are left out, because its forward pass may have changed them. If the
+        result exceeds `most` bytes, it holds only the tensors whose values certainly differ.
         """
-        found, tensors = self._watcher.changes(), self._current()
-        held = {number: it for number in found.all if (it := tensors[number]) is not None}
+        found = self._watcher.changes()
+        tensors = self._current()
+        changed = {number: tensor for number in found.all if (tensor := tensors[number]) is not None}
         if is_computed:
-            held = {number: it for number, it in held.items() if isinstance(it, torch.nn.Parameter)}
-        if sum(it.nbytes for it in held.values()) <= most:
-            return held
-        return {number: held[number] for number in found.certain if number in held}
+            changed = {number: tensor for number, tensor in changed.items() if isinstance(tensor, torch.nn.Parameter)}
+        if sum(tensor.nbytes for tensor in changed.values()) <= most:
+            return changed
+        return {number: changed[number] for number in found.certain if number in changed}

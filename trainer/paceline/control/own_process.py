@@ -1,7 +1,7 @@
-"""Whether this is the process that joined the training, and not one that it forked.
+"""Distinguish the process that joined the training from those that it forks.
 
-A forked process (of a DataLoader, of multiprocessing, by os.fork) inherits a copy of everything: of what is called at
-exit, of sockets whose other ends are the training's, of locks that nobody will release, and of no thread.
+A forked process, such as a DataLoader worker, inherits the exit handlers, the training's sockets and locks that nobody
+will release, but none of the threads.
 """
 
 import os
@@ -13,28 +13,25 @@ from paceline_core.launch import SUPERVISOR, Launch
 
 
 def is_whole_replica() -> bool:
-    """Whether nothing of this replica comes after this process: it is the command itself that was started.
+    """Return True if this process is the replica's command itself, so that nothing runs after it.
 
-    It is not where a shell runs one program after the other, or where a script trains in a process of multiprocessing.
+    It is not if a shell runs several programs in sequence, or if the script trains in a multiprocessing child.
     """
     return parent_process() is None and os.environ.get(SUPERVISOR) == str(os.getppid())
 
 
-def metrics_address(told: str) -> str:
-    """Where this process serves its metrics; a free port where it has not inherited the socket that it was told of.
-
-    Those that multiprocessing spawns inherit none.
-    """
-    if not told.startswith("fd:"):
-        return told
+def metrics_address(address: str) -> str:
+    """Return the address for this process's metrics: a free port if it did not inherit the socket, as after a spawn."""
+    if not address.startswith("fd:"):
+        return address
     try:
-        return told if stat.S_ISSOCK(os.fstat(int(told[3:])).st_mode) else Launch.metrics
+        return address if stat.S_ISSOCK(os.fstat(int(address[3:])).st_mode) else Launch.metrics
     except OSError:
         return Launch.metrics
 
 
 class OwnProcess:
-    """Remembers the process in which it was made; true there, false in every process forked from it."""
+    """A marker that is true in the process that created it, and false in any forked from that."""
 
     def __init__(self) -> None:
         self._number = os.getpid()
@@ -43,9 +40,9 @@ class OwnProcess:
         return os.getpid() == self._number
 
     def demand(self, what: str) -> None:
-        """Raise UsageError in a forked process; `what` names what it tried."""
+        """Raise UsageError in a forked process. `what` names the call."""
         if not self:
             raise UsageError(
-                f"{what} is for the process that takes part in the training, and was called in one forked from it: "
-                "train there, or call it on a copy of the model that was made before paceline.distribute()"
+                f"{what} was called in a forked process; call it in the process that joined the training, or on a "
+                "copy of the model that was made before paceline.distribute()"
             )

@@ -1,4 +1,4 @@
-"""A worker's connection on which shard 0, or the coordinator, speaks first."""
+"""A worker's connection for unsolicited messages from shard 0 or the coordinator."""
 
 import logging
 import threading
@@ -16,23 +16,27 @@ log = logging.getLogger("paceline")
 
 
 class ServerLine:
-    """The connection, made anew where it breaks, and a thread named `name` that hears what is said on it.
+    """The connection, which reconnects when it breaks, and a thread that passes each message to `hear`.
 
-    `hear` gives the answer; None: there is none.
+    `hear` returns the answer, or None if there is none.
     """
 
     def __init__(self, launch: Launch, name: str, hear: Callable[[Mapping[str, Any]], dict[str, Any] | None]) -> None:
-        self._launch, self._name, self._hear, self._closed = launch, name, hear, False
+        self._launch = launch
+        self._name = name
+        self._hear = hear
+        self._closed = False
         self._channel = persist(self._connect, self._launch.timeouts.retry)
         threading.Thread(target=self._listen, name=name, daemon=True).start()
 
     def close(self) -> None:
-        """Hear no more."""
+        """Stop listening."""
         self._closed = True
         self._channel.close()
 
     def _connect(self) -> Channel:
-        launch, limit = self._launch, self._launch.start_limit
+        launch = self._launch
+        limit = self._launch.start_limit
         training = bytes.fromhex(launch.training_id)
         channel = endpoint.connect(
             launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.coordinator_returns
@@ -49,9 +53,9 @@ class ServerLine:
                     self._channel.send_json(self._header(FrameKind.WAITING), answer)
             except (PacelineError, EOFError):
                 if not self._connected_anew():
-                    return  # whoever needs the other end will notice that it is gone
+                    return  # The connections that need the server will notice that it is gone.
             except Exception as error:
-                log.warning("this worker hears no more what it is asked by %s: %r", self._launch.first_server, error)
+                log.warning("this worker has stopped listening to %s: %r", self._launch.first_server, error)
                 return
 
     def _connected_anew(self) -> bool:
@@ -62,7 +66,7 @@ class ServerLine:
             self._channel = persist(self._connect, self._launch.timeouts.retry)
         except PacelineError:
             return False
-        if self._closed:  # meanwhile
+        if self._closed:  # It was closed while connecting.
             self._channel.close()
         return True
 

@@ -1,4 +1,4 @@
-"""The data sets that a training reads: what of each is the same on all workers, and lasts as long as the training."""
+"""Identify the datasets that a script reads, and keep the seed, epochs and position that all workers share for each."""
 
 import logging
 import sys
@@ -18,58 +18,74 @@ from paceline.data.remainder import Division, Remainder
 from paceline.data.sampling import mix
 from paceline_core.errors import UsageError
 
-SAID_AFTER, ENDED_AFTER = 1_000, 100_000  # iterations without a batch, after the end of the training
+# After the training is over, this many empty iterations cause a warning, and this many end the script.
+SAID_AFTER = 1_000
+ENDED_AFTER = 100_000
 log = logging.getLogger("paceline")
 
 
 class CommonStore(Protocol):
-    """What all workers hold in common."""
+    """The key-value store that all workers share."""
 
     @property
     def rank(self) -> int:
-        """This worker's number."""
+        """Return this worker's rank."""
 
     @property
     def world_size(self) -> int:
-        """How many workers there are."""
+        """Return the number of workers."""
 
     def first(self, name: str, value: str, waits_for: str) -> str:
-        """What worker 0 said first under this name."""
+        """Return the first value that worker 0 stored under this name."""
 
     def differs_from(self, name: str, text: str) -> int | None:
-        """A worker that said something else under this name."""
+        """Return a worker that stored another text under this name, or None."""
 
 
 class DataSet:
-    """One data set: `about` describes it, and is the same on all workers, as its number is."""
+    """One dataset. Its number and its description, `about`, are the same on all workers."""
 
     def __init__(
-        self, number: int, about: str, generator: torch.Generator | None, epochs: Epochs, store: CommonStore,
+        self,
+        number: int,
+        about: str,
+        generator: torch.Generator | None,
+        epochs: Epochs,
+        store: CommonStore,
         division: Callable[[], Division],
-    ) -> None:  # fmt: skip
-        self.epochs, self._division = epochs, division
-        self.rank, self.world_size = store.rank, store.world_size
-        self.number, self._about, self._store = number, about, store
-        self._holder: Callable[[], object] = lambda: None  # of the newest loader
-        self._loader, self._held_since = 0, 0  # that one's identity, and the epoch that was to come then,
-        self._begun_before = 0  # of which so many iterations had begun
+    ) -> None:
+        self.epochs = epochs
+        self._division = division
+        self.rank = store.rank
+        self.world_size = store.world_size
+        self.number = number
+        self._about = about
+        self._store = store
+        self._holder: Callable[[], object] = lambda: None  # A weak reference to its newest sharded loader.
+        # That loader's id, and the next epoch when it was created.
+        self._loader = 0
+        self._held_since = 0
+        self._begun_before = 0  # The iterations that had started in that epoch by then.
         self._own_seed = generator.initial_seed() if generator else torch.initial_seed()
         self._seed: int | None = None
-        self._told = ""  # by worker 0
+        self._told = ""  # Worker 0's seed and description.
         self._compared = -1
-        self._begun_after_end = 0  # iterations
+        self._begun_after_end = 0  # Iterations since the training ended.
         if self.rank == 0:
-            self._first()  # at once, so that no other worker has to wait until this one reads the data
+            self._first()  # Publish now, so that other workers need not wait until this one reads the data.
 
     def is_held_by(self, holder: object, loader: object) -> None:
-        """The script holds this part of a loader."""
-        self._holder, self._loader, self._held_since = weakref.ref(holder), id(loader), self.epochs.next_epoch()
+        """Record the sharded loader that the script now holds for this dataset."""
+        self._holder = weakref.ref(holder)
+        self._loader = id(loader)
+        self._held_since = self.epochs.next_epoch()
         self._begun_before = self.epochs.begun(self._held_since)
 
     def is_apart_from(self, loader: object | None) -> bool:
-        """Whether the script is still to train with another loader of it: then each has an order of its own.
+        """Return True if the script will also train with another loader of it, so that each needs its own order.
 
-        After the first epoch one that was read already is not taken for that: worker 0 alone may look with it.
+        After the first epoch, a loader that has already been read does not count: worker 0 alone may have peeked with
+        it.
         """
         if loader is None or self._holder() is None or self._loader == id(loader):
             return False
@@ -77,29 +93,29 @@ class DataSet:
         return self._held_since == self.epochs.next_epoch() and not has_looked
 
     def is_read_in_vain(self) -> None:
-        """The script begins to read it, and the training needs no more batches. Raises SystemExit if it never stops."""
+        """Count an iteration that starts after the training is over. Raises SystemExit if the script never stops."""
         self._begun_after_end += 1
         if self._begun_after_end == SAID_AFTER:
-            log.warning("the training has made its updates: let the script's loop end when paceline.finished() is true")
+            log.warning("the training has made all its updates; end the script's loop when paceline.finished() is True")
         if self._begun_after_end == ENDED_AFTER:
             raise SystemExit(0)
 
     @property
     def division(self) -> Division:
-        """How it is divided, from the next iteration on."""
+        """Return how the data is sharded from the next iteration on."""
         return self._division()
 
     def seed(self) -> int:
-        """Worker 0's seed. Raises PeerLost, and UsageError when worker 0 reads another data set here."""
+        """Return worker 0's seed. Raises PeerLost, or UsageError if worker 0 shards another dataset here."""
         if self._seed is None:
             seed, _, about = self._first().partition(" ")
             if (
                 about != self._about and not self.epochs.is_to_go_on()
-            ):  # else the script has drawn otherwise what passes
+            ):  # While seeking, the script may have drawn another dataset for an epoch that is skipped.
                 raise UsageError(
-                    f"worker-{self.rank} gave paceline.shard() {self._about} where worker-0 gave it {about}: give it "
-                    "the same data sets, undivided and in the same order, on every worker (a random_split with a "
-                    "generator that is seeded alike)"
+                    f"worker-{self.rank} passed {self._about} to paceline.shard(), but worker-0 passed {about}; pass "
+                    "the same unsharded datasets in the same order on every worker (give random_split a generator "
+                    "with a fixed seed)"
                 )
             self._seed = int(seed)
         return self._seed
@@ -111,60 +127,69 @@ class DataSet:
         return self._told
 
     def random(self, epoch: int, owners: Iterable[object]) -> CommonRandom:
-        """Generators with which every worker draws alike in this epoch."""
+        """Return the random state that all workers share in this epoch."""
         return CommonRandom(mix(self.seed(), self.number, epoch), owners)
 
     def differs_from(self, epoch: int, text: str) -> int | None:
-        """The worker whose data begins otherwise in this epoch; asked once for each epoch."""
+        """Return a worker whose data starts differently in this epoch, or None. Each epoch is compared once."""
         if self._compared == epoch:
             return None
         self._compared = epoch
         return self._store.differs_from(f"data/{self.number}/{epoch}", text)
 
     def check_order(self, epoch: int, text: str) -> None:
-        """Compare the beginning of the order. Raises UsageError when it is not the same on all workers."""
+        """Compare the start of the order. Raises UsageError if it differs between workers."""
         other = self.differs_from(epoch, text)
         if other is not None:
             raise UsageError(
-                f"worker-{self.rank} draws another order than worker-{other} of {self._about}, in epoch {epoch}: a "
-                "sampler must draw from torch's, numpy's or Python's global generator or from one in an attribute of "
-                "its own, and depend on nothing else that differs between workers"
+                f"worker-{self.rank} and worker-{other} draw different orders of {self._about} in epoch {epoch}; a "
+                "sampler must use the global generator of torch, NumPy or Python, or one in its own attributes, and "
+                "depend on nothing else that differs between workers"
             )
 
     def check_stream(self, epoch: int, text: str) -> None:
-        """Compare the first batch of a stream, and warn: it may be the same samples, changed at random."""
+        """Compare a stream's first batch. Only warn, because it may be the same samples with random augmentation."""
         other = self.differs_from(epoch, text)
         if other is not None:
             log.warning(
-                "%s begins with another batch on worker-%d than on worker-%d: paceline.shard() gives each worker every "
-                "%d-th batch of a stream that must be the same everywhere; do not shard one that is divided already",
-                self._about, self.rank, other, self.division.workers,
-            )  # fmt: skip
+                "%s starts with different batches on worker-%d and worker-%d; paceline.shard() gives each worker "
+                "every %d-th batch of a stream that must be the same on all, so do not pass it one that is already "
+                "sharded",
+                self._about,
+                self.rank,
+                other,
+                self.division.workers,
+            )
 
 
 class DataSets:
-    """The data sets of a training, in the order of their first use; none is kept alive."""
+    """The datasets of a training, numbered in the order of their first use. They are referenced weakly."""
 
     def __init__(self, store: CommonStore, on_position_reached: Callable[[], None] = lambda: None) -> None:
-        self._store, self._steps, self._count = store, 0, 0
-        self.rank, self.division = store.rank, Division(store.rank, store.world_size)
+        self._store = store
+        self._steps = 0
+        self._count = 0
+        self.rank = store.rank
+        self.division = Division(store.rank, store.world_size)
         self._epochs: dict[int, Epochs] = {}
-        self._gone: list[int] = []  # since the last one was made
-        self.ended: list[Run] = []  # of those that are gone, where they are
+        self._gone: list[int] = []  # Those that were garbage-collected since the last one was created.
+        self.ended: list[Run] = []  # The final positions of discarded datasets.
         self._known: dict[int, tuple[weakref.ref[Any], dict[str, list[DataSet]]]] = {}
-        self._read: list[int] = []  # their numbers, the one that was asked last first
-        self._described: dict[str, list[DataSet]] = {}  # those that cannot be referred to weakly, as a list
-        self._goals: dict[int, DataPosition] = {}  # where to go on, by the number of the data set
+        self._read: list[int] = []  # Dataset numbers, the most recently read first.
+        self._described: dict[str, list[DataSet]] = {}  # Those that cannot be referenced weakly, such as lists.
+        self._goals: dict[int, DataPosition] = {}  # The positions to seek to, by dataset number.
         self._asker: int | None = None
         self._reached = on_position_reached
         register_optimizer_step_post_hook(self._stepped)
 
-    def get(self, held: object, about: str, generator: torch.Generator | None, loader: object | None = None) -> DataSet:
-        """The data set that is in `held`, read in the way that `about` describes.
+    def get(
+        self, source: object, about: str, generator: torch.Generator | None, loader: object | None = None
+    ) -> DataSet:
+        """Return the dataset for `source`, read in the way that `about` describes.
 
-        Another one for each `loader` that the script has at the same time and that draws an order, as to pair samples.
+        Each shuffling `loader` that the script holds at the same time gets its own, for example to pair samples.
         """
-        known = self._of(held).setdefault(about, [])
+        known = self._of(source).setdefault(about, [])
         found = next((data_set for data_set in known if not data_set.is_apart_from(loader)), None)
         if found is None:
             self._let_go()
@@ -179,48 +204,49 @@ class DataSets:
         return found
 
     def _let_go(self) -> None:
-        """Of those that are gone keep the places alone, for a script may make one in each round; not of the newest."""
-        gone, self._gone = self._gone, []
+        """Keep only the positions of discarded datasets, except the newest; a script may create one per round."""
+        gone = self._gone
+        self._gone = []
         newest = self._read_last(self.places())
         for number in sorted(gone):
             if number == newest:
                 self._gone.append(number)
                 continue
-            place = self._epochs.pop(number).place()
-            if place is not None:
-                add_ended(self.ended, number, asdict(place))
+            position = self._epochs.pop(number).place()
+            if position is not None:
+                add_ended(self.ended, number, asdict(position))
             if number in self._read:
                 self._read.remove(number)
 
     def places(self) -> dict[int, DataPosition]:
-        """Where each data set is that steps were made with, of those that are there."""
+        """Return the position of each live dataset that was trained on."""
         found = {number: epochs.place() for number, epochs in self._epochs.items()}
-        return {number: place for number, place in found.items() if place is not None}
+        return {number: position for number, position in found.items() if position is not None}
 
     def place(self) -> tuple[str, bool]:
-        """Where the script is, as a text that is another after each batch, and whether it is in the steps of an epoch.
+        """Return a label for the script's position that changes with each batch, and whether it is within an epoch.
 
-        The same in each process that comes there, also in one that is in a lost worker's place. So it names the data
-        set alone that was read last: what is read beside it is not begun in epochs that pass at once.
+        A replacement must compute the same label. So it names only the dataset that was read last, because those read
+        alongside it are not started in skipped epochs.
         """
         places = self.places()
         number = self._read_last(places)
         if number is None:
             return "", False
-        it, outer = places[number], [f"{o.epoch}:{o.given}" for o in self._epochs[number].open()[1:]]
-        within = "" if it.given is None else f"{it.given}:{it.base}"
-        return "/".join([f"{number}:{it.epoch}:{within}", *outer]), bool(it.given or outer)
+        position = places[number]
+        outer = [f"{o.epoch}:{o.given}" for o in self._epochs[number].open()[1:]]
+        within = "" if position.given is None else f"{position.given}:{position.base}"
+        return "/".join([f"{number}:{position.epoch}:{within}", *outer]), bool(position.given or outer)
 
     def asked(self, number: int) -> None:
-        """The script asks this data set for a batch."""
+        """Record a batch request to this dataset."""
         if self._read[:1] != [number]:
             self._read = [number, *(other for other in self._read if other != number)]
 
     def has_clear_place(self) -> bool:
-        """Whether another process would call the place so too.
+        """Return True if a replacement would compute the same label.
 
-        Not where a step was made after the iteration with its batch had ended, as by a script that fetches ahead, or
-        without a data set.
+        It would not after a step without a dataset, or after its iteration had ended, as in a prefetching script.
         """
         number = self._read_last(self.places())
         return self._steps == 0 if number is None else not self._epochs[number].steps_late()
@@ -229,51 +255,53 @@ class DataSets:
         return next((number for number in self._read if number in places), None)
 
     def training(self) -> bool:
-        """Whether one of them is in an iteration with which steps were made."""
+        """Return True if an iteration that was trained on is open."""
         return any(epochs.training() for epochs in self._epochs.values())
 
     def fetches_ahead(self) -> bool:
-        """Whether the script asks for batches before it computes with those that it has."""
+        """Return True if the script prefetches batches."""
         return any(epochs.ahead for epochs in self._epochs.values())
 
     def has_known_pace(self) -> bool:
-        """Whether it is known which batches no step was made with."""
+        """Return True if it is known which batches have not been trained on yet."""
         return all(epochs.has_known_pace for epochs in self._epochs.values())
 
     def gradient_came(self, at: float | None) -> None:
-        """The newest gradient came at this time; None: none since the last step."""
+        """Record the time of the newest gradient, which is None if there was none since the last step."""
         if at is not None:
             for epochs in self._epochs.values():
                 epochs.gradient_came(at)
 
     def open(self) -> Pass | None:
-        """The iteration that is open; None where there is none, or several."""
-        found = [it for epochs in self._epochs.values() for it in epochs.open()]
+        """Return the open iteration, or None unless there is exactly one."""
+        found = [iteration for epochs in self._epochs.values() for iteration in epochs.open()]
         return found[0] if len(found) == 1 else None
 
     def go_to(self, epoch: int, given: int, rest: Remainder) -> bool:
-        """The open iteration is where another worker's is; False when it is of another epoch."""
-        it = self.open()
-        if it is None or it.epoch != epoch:
+        """Move the open iteration to another worker's position. Return False if it is in another epoch."""
+        iteration = self.open()
+        if iteration is None or iteration.epoch != epoch:
             return False
-        rest = replace(rest, uneven=it.rest.uneven)  # which all have from the checkpoint
-        it.given, it.rest = given, it.rest if it.rest == rest else rest  # else the batches of another place come
+        rest = replace(rest, uneven=iteration.rest.uneven)  # All workers have this from the checkpoint.
+        # Only a new object restarts the loader.
+        iteration.given = given
+        iteration.rest = iteration.rest if iteration.rest == rest else rest
         return True
 
     def divide(self, division: Division, counted: Mapping[int, int]) -> None:
-        """From the next batch on divide between other workers what is left.
+        """Reshard the rest of the epoch from the next batch on.
 
-        `counted`: of those that are lost, by their place until now, how many batches of the open iteration were
-        trained with.
+        `counted` says, by the former index of each lost worker, how many of its batches were trained on.
         """
-        it = self.open()
-        if it is not None and it.size is not None:
-            missed = {place: (it.given - count) * it.size for place, count in counted.items()}
-            it.rest, it.given = it.rest.after(it.given * it.size, self.division.workers, missed), 0
+        iteration = self.open()
+        if iteration is not None and iteration.size is not None:
+            missed = {index: (iteration.given - count) * iteration.size for index, count in counted.items()}
+            iteration.rest = iteration.rest.after(iteration.given * iteration.size, self.division.workers, missed)
+            iteration.given = 0
         self.division = division
 
     def is_everywhere(self) -> bool:
-        """Whether no data set has still to come to where it is to go on, as the second of two in a `zip`."""
+        """Return True if every dataset has reached its saved position, including the second one in a `zip`."""
         return not self._goals
 
     def seek(self, positions: Mapping[int, DataPosition], leading: int | None) -> None:
@@ -287,53 +315,53 @@ class DataSets:
             self._send(number)
 
     def _send(self, number: int) -> None:
-        """Tell a data set where to go on, if it is to."""
+        """Pass a dataset its saved position, if it has one."""
         if number in self._goals and self._goals[number].is_drawn:
             self._epochs[number].draw_after(self._goals.pop(number).epoch)
         elif number in self._goals:
             self._epochs[number].seek(self._goals[number])
 
     def _has_reached(self, number: int) -> None:
-        place = self._goals.pop(number)
-        if place.given is not None or place.is_kept:
+        position = self._goals.pop(number)
+        if position.given is not None or position.is_kept:
             self._pass_finished_epochs_of_others()
         if number == self._asker:
             self._reached()
 
     def _pass_finished_epochs_of_others(self) -> None:
-        """What is read together with a data set, as in `zip`, is not begun in the epochs that pass at once.
+        """Skip the completed epochs of datasets that are read alongside, as in `zip`, which never start those epochs.
 
-        One that had come to its end there, as within itertools.cycle, begins anew.
+        One that had reached its end, as within itertools.cycle, restarts.
         """
-        for number, place in [*self._goals.items()]:
+        for number, position in [*self._goals.items()]:
             if number in self._epochs:
-                self._epochs[number].pass_finished(begins_anew=place.given is None and not place.is_kept)
+                self._epochs[number].pass_finished(begins_anew=position.given is None and not position.is_kept)
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
-        """Where a loop of so many epochs over a data set begins; all others are at once where they go on, too.
+        """Return the epoch at which a loop of `count` epochs starts, and skip the other datasets' completed epochs too.
 
-        A checkpoint that was made between two epochs has finished all.
+        A checkpoint between two epochs has completed the epoch in every dataset.
         """
-        is_over = all(place.given is None for place in self._goals.values())
-        for number, place in [*self._goals.items()]:
+        is_over = all(position.given is None for position in self._goals.values())
+        for number, position in [*self._goals.items()]:
             if number in self._epochs:
-                ends = place.given is None and (is_over or number != data_set.number)
+                ends = position.given is None and (is_over or number != data_set.number)
                 self._epochs[number].pass_finished(begins_anew=ends)
-        told = data_set.epochs.tell_passed(count)
-        if told < count:  # the others are read in this loop too
+        skipped = data_set.epochs.tell_passed(count)
+        if skipped < count:  # The other datasets are read in this loop too.
             for epochs in self._epochs.values():
                 epochs.tell_passed(sys.maxsize)
-        return told
+        return skipped
 
     def _abandon_others(self) -> None:
         for number in self._goals.keys() & self._epochs.keys():
             self._epochs[number].abandon()
 
-    def _of(self, held: object) -> dict[str, list[DataSet]]:
-        key = id(held)
+    def _of(self, source: object) -> dict[str, list[DataSet]]:
+        key = id(source)
         if key not in self._known:
             try:
-                self._known[key] = weakref.ref(held, lambda _: self._forget(key)), {}
+                self._known[key] = weakref.ref(source, lambda _: self._forget(key)), {}
             except TypeError:
                 return self._described
         return self._known[key][1]

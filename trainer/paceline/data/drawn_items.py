@@ -1,4 +1,4 @@
-"""What a sampler draws in an epoch, alike on all workers, and this worker's part of it."""
+"""Run a sampler identically on all workers, and take this worker's share of its items."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -12,24 +12,29 @@ from paceline.data.random_state import owners_of
 from paceline.data.remainder import WHOLE
 from paceline.data.sampling import batched, batches_length, fingerprint, share, share_length
 
-AHEAD = 256  # indices, or batches of them, that are drawn at a time,
-LEFT_OUT = 1 << 16  # and of those that are left out, because setting the generators takes as long as to draw hundreds
-KEPT_PARTS, KEPT_PARTS_OF_BATCHES = 1024, 4  # of so many, the newest
+AHEAD = 256  # Items that are drawn at a time.
+LEFT_OUT = 1 << 16  # The same for items that are skipped: swapping the random state costs as much as hundreds of draws.
+# The number of recent parts that are kept.
+KEPT_PARTS = 1024
+KEPT_PARTS_OF_BATCHES = 4
 
 
 class Order:
-    """What all workers draw alike in one epoch; a sampler without an end is never read to its end.
+    """One epoch's order, which all workers share. It is drawn lazily, because a sampler may be infinite.
 
-    The newest items are kept: when what is left of an epoch is divided anew, the others need not all draw it again. To
-    shuffle a million indices takes a quarter of a second, and where workers share a machine they do it at once.
+    The newest items are kept, so that resharding does not have to draw the order again. Shuffling a million indices
+    takes a quarter of a second, and workers on one machine would all do it at once.
     """
 
     def __init__(self, epoch: int, parts: Iterator[list[Any]]) -> None:
-        self.epoch, self._parts = epoch, parts
-        self._kept, self.first = deque[list[Any]](), 0  # the number of the first item that is kept
+        self.epoch = epoch
+        self._parts = parts
+        # `first` is the index of the first item that is kept.
+        self._kept = deque[list[Any]]()
+        self.first = 0
 
     def __iter__(self) -> Iterator[Any]:
-        """Items from number `first` on."""
+        """Yield the items from index `first` on."""
         yield from chain.from_iterable([*self._kept])
         for part in self._parts:
             self._kept.append(part)
@@ -39,38 +44,40 @@ class Order:
 
 
 class DrawnItems(Sampler[Any]):
-    """The part of this worker of what a sampler draws, in the epoch that is set when an iteration begins.
+    """A sampler that yields this worker's share of another, for the epoch that is set when iteration starts.
 
-    What is left of an epoch that was divided anew may end with a batch of one sample, which BatchNorm refuses: there it
-    stands twice.
-
-    A torch BatchSampler's indices are divided, and then put into batches; of any other sampler its items are, be they
-    indices or whole batches.
+    The indices of a torch BatchSampler are sharded and then batched. For any other sampler, its items are sharded,
+    whether they are indices or whole batches. If a resharded epoch ends with a batch of one sample, which BatchNorm
+    refuses, the sample is doubled.
     """
 
     def __init__(self, drawn: Any, data_set: DataSet) -> None:
         batch = drawn if type(drawn) is BatchSampler else None
         self._source = drawn if batch is None else batch.sampler
         self._size = None if batch is None else batch.batch_size
-        self._drop, self._data_set = bool(getattr(drawn, "drop_last", False)), data_set
-        self._owners, self.epoch = owners_of(drawn), 0
-        self.before = 0  # items to leave out at the beginning
-        self.rest = WHOLE  # of what all draw, which is divided
-        self._order, self._begun_with = Order(-1, iter(())), WHOLE  # of the newest iteration
+        self._drop = bool(getattr(drawn, "drop_last", False))
+        self._data_set = data_set
+        self._owners = owners_of(drawn)
+        self.epoch = 0
+        self.before = 0  # Items to skip at the start.
+        self.rest = WHOLE  # The part of the order that is sharded.
+        # The order and remainder of the newest iteration.
+        self._order = Order(-1, iter(()))
+        self._begun_with = WHOLE
 
     @property
     def size(self) -> int:
-        """Of what is drawn, how much makes an item."""
+        """Return the number of drawn items per batch."""
         return self._size or 1
 
     def passes(self, epoch: int) -> None:
-        """Have a sampler draw an epoch that was made before: one that is not torch's own may keep a state."""
+        """Advance a custom sampler through a skipped epoch, because it may keep state between epochs."""
         if type(self._source).__module__.startswith("torch."):
             return
         try:
             count = len(self._source)  # type: ignore[arg-type]
         except (TypeError, NotImplementedError):
-            return  # it may have no end
+            return  # It may be infinite.
         with self._data_set.random(epoch, self._owners).drawing():
             deque(islice(self._source, count), maxlen=0)
 
@@ -79,28 +86,30 @@ class DrawnItems(Sampler[Any]):
         return batches_length(count, self._size, self._drop) if self._size else count
 
     def __iter__(self) -> Iterator[Any]:
-        is_divided_anew = self._order.epoch == self.epoch and self.rest != self._begun_with
-        if not is_divided_anew or self.rest.first < self._order.first:
+        is_resharded = self._order.epoch == self.epoch and self.rest != self._begun_with
+        if not is_resharded or self.rest.first < self._order.first:
             self._order = Order(self.epoch, self._draw(self.epoch, self.rest.first))
         self._begun_with = self.rest
         rest = self.rest.of(self._order, self._order.first)
         division = self._data_set.division
-        mine = share(rest, division.place, division.workers, self._drop)
+        own = share(rest, division.place, division.workers, self._drop)
         if not self._size:
-            return islice(mine, self.before, None)
-        batches = batched(mine, self._size, self._drop)
-        if self.rest and self._size > 1:  # the whole order ends otherwise, as the script's author knows
+            return islice(own, self.before, None)
+        batches = batched(own, self._size, self._drop)
+        if self.rest and self._size > 1:  # The script's author expects only the last batch of a whole epoch.
             batches = (batch if len(batch) > 1 else batch * 2 for batch in batches)
         return islice(batches, self.before, None)
 
     def _draw(self, epoch: int, left_out: int) -> Iterator[list[Any]]:
-        """In parts of which `Order` keeps the newest; of the first items, so many are `left_out`."""
+        """Yield the order in parts. The first `left_out` items are only skipped."""
         common = self._data_set.random(epoch, self._owners)
         with common.drawing():
             source = iter(self._source)
             part = list(islice(source, AHEAD))
         self._data_set.check_order(epoch, fingerprint(part))
-        drawn, most = 0, LEFT_OUT if part and isinstance(part[0], int) else AHEAD  # others are whole batches
+        # Other items are whole batches.
+        drawn = 0
+        most = LEFT_OUT if part and isinstance(part[0], int) else AHEAD
         while part:
             yield from (part[at : at + AHEAD] for at in range(0, len(part), AHEAD))
             drawn += len(part)

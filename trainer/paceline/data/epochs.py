@@ -1,7 +1,7 @@
-"""What counts as an epoch of a data set: an iteration with which optimizer steps were made.
+"""Count a dataset's epochs, and skip to a saved position. An epoch is an iteration that includes an optimizer step.
 
-An iteration without a step, to look at a batch or to evaluate, has the order of the next epoch and does not count, even
-on one worker alone and in the middle of another iteration.
+An iteration without a step, such as a peek or an evaluation, uses the next epoch's order and does not count. It may
+happen on one worker alone, and in the middle of another iteration.
 """
 
 import math
@@ -14,7 +14,7 @@ from paceline.data.remainder import WHOLE, Remainder, Uneven
 
 
 class Epochs:
-    """The epochs of one data set; `steps` counts the optimizer steps of this process, `all_sets` are those of each."""
+    """One dataset's epochs. `steps` returns this process's step count, and `all_sets` the Epochs of every dataset."""
 
     def __init__(
         self,
@@ -23,26 +23,29 @@ class Epochs:
         on_position_reached: Callable[[], None] = lambda: None,
         on_resumed_iteration_end: Callable[[], None] = lambda: None,
     ) -> None:
-        self._steps, self._seen, self._all_sets = steps, steps(), all_sets
-        self._left_for: Pass | None = None  # the iteration of another data set that the script trains with since
-        self._current: Pass | None = None  # the one that handed out the newest batch: steps are made with it
-        self._trains = False  # whether steps were made with it
-        self._begun = Counter[int]()  # iterations, by epoch
+        self._steps = steps
+        self._seen = steps()
+        self._all_sets = all_sets
+        self._left_for: Pass | None = None  # Another dataset's iteration, which the script has trained on since.
+        self._current: Pass | None = None  # The iteration that yielded the newest batch, and that steps belong to.
+        self._trains = False  # This dataset has been trained on.
+        self._begun = Counter[int]()  # The iterations that have started, by epoch.
         self._looks: dict[int, int] = {}
-        self._uneven: Mapping[int, Uneven] = {}  # of epochs that others have begun
-        self._goal: DataPosition | None = None  # where to go on
+        self._uneven: Mapping[int, Uneven] = {}  # By epoch, what an earlier set of workers left of it.
+        self._goal: DataPosition | None = None  # The position to seek to.
         self._reached = on_position_reached
-        self._went_on: Pass | None = None  # the one that was where it was to go on
+        self._went_on: Pass | None = None  # The iteration that reached that position.
         self._ended = on_resumed_iteration_end
-        self._passed = 0  # epochs that the script's loop did not go through
-        self._ahead: int | None = None  # as of a DataPosition
-        self._is_asked_for = False  # whether the script has called iter() to go on, and not asked for a batch yet
-        self._abandoned = False  # whether no iteration comes to the goal any more
+        self._passed = 0  # Epochs that were skipped without the script's loop running them.
+        self._ahead: int | None = None  # The prefetch depth; see DataPosition.
+        self._is_asked_for = False  # While seeking, the script has called iter() but requested no batch yet.
+        self._abandoned = False  # No iteration will reach the position.
 
     def begin(self) -> Pass:
-        """A new iteration."""
+        """Start an iteration."""
         self._is_asked_for = False
-        epoch, before = self.next_epoch(), self._current
+        epoch = self.next_epoch()
+        before = self._current
         if self._ahead is None and before is not None:
             self._ahead = loop_inference.prefetch_after_epoch(before)
         self._current = Pass(epoch, before if before and before.open else None, number=self._begun[epoch])
@@ -54,86 +57,103 @@ class Epochs:
                 other.is_left_for(self._current)
         return self._current
 
-    def is_left_for(self, it: Pass) -> None:
-        """An iteration over another data set begins."""
+    def is_left_for(self, iteration: Pass) -> None:
+        """Record that an iteration over another dataset starts."""
         self._count()
         if self._current is not None and not self._current.open and not self._trains_elsewhere():
-            self._left_for = it
+            self._left_for = iteration
 
     def _trains_elsewhere(self) -> bool:
         return self._left_for is not None and (self._left_for.open or bool(self._left_for.steps_within))
 
-    def resumed(self, it: Pass) -> None:
-        """The script asks an iteration for more: if another began meanwhile, that one only interrupted it."""
+    def resumed(self, iteration: Pass) -> None:
+        """Return to an iteration at a batch request. Any iteration that started in between only interrupted it."""
         self._count()
-        self._return_to(it)
+        self._return_to(iteration)
 
-    def end(self, it: Pass) -> None:
-        """An iteration is exhausted or abandoned; one without a step gives way to the one that it interrupted."""
+    def end(self, iteration: Pass) -> None:
+        """End an iteration. One without a step gives way to the one that it interrupted."""
         self._count()
-        if it.rest.uneven is not None and not it.given:
-            it.steps = it.steps or 1  # others have made all of this epoch
-        if it in _around(self._current):
-            self._return_to(it)
-        it.open, it.steps_within = False, it.steps
-        if it is self._went_on:
+        if iteration.rest.uneven is not None and not iteration.given:
+            iteration.steps = iteration.steps or 1  # Earlier workers have completed this epoch.
+        if iteration in _around(self._current):
+            self._return_to(iteration)
+        iteration.open = False
+        iteration.steps_within = iteration.steps
+        if iteration is self._went_on:
             self._ended()
-        outer = next((o for o in _around(it) if o.open), None)
-        it.outer = None
-        if self._current is it and not it.steps and outer is not None:
+        outer = next((o for o in _around(iteration) if o.open), None)
+        iteration.outer = None
+        if self._current is iteration and not iteration.steps and outer is not None:
             self._current = outer
 
     def open(self) -> list[Pass]:
-        """The iterations that are open, the newest first."""
-        return [it for it in (self._current, *_around(self._current)) if it is not None and it.open]
+        """Return the open iterations, the newest first."""
+        return [
+            iteration
+            for iteration in (self._current, *_around(self._current))
+            if iteration is not None and iteration.open
+        ]
 
     def training(self) -> bool:
-        """Whether an iteration is open with which steps were made."""
+        """Return True if an iteration that was trained on is open."""
         self._count()
-        return any(it.steps for it in self.open())
+        return any(iteration.steps for iteration in self.open())
 
     def gradient_came(self, at: float) -> None:
-        """The newest gradient came at this time."""
-        for it in self.open():
-            if it.given_at < at:
-                it.given_at, it.computed = math.inf, it.computed + 1
+        """Record the time of the newest gradient."""
+        for iteration in self.open():
+            if iteration.given_at < at:
+                iteration.given_at = math.inf
+                iteration.computed = iteration.computed + 1
 
     def steps_late(self) -> bool:
-        """Whether a step was made after its iteration had ended."""
+        """Return True if a step was made after its iteration had ended."""
         self._count()
-        it = self._current
-        return it is not None and it.steps_within is not None and it.steps > it.steps_within
+        iteration = self._current
+        return iteration is not None and iteration.steps_within is not None and iteration.steps > iteration.steps_within
 
     @property
     def ahead(self) -> int:
-        """For how many batches the script asks before it computes with those that it has, as far as that is known."""
+        """Return the number of batches that the script prefetches, or 0 if that is unknown."""
         return self._ahead or 0
 
     @property
     def has_known_pace(self) -> bool:
-        """Whether it is known if it does, where one was asked for that no step was made with yet."""
+        """Return True if the prefetch depth is known, or does not matter yet."""
         return self._ahead is not None or self._current is None or not self._current.steps
 
     @property
     def has_trained(self) -> bool:
-        """Whether steps were made with this data."""
+        """Return True if this dataset has been trained on."""
         return self.place() is not None
 
     def place(self) -> DataPosition | None:
-        """Where it is between two steps; None of data without a step."""
+        """Return the position between two steps, or None if the dataset has not been trained on."""
         self._count()
-        it = self._current
-        if it is None or not self._trains:
+        iteration = self._current
+        if iteration is None or not self._trains:
             return None
-        if it.steps:
-            given = max(0, it.given - (self._ahead or 0)) if it.open else None
-            rest, is_drawn = (it.rest.base, it.rest.missed), it.is_left_before_a_step
-            uneven, is_late = self._uneven_from(it.epoch), self.steps_late()
+        if iteration.steps:
+            given = max(0, iteration.given - (self._ahead or 0)) if iteration.open else None
+            rest = (iteration.rest.base, iteration.rest.missed)
+            is_drawn = iteration.is_left_before_a_step
+            uneven = self._uneven_from(iteration.epoch)
+            is_late = self.steps_late()
             return DataPosition(
-                it.epoch, given, dict(self._looks), it.size, *rest, uneven, self._ahead, is_drawn, is_late, it.turned
+                iteration.epoch,
+                given,
+                dict(self._looks),
+                iteration.size,
+                *rest,
+                uneven,
+                self._ahead,
+                is_drawn,
+                is_late,
+                iteration.turned,
             )
-        looks = self._looks | {it.epoch: self._begun[it.epoch]}
-        return DataPosition(it.epoch, 0, looks, uneven=self._uneven_from(it.epoch))  # the epoch to come
+        looks = self._looks | {iteration.epoch: self._begun[iteration.epoch]}
+        return DataPosition(iteration.epoch, 0, looks, uneven=self._uneven_from(iteration.epoch))  # The next epoch.
 
     def seek(self, position: DataPosition) -> None:
         """Skip epochs and batches from now on, until `position` is reached."""
@@ -143,18 +163,19 @@ class Epochs:
         self._ahead = position.ahead
 
     def draw_after(self, epoch: int) -> None:
-        """Go on after this epoch, of a script that does not go through the epochs before."""
-        self._current, self._trains = Pass(epoch, steps=1, steps_within=0, open=False), True
+        """Continue after this epoch, for a script that does not loop over the earlier ones."""
+        self._current = Pass(epoch, steps=1, steps_within=0, open=False)
+        self._trains = True
 
     def abandon(self) -> None:
-        """The iteration that the script has called iter() for, and that was to come to the place, is over without it.
+        """Give up the iteration that was to reach the saved position, because it will never be read.
 
-        As of the second of two in a `zip`, which is not asked any more when the first is exhausted.
+        This happens to the second loader in a `zip` when the first is exhausted.
         """
         self._abandoned = self._is_asked_for
 
     def asked_for_iteration(self) -> None:
-        """The script calls iter()."""
+        """Handle a call of iter()."""
         goal = self._goal
         self._is_asked_for = goal is not None
         if goal is not None and self._abandoned:
@@ -163,117 +184,129 @@ class Epochs:
             self._reached()
 
     def pass_finished(self, begins_anew: bool = False) -> None:
-        """The next iteration is the one to go on in, or that of the next epoch: the script's loop does not know."""
+        """Jump to the saved epoch, or with `begins_anew` to the one after it, without the script's loop knowing."""
         goal = self._goal
         if goal is None:
             return
         self._passed += goal.epoch + begins_anew - self.next_epoch()
         if begins_anew:
-            self._goal, self._current = None, Pass(goal.epoch, steps=1, open=False)
-            self._trains = True  # before this process
+            self._goal = None
+            self._current = Pass(goal.epoch, steps=1, open=False)
+            self._trains = True  # By an earlier process.
             self._reached()
         else:
             self.set(goal.epoch)
             self._begun[goal.epoch] = goal.looks.get(goal.epoch, 0)
 
     def tell_passed(self, most: int) -> int:
-        """How many epochs have passed of which the script's loop did not know, up to so many: now it does."""
-        told = min(most, self._passed)
-        self._passed -= told
-        return told
+        """Return up to `most` of the epochs that were skipped without the script's loop knowing, and forget them."""
+        skipped = min(most, self._passed)
+        self._passed -= skipped
+        return skipped
 
     def begun(self, epoch: int) -> int:
-        """How many iterations have begun with this epoch."""
+        """Return the number of iterations that have started in this epoch."""
         return self._begun[epoch]
 
     def is_to_go_on(self) -> bool:
-        """Whether it has not come to where it was."""
+        """Return True until the saved position is reached."""
         return self._goal is not None
 
     def next_epoch(self) -> int:
-        """Which the next iteration has, unless steps are made before."""
+        """Return the epoch of the next iteration, assuming no step comes before it."""
         self._count()
         return self._current.epoch + (self._current.steps > 0) if self._current else 0
 
-    def before(self, it: Pass, workers: int) -> int | None:
-        """How many batches of an iteration to leave out, because they were handed out before; None: all.
+    def before(self, iteration: Pass, workers: int) -> int | None:
+        """Return the number of an iteration's batches to skip because they were trained on, or None to skip all.
 
-        One that made no step in the run before, as an evaluation, is made again whole.
+        An iteration that had no step in the earlier run, such as an evaluation, is repeated in full.
         """
         goal = self._goal
-        if goal is None or it.epoch > goal.epoch:
-            it.rest = Remainder(uneven=self._uneven.get(it.epoch))
+        if goal is None or iteration.epoch > goal.epoch:
+            iteration.rest = Remainder(uneven=self._uneven.get(iteration.epoch))
             return 0
-        if it.number < goal.looks.get(it.epoch, 0):
+        if iteration.number < goal.looks.get(iteration.epoch, 0):
             return 0
-        if it.epoch == goal.epoch and it.size and goal.size and it.size != goal.size:
-            self._goal = goal = goal.of_others(workers)  # by samples: the script's batches have another size now
-        self._trains = it.goes_on = True
-        it.steps = 1
-        it.rest = goal.rest if it.epoch == goal.epoch else WHOLE
-        return None if it.epoch < goal.epoch else goal.given
+        if iteration.epoch == goal.epoch and iteration.size and goal.size and iteration.size != goal.size:
+            self._goal = goal = goal.of_others(workers)  # The batch size has changed, so count in samples.
+        self._trains = iteration.goes_on = True
+        iteration.steps = 1
+        iteration.rest = goal.rest if iteration.epoch == goal.epoch else WHOLE
+        return None if iteration.epoch < goal.epoch else goal.given
 
-    def may_be_cycled(self, it: Pass) -> bool:
-        """Whether the script may go on with the batches of an iteration once that has ended."""
+    def may_be_cycled(self, iteration: Pass) -> bool:
+        """Return True if the script may keep using this iteration's batches after it ends."""
         goal = self._goal
-        return goal is not None and it.epoch == goal.epoch and (goal.given is not None or goal.is_kept)
+        return goal is not None and iteration.epoch == goal.epoch and (goal.given is not None or goal.is_kept)
 
     def turned(self) -> int:
-        """With which batch of an iteration that has ended a cycle is to go on."""
+        """Return the batch at which a cycle over an ended iteration continues."""
         return self._goal.turned if self._goal is not None else 0
 
-    def reach(self, it: Pass) -> None:
-        """An iteration is where it was."""
+    def reach(self, iteration: Pass) -> None:
+        """Finish seeking, if this iteration is the saved one."""
         goal = self._goal
-        if goal is not None and it.goes_on and it.epoch == goal.epoch:
-            it.given, self._goal, self._went_on = goal.turned if goal.given is None else goal.given, None, it
-            it.counts = [it.given]
+        if goal is not None and iteration.goes_on and iteration.epoch == goal.epoch:
+            iteration.given = goal.turned if goal.given is None else goal.given
+            self._goal = None
+            self._went_on = iteration
+            iteration.counts = [iteration.given]
             self._reached()
 
     def set(self, epoch: int) -> None:
-        """The next iteration is of this epoch."""
+        """Set the epoch of the next iteration."""
         self._count()
         self._current = Pass(epoch, open=False)
 
     def _uneven_from(self, epoch: int) -> dict[int, Uneven]:
-        return {number: it for number, it in self._uneven.items() if number >= epoch}
+        return {number: uneven for number, uneven in self._uneven.items() if number >= epoch}
 
-    def _return_to(self, it: Pass) -> None:
-        """Steps made since one that interrupts it and is still open were made with the batch of this iteration."""
+    def _return_to(self, iteration: Pass) -> None:
+        """Make an iteration current again, and credit it with the steps of those that interrupted it and are still
+        open.
+        """
         around = _around(self._current)
-        if it in around and self._current is not None:
-            for inner in [self._current, *around[: around.index(it)]]:
+        if iteration in around and self._current is not None:
+            for inner in [self._current, *around[: around.index(iteration)]]:
                 if inner.open and inner.steps:
-                    it.steps, inner.steps = it.steps + inner.steps, 0
+                    iteration.steps = iteration.steps + inner.steps
+                    inner.steps = 0
                     self._looks.pop(inner.epoch, None)
-                    self._note(it)
-        self._current = it
+                    self._note(iteration)
+        self._current = iteration
 
     def _count(self) -> None:
-        made, it = self._steps() - self._seen, self._current
-        self._seen += made
-        if made and it is not None and (it.open or it.steps or self._is_for_later(it)) and not self._trains_elsewhere():
-            it.steps += made
-            self._note(it)
-            self._ahead = loop_inference.prefetch_after_step(it, self._ahead)
+        new_steps = self._steps() - self._seen
+        iteration = self._current
+        self._seen += new_steps
+        if (
+            new_steps
+            and iteration is not None
+            and (iteration.open or iteration.steps or self._is_for_later(iteration))
+            and not self._trains_elsewhere()
+        ):
+            iteration.steps += new_steps
+            self._note(iteration)
+            self._ahead = loop_inference.prefetch_after_step(iteration, self._ahead)
             self._trains = True
 
-    def _is_for_later(self, it: Pass) -> bool:
-        """Whether steps are made with batches of an iteration that had ended before the first: not of an evaluation."""
+    def _is_for_later(self, iteration: Pass) -> bool:
+        """Return True if steps use the batches of an iteration that ended before the first of them."""
         others = (other for other in self._all_sets() if other is not self)
-        return loop_inference.trains_after_end(it, any(other.open() for other in others))
+        return loop_inference.trains_after_end(iteration, any(other.open() for other in others))
 
     def _note(self, trained: Pass) -> None:
-        """This iteration is the one of its epoch with which steps are made."""
+        """Record that this is the iteration of its epoch that is trained on."""
         self._looks.pop(trained.epoch, None)
         if trained.number:
             self._looks[trained.epoch] = trained.number
 
 
-def _around(it: Pass | None) -> list[Pass]:
-    """The iterations during which this one began, from the innermost on."""
+def _around(iteration: Pass | None) -> list[Pass]:
+    """Return the iterations that enclose this one, from the innermost outwards."""
     found = list[Pass]()
-    while it is not None and it.outer is not None:
-        it = it.outer
-        found.append(it)
+    while iteration is not None and iteration.outer is not None:
+        iteration = iteration.outer
+        found.append(iteration)
     return found

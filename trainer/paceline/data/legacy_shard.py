@@ -1,4 +1,4 @@
-"""Divides a loader exactly as release f05779f did, so that its runs replay to the same weights."""
+"""Shard a loader exactly as release f05779f did, so that its runs replay to the same weights."""
 
 from collections.abc import Iterator
 from itertools import islice

@@ -16,35 +16,35 @@ RECENT = 16  # A dataset can extend only this many of the latest runs.
 
 @dataclass(eq=False)
 class Pass:
-    """One iteration over a data set."""
+    """One iteration over a dataset."""
 
     epoch: int
-    outer: "Pass | None" = None  # the iteration during which this one began
+    outer: "Pass | None" = None  # The iteration during which this one started.
     steps: int = 0
-    steps_within: int | None = None  # at its end
+    steps_within: int | None = None  # `steps` at the moment when it ended.
     open: bool = True
-    given: int = 0  # batches handed out: the next one's place in the epoch
-    given_here: int = 0  # those that this process handed out
-    length: int = 0  # batches of the epoch, known at its end
-    given_at: float = math.inf  # when the newest was (time.perf_counter), until a gradient comes after it
-    computed: int = 0  # batches after which gradients came before the next was handed out
-    number: int = 0  # of iterations that began with this epoch
-    size: int | None = None  # items of the data set in each batch; None where its loader divides them itself
-    begins_anew: bool = True  # whether the data can be read again from its beginning
-    rest: Remainder = WHOLE  # what other numbers of workers have left of the epoch, which it divides
-    computes: bool = False  # whether a batch was handed out while gradients are computed: not to evaluate
-    is_exhausted: bool = False  # not left early
-    goes_on: bool = False  # it, or a part of it, was made in the run that this one goes on from
-    counts: list[int] = field(default_factory=list)  # batches handed out where it began, and at its first three steps
+    given: int = 0  # The batches yielded so far, which is the next one's index in the epoch.
+    given_here: int = 0  # Those that this process yielded.
+    length: int = 0  # The epoch's number of batches, known at its end.
+    given_at: float = math.inf  # When the newest batch was yielded (time.perf_counter), until a gradient follows.
+    computed: int = 0  # The batches that were followed by a gradient before the next was yielded.
+    number: int = 0  # Its index among the iterations that started in this epoch.
+    size: int | None = None  # Items per batch; None if the script shards the data itself.
+    begins_anew: bool = True  # The data can be read again from its beginning.
+    rest: Remainder = WHOLE  # The part of the epoch that an earlier set of workers has left.
+    computes: bool = False  # A batch was yielded with gradients enabled, so this is not an evaluation.
+    is_exhausted: bool = False  # It was not left early.
+    goes_on: bool = False  # The resumed run had completed all or part of it.
+    counts: list[int] = field(default_factory=list)  # `given` at its start and at its first three steps.
 
     @property
     def is_left_before_a_step(self) -> bool:
-        """Whether steps came after it had been left early; one step with all of its batches ends it as any other."""
+        """Return True if it was left early, before any step."""
         return not self.open and self.steps_within == 0 and not self.is_exhausted
 
     @property
     def turned(self) -> int:
-        """Of an iteration that has ended: where in it a cycle is that gives as many of its batches for each step."""
+        """Return where a cycle over this ended iteration is, assuming the same number of batches per step."""
         if self.steps_within is None or not self.length:
             return 0
         again = (self.steps - self.steps_within) * self.given_here // max(1, self.steps_within - self.goes_on)
@@ -53,37 +53,37 @@ class Pass:
 
 @dataclass(frozen=True)
 class DataPosition:
-    """Where a data set is."""
+    """A worker's position in one dataset. The field names are part of the checkpoint format."""
 
     epoch: int
-    given: int | None  # batches handed out in it; None: its iteration has ended
-    looks: Mapping[int, int] = field(default_factory=dict)  # iterations without a step before the one of each epoch
-    size: int | None = None  # as of a Pass
-    base: int = 0  # as of a Remainder
+    given: int | None  # The batches yielded in that epoch; None if its iteration has ended.
+    # By epoch, the iterations without a step that preceded the one with steps.
+    looks: Mapping[int, int] = field(default_factory=dict)
+    size: int | None = None  # As in Pass.
+    base: int = 0  # As in Remainder.
     missed: tuple[int, ...] = ()
-    uneven: Mapping[int, Uneven] = field(default_factory=dict)  # of this epoch, and of later ones that were begun
-    # batches that the script has asked for, beside those given, before it computes with the last one; None: not known
+    uneven: Mapping[int, Uneven] = field(default_factory=dict)  # For this epoch, and later ones that had been started.
+    # The batches beyond `given` that the script prefetches; None if unknown.
     ahead: int | None = None
-    is_drawn: bool = False  # whether the iteration was left before the first step, as by next(iter(loader)) for each
-    is_kept: bool = False  # whether steps were made after its end, and before the script asked for another
-    turned: int = 0  # the next batch of a cycle that gives them again since
+    is_drawn: bool = False  # The iteration was left before its first step, as with next(iter(loader)).
+    is_kept: bool = False  # Steps followed the iteration's end, before the script started another.
+    turned: int = 0  # The next batch of a cycle over that iteration.
 
     @classmethod
     def of_state(cls, saved: Mapping[str, Any]) -> "DataPosition":
-        """As `dataclasses.asdict` has written it."""
-        uneven = {epoch: Uneven.of_state(it) for epoch, it in saved.get("uneven", {}).items()}
+        """Parse the result of `dataclasses.asdict`."""
+        uneven = {epoch: Uneven.of_state(uneven_state) for epoch, uneven_state in saved.get("uneven", {}).items()}
         return cls(**{**saved, "uneven": uneven})
 
     @property
     def rest(self) -> Remainder:
-        """What of the epoch is divided."""
+        """Return the part of the epoch that is sharded."""
         return Remainder(self.base, tuple(self.missed), self.uneven.get(self.epoch))
 
     def of_others(self, workers: int) -> "DataPosition":
-        """Where another number of workers goes on from so many, who have handed out equally much.
+        """Convert the position of `workers` workers in lockstep into one for any number of workers.
 
-        They have handed out the beginning of the epoch's order, for each takes every `workers`-th item of it. Raises
-        UsageError where that is not so.
+        Together they have used a prefix of the epoch's order. Raises UsageError if the script shards the data itself.
         """
         if self.given is None:
             return self
@@ -92,18 +92,18 @@ class DataPosition:
         return replace(self, given=0, base=rest.base, missed=rest.missed)
 
     def of_uneven(self, places: Sequence[tuple[int, int | None]]) -> "DataPosition":
-        """Where another number of workers goes on from these, of which each was at a place of its own.
+        """Convert the positions of workers that were not in lockstep into one for any number of workers.
 
-        `places`: of each the epoch, and batches handed out in it (None: all). This position is that of the one that was
-        furthest behind. Raises UsageError as `of_others`.
+        `places` holds each worker's epoch and batch count (None for all), and `self` is the position furthest behind.
+        Raises UsageError like `of_others`.
         """
         begins = [epoch + (given is None) for epoch, given in places]
         self._demand_divisible(any(given for _, given in places) or len(set(begins)) > 1)
 
         def given_in(epoch: int) -> tuple[int | None, ...]:
             return tuple(
-                None if epoch < first else (given or 0) * (self.size or 0) if epoch == its else 0
-                for first, (its, given) in zip(begins, places, strict=True)
+                None if epoch < first else (given or 0) * (self.size or 0) if epoch == own_epoch else 0
+                for first, (own_epoch, given) in zip(begins, places, strict=True)
             )
 
         uneven = dict(self.uneven)
@@ -118,19 +118,20 @@ class DataPosition:
     def _demand_divisible(self, is_divided: bool) -> None:
         if is_divided and self.size is None:
             raise UsageError(
-                "the checkpoint was saved by another number of workers, in an epoch of a loader whose sampler divides "
-                "the samples itself: leave that to paceline.shard(), or go on with as many workers"
+                "the checkpoint was saved by a different number of workers, in the middle of an epoch whose sampler "
+                "shards the data itself; let paceline.shard() do the sharding, or resume with the same number of "
+                "workers"
             )
 
 
-def add_ended(runs: list[Run], number: int, place: Mapping[str, Any]) -> None:
+def add_ended(runs: list[Run], number: int, final: Mapping[str, Any]) -> None:
     """Add a discarded dataset to the runs. Its number must be higher than all earlier ones."""
     for run in reversed(runs[-RECENT:]):  # A script may create several datasets per round.
         _, last, stride, position = run
-        if last < number == last + (stride or number - last) and position == place:
+        if last < number == last + (stride or number - last) and position == final:
             run[1:3] = number, number - last
             return
-    runs.append([number, number, 0, place])
+    runs.append([number, number, 0, final])
 
 
 def ended_places(runs: list[Run]) -> Iterator[tuple[int, Mapping[str, Any]]]:

@@ -1,4 +1,4 @@
-"""Random number generators with states that are the same on all workers, while data is drawn."""
+"""Give all workers the same random state while they draw the order of the data."""
 
 import random
 import sys
@@ -12,12 +12,12 @@ from torch.utils.data import Sampler
 
 from paceline.data.sampling import mix
 
-NESTED = 8  # samplers within samplers
+NESTED = 8  # The depth to which samplers within samplers are searched.
 
 
 @dataclass(frozen=True)
 class RandomGenerator:
-    """How the state of one generator is read and set, and the state that a seed gives."""
+    """Functions that get and set one generator's state, and compute the state for a seed."""
 
     get: Callable[[], Any]
     set: Callable[[Any], Any]
@@ -25,9 +25,7 @@ class RandomGenerator:
 
 
 class CommonRandom:
-    """Within `drawing()`, torch's, Python's and numpy's global generators and those in attributes of `owners`
-    continue from states that follow from `seed` alone; outside they are the script's own, as if nothing was drawn.
-    """
+    """Random states that depend only on `seed`, for the global generators and those in the attributes of `owners`."""
 
     def __init__(self, seed: int, owners: Iterable[object]) -> None:
         self._generators = [*_global_generators(), *_generators_in(owners)]
@@ -35,7 +33,7 @@ class CommonRandom:
 
     @contextmanager
     def drawing(self) -> Iterator[None]:
-        """Put the common states in place."""
+        """Swap in the common states. Afterwards the script's own are back, as if nothing had been drawn."""
         own = [g.get() for g in self._generators]
         self._put(self._states)
         try:
@@ -50,18 +48,18 @@ class CommonRandom:
 
 
 def kept() -> Callable[[], None]:
-    """Gives what sets the global generators to the states that they have now."""
-    held = [(generator, generator.get()) for generator in _global_generators()]
+    """Return a function that resets the global generators to their current states."""
+    saved = [(generator, generator.get()) for generator in _global_generators()]
 
     def put_back() -> None:
-        for generator, state in held:
+        for generator, state in saved:
             generator.set(state)
 
     return put_back
 
 
 def owners_of(sampler: Any, depth: int = NESTED) -> list[object]:
-    """A sampler and the samplers in its attributes: each may have a generator."""
+    """Return a sampler and the samplers in its attributes, each of which may own a generator."""
     inner = [v for v in _attributes(sampler) if isinstance(v, Sampler)] if depth else []
     return [sampler, *(owner for each in inner for owner in owners_of(each, depth - 1))]
 
@@ -75,9 +73,11 @@ def _global_generators() -> list[RandomGenerator]:
     ]
     numpy: Any = sys.modules.get("numpy")
     if numpy is not None:
-        made = numpy.random
+        module = numpy.random
         found.append(
-            RandomGenerator(made.get_state, made.set_state, lambda seed: made.RandomState(seed % (1 << 32)).get_state())
+            RandomGenerator(
+                module.get_state, module.set_state, lambda seed: module.RandomState(seed % (1 << 32)).get_state()
+            )
         )
     return found
 
@@ -88,24 +88,24 @@ def _generators_in(owners: Iterable[object]) -> list[RandomGenerator]:
 
 
 def _attributes(owner: object) -> list[Any]:
-    held = list(getattr(owner, "__dict__", {}).values())
-    return held + [each for v in held if isinstance(v, list | tuple) and len(v) <= NESTED for each in v]
+    values = list(getattr(owner, "__dict__", {}).values())
+    return values + [each for v in values if isinstance(v, list | tuple) and len(v) <= NESTED for each in v]
 
 
-def _generator(it: Any) -> RandomGenerator | None:
-    if isinstance(it, torch.Generator):
+def _generator(value: Any) -> RandomGenerator | None:
+    if isinstance(value, torch.Generator):
         return RandomGenerator(
-            it.get_state, it.set_state, lambda seed: torch.Generator(it.device).manual_seed(seed).get_state()
+            value.get_state, value.set_state, lambda seed: torch.Generator(value.device).manual_seed(seed).get_state()
         )
-    if type(it) is random.Random:
-        return RandomGenerator(it.getstate, it.setstate, lambda seed: random.Random(seed).getstate())
+    if type(value) is random.Random:
+        return RandomGenerator(value.getstate, value.setstate, lambda seed: random.Random(seed).getstate())
     numpy: Any = sys.modules.get("numpy")
-    if numpy is not None and isinstance(it, numpy.random.RandomState):
+    if numpy is not None and isinstance(value, numpy.random.RandomState):
         return RandomGenerator(
-            it.get_state, it.set_state, lambda seed: numpy.random.RandomState(seed % (1 << 32)).get_state()
+            value.get_state, value.set_state, lambda seed: numpy.random.RandomState(seed % (1 << 32)).get_state()
         )
-    if numpy is not None and isinstance(it, numpy.random.Generator):
-        bits = it.bit_generator
+    if numpy is not None and isinstance(value, numpy.random.Generator):
+        bits = value.bit_generator
         return RandomGenerator(
             lambda: bits.state, lambda state: setattr(bits, "state", state), lambda seed: type(bits)(seed).state
         )

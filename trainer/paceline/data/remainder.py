@@ -1,7 +1,7 @@
-"""What is left of an epoch when the workers between which it is divided change: pure.
+"""The part of an epoch that remains when the set of workers changes. The code is pure.
 
-All draw the same order, and each takes every n-th item of it. So what has been handed out is its beginning, and what a
-lost worker was given, and nobody trained with, are single items in it.
+All workers draw the same order, and each takes every n-th item. What has been used is therefore a prefix of the order,
+except for single items that a lost worker received and nobody trained on.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Division:
-    """This worker's place among those between which data is divided."""
+    """This worker's index among the workers that share the data, and their number."""
 
     place: int
     workers: int
@@ -22,9 +22,9 @@ class Division:
 
 @dataclass(frozen=True)
 class Remainder:
-    """Of an epoch's order the items from number `base` on, and before it the numbers that were `missed`, ascending.
+    """The items of an epoch's order from index `base` on, preceded by the `missed` indices in ascending order.
 
-    With `uneven` the numbers are those of what that has left of the order.
+    With `uneven`, the indices refer to what that leaves of the order.
     """
 
     base: int = 0
@@ -36,27 +36,28 @@ class Remainder:
 
     @property
     def first(self) -> int:
-        """Up to this number no item of the order is in it."""
+        """Return an index before which no item belongs to the remainder."""
         if self.uneven is not None:
             return 0
         return self.missed[0] if self.missed else self.base
 
     def of(self, order: Iterable[T], begins: int = 0) -> Iterator[T]:
-        """These items of what is drawn, which `begins` with the item of this number."""
-        source, reached = iter(order if self.uneven is None else self.uneven.of(order)), begins
+        """Yield the remaining items of an order that starts at index `begins`."""
+        source = iter(order if self.uneven is None else self.uneven.of(order))
+        reached = begins
         for number in self.missed:
             yield from islice(source, number - reached, number - reached + 1)
             reached = number + 1
         yield from islice(source, self.base - reached, None)
 
     def after(self, given: int, workers: int, missed: Mapping[int, int] | None = None) -> "Remainder":
-        """What is left when each of so many workers was given so many items.
+        """Return what remains after each of `workers` workers has received `given` items.
 
-        `missed`: by a worker's place among them, how many of the last nobody trained with.
+        `missed` says, by worker index, how many of its last items nobody trained on.
         """
         again = [
-            self._number(place + workers * item)
-            for place, count in (missed or {}).items()
+            self._number(index + workers * item)
+            for index, count in (missed or {}).items()
             for item in range(given - count, given)
         ]
         handed_out = given * workers
@@ -64,29 +65,29 @@ class Remainder:
         return replace(self, base=base, missed=tuple(sorted([*self.missed[handed_out:], *again])))
 
     def _number(self, item: int) -> int:
-        """In the epoch's order, of this item of what is left."""
+        """Convert an index in the remainder to an index in the epoch's order."""
         return self.missed[item] if item < len(self.missed) else self.base + item - len(self.missed)
 
 
 @dataclass(frozen=True)
 class Uneven:
-    """What is left of `rest` by workers that did not wait for each other: each was `given` so many items; None: all."""
+    """What workers that did not wait for each other leave of `rest`. Each received `given` items, or all if None."""
 
     rest: Remainder
     given: tuple[int | None, ...]
 
     @classmethod
     def of_state(cls, saved: Mapping[str, Any]) -> "Uneven":
-        """As `dataclasses.asdict` has written it."""
+        """Parse the result of `dataclasses.asdict`."""
         rest = dict(saved["rest"])
         before = rest.pop("uneven")
         return cls(Remainder(**rest, uneven=before and cls.of_state(before)), tuple(saved["given"]))
 
     def of(self, order: Iterable[T]) -> Iterator[T]:
-        """These items of what is drawn."""
+        """Yield the remaining items of an order."""
         for number, item in enumerate(self.rest.of(order)):
-            turn, place = divmod(number, len(self.given))
-            given = self.given[place]
+            turn, index = divmod(number, len(self.given))
+            given = self.given[index]
             if given is not None and turn >= given:
                 yield item
 

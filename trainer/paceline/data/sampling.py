@@ -1,4 +1,4 @@
-"""Which of a data set's items are this worker's: pure functions over what a sampler draws alike on all workers."""
+"""Pure functions that select this worker's items from an order that all workers share."""
 
 import hashlib
 from collections.abc import Iterable, Iterator
@@ -9,18 +9,18 @@ T = TypeVar("T")
 
 
 def mix(*parts: int) -> int:
-    """A seed of 63 bits that depends on all parts: equal seeds of two data sets, or epochs, give different orders."""
+    """Derive a 63-bit seed from several numbers, so that datasets and epochs with equal seeds get different orders."""
     digest = hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1
 
 
 def share(items: Iterable[T], rank: int, world_size: int, drop_rest: bool) -> Iterator[T]:
-    """Every `world_size`-th item, from number `rank` on.
+    """Yield every `world_size`-th item, starting at index `rank`.
 
-    An uneven rest is dropped, or else filled up with the first items once more, as DistributedSampler does, so that
-    every worker gets equally many.
+    A remainder is dropped, or padded with the first items as DistributedSampler does, so all workers get equally many.
     """
-    source, first = iter(items), list[T]()
+    source = iter(items)
+    first = list[T]()
     while len(group := list(islice(source, world_size))) == world_size:
         first = first or group
         yield group[rank]
@@ -29,12 +29,12 @@ def share(items: Iterable[T], rank: int, world_size: int, drop_rest: bool) -> It
 
 
 def share_length(count: int, world_size: int, drop_rest: bool) -> int:
-    """How many items `share` gives of so many."""
+    """Return the number of items that `share` yields."""
     return count // world_size if drop_rest else -(-count // world_size)
 
 
 def batched(indices: Iterable[T], size: int, drop_last: bool) -> Iterator[list[T]]:
-    """Lists of `size` items; a shorter last one only without `drop_last`."""
+    """Yield lists of `size` items, and a shorter last one unless `drop_last` is set."""
     source = iter(indices)
     while batch := list(islice(source, size)):
         if len(batch) == size or not drop_last:
@@ -42,18 +42,18 @@ def batched(indices: Iterable[T], size: int, drop_last: bool) -> Iterator[list[T
 
 
 def batches_length(count: int, size: int, drop_last: bool) -> int:
-    """How many lists `batched` gives of so many items."""
+    """Return the number of lists that `batched` yields."""
     return count // size if drop_last else -(-count // size)
 
 
 def fingerprint(items: Iterable[Any]) -> str:
-    """A text that is the same for the same indices, whether they are numbers, tensors, texts or lists of these."""
+    """Hash indices, which may be numbers, tensors, strings or lists of these."""
     return hashlib.blake2b(repr([_plain(i) for i in items]).encode(), digest_size=16).hexdigest()
 
 
 def _plain(item: Any) -> Any:
     if isinstance(item, list | tuple):
         return [_plain(i) for i in item]
-    if hasattr(item, "tolist"):  # tensors, and numpy's arrays and numbers
+    if hasattr(item, "tolist"):  # Tensors, and NumPy's arrays and scalars.
         return item.tolist()
     return item if isinstance(item, int | float | str | bytes) else type(item).__qualname__

@@ -1,7 +1,7 @@
-"""What this worker has told the coordinator: another that takes a lost one's place is told it again.
+"""A record of what this worker has sent to the coordinator, which it replays to a replacement coordinator.
 
-Only what another needs is kept: of each key what this worker made of it, and of questions that all workers ask together
-the newest, so that each of them gets the same answer though some have had theirs from the coordinator before.
+It keeps only what a replacement needs: this worker's effect on each key, and the newest of each collective request. All
+workers then get the same answer, even if some had already received it from the lost coordinator.
 """
 
 import functools
@@ -13,82 +13,88 @@ from paceline.transport.frames import VALUE_LIMIT
 from paceline_core.launch import Launch
 
 Entry = dict[str, Any]
-COMPARED, FIRSTS = 64, 20_000  # texts that are compared, and what worker 0 said first: so many of the newest are kept
+# How many of the newest `agree` and `first` entries are kept.
+COMPARED = 64
+FIRSTS = 20_000
 
 
 class Journal:
-    """One worker's, for all its connections. Safe to call from any thread."""
+    """One worker's journal, shared by all its connections. The methods are thread-safe."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, Any], Entry] = {}
-        self._firsts, self._compared = dict[str, Entry](), dict[str, Entry]()  # by their names, the newest last
+        # By name, with the newest last.
+        self._firsts = dict[str, Entry]()
+        self._compared = dict[str, Entry]()
         self._lock = threading.Lock()
 
-    def asks(self, ask: Mapping[str, Any]) -> None:
-        """A question is about to be asked."""
+    def asks(self, request: Mapping[str, Any]) -> None:
+        """Record a request that is about to be sent."""
         with self._lock:
-            if ask["op"] == "gather":  # of others some may have the answer to the one before, and some not
-                self._entries["gather", ask["call"]] = dict(ask)
-                self._entries.pop(("gather", ask["call"] - 2), None)
-            elif ask["op"] == "gradients":
-                self._entries["gradients", None] = dict(ask)
+            if request["op"] == "gather":  # Keep the previous call too, because some workers may still lack its answer.
+                self._entries["gather", request["call"]] = dict(request)
+                self._entries.pop(("gather", request["call"] - 2), None)
+            elif request["op"] == "gradients":
+                self._entries["gradients", None] = dict(request)
 
-    def answered(self, ask: Mapping[str, Any], answer: Any) -> None:
-        """It was answered."""
-        op = ask["op"]
+    def answered(self, request: Mapping[str, Any], answer: Any) -> None:
+        """Record the answer to a request."""
+        op = request["op"]
         with self._lock:
             if op in ("set", "compare_set"):
-                value = ask["value"] if op == "set" else answer
-                self._entries["set", ask["key"]] = {"op": "set", "key": ask["key"], "value": value}
+                value = request["value"] if op == "set" else answer
+                self._entries["set", request["key"]] = {"op": "set", "key": request["key"], "value": value}
             elif op == "add":
-                before = self._entries.get(("add", ask["key"]), {"amount": 0})
-                self._entries["add", ask["key"]] = {**ask, "amount": before["amount"] + ask["amount"]}
+                before = self._entries.get(("add", request["key"]), {"amount": 0})
+                self._entries["add", request["key"]] = {**request, "amount": before["amount"] + request["amount"]}
             elif op == "delete":
-                self._forget(lambda key: key == ask["key"])
+                self._forget(lambda key: key == request["key"])
             elif op == "first":
-                _keep(self._firsts, {"op": op, "name": ask["name"], "value": answer}, FIRSTS)
+                _keep(self._firsts, {"op": op, "name": request["name"], "value": answer}, FIRSTS)
             elif op == "agree":
-                _keep(self._compared, dict(ask), COMPARED)
+                _keep(self._compared, dict(request), COMPARED)
             elif op == "regroup" and answer is not None:
                 known = {name: answer[name] for name in ("generation", "without")}
                 self._entries["regroup", None] = {"op": op, **known}
-                self._forget(lambda key: key.startswith(f"generation-{ask['before']}/"))
+                self._forget(lambda key: key.startswith(f"generation-{request['before']}/"))
             elif op in ("save", "met"):
-                self._entries[op, None] = {**ask, "answer": answer}
+                self._entries[op, None] = {**request, "answer": answer}
 
     def reported(self, values: Mapping[str, float]) -> None:
-        """What the script has reported."""
+        """Record values that the script reported."""
         with self._lock:
             before = self._entries.get(("reported", None), {"values": {}})["values"]
             self._entries["reported", None] = {"op": "reported", "values": before | values}
 
-    def weights(self, told: Mapping[str, Any]) -> None:
-        """Checksums of the weights of a pair of a model and an optimizer."""
+    def weights(self, checksums: Mapping[str, Any]) -> None:
+        """Record an optimizer group's weight checksums."""
         with self._lock:
-            self._entries["weights", told["pair"]] = {"op": "weights", "told": told}
+            self._entries["weights", checksums["pair"]] = {"op": "weights", "told": checksums}
 
     def parts(self) -> Iterator[list[Entry]]:
-        """All of it, in parts that fit into frames."""
+        """Yield all entries, in parts that fit into frames."""
         with self._lock:
             entries = [*self._firsts.values(), *self._entries.values(), *self._compared.values()]
-        part, size = list[Entry](), 0
+        part = list[Entry]()
+        size = 0
         for entry in entries:
             length = len(str(entry))
             if part and size + length > VALUE_LIMIT:
                 yield part
-                part, size = [], 0
+                part = []
+                size = 0
             part.append(entry)
             size += length
         yield part
 
     def _forget(self, which: Callable[[str], bool]) -> None:
-        for kind, key in [it for it in self._entries if it[0] in ("set", "add")]:
+        for kind, key in [entry for entry in self._entries if entry[0] in ("set", "add")]:
             if which(key):
                 del self._entries[kind, key]
 
 
 def _keep(entries: dict[str, Entry], entry: Entry, most: int) -> None:
-    """As the newest under its name, of so many at most."""
+    """Store an entry as the newest, and drop the oldest beyond `most`."""
     entries.pop(entry["name"], None)
     entries[entry["name"]] = entry
     if len(entries) > most:
@@ -101,5 +107,5 @@ def _of(_: str, __: int) -> Journal:
 
 
 def journal(launch: Launch) -> Journal:
-    """That of this worker in this training."""
+    """Return the journal of this worker in this training."""
     return _of(launch.training_id, launch.ordinal)

@@ -1,7 +1,6 @@
-"""Whether a script goes on from a checkpoint of its own, which it has loaded into its optimizers.
+"""Detect a script that resumes from its own checkpoint while the training resumes from Paceline's.
 
-A training that goes on from its checkpoint does not need that, and the script's loop would begin too late: its epochs
-before pass, and so the training would end before all is made.
+Its loop would start at a later epoch, Paceline would skip the completed epochs again, and training would end early.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,49 +12,50 @@ from xxhash import xxh3_64
 
 from paceline_core.errors import UsageError
 
-SAMPLE = 16  # elements of each tensor
+SAMPLE = 16  # Elements that are hashed per tensor.
 OWN_CHECKPOINT = (
-    "the training goes on from its checkpoint, and the script has loaded an optimizer's state from one of its own: "
-    "load that after paceline.distribute(), and only if paceline.completed_steps() is 0"
+    "the training resumes from its checkpoint, but the script has loaded an optimizer state from a checkpoint of its "
+    "own; load that after paceline.distribute(), and only if paceline.completed_steps() is 0"
 )
 
 
 class LoadedStates:
-    """What each optimizer had, in the order of paceline.distribute(), before the first step: a text, empty for nothing.
+    """A digest of the state that each optimizer had before the first step; empty if it had none.
 
-    One that the training began with, as that of a pretrained model, is the same each time.
+    A state that the training started with, such as a pretrained model's, has the same digest in every run.
     """
 
     def __init__(self) -> None:
-        self.began: Sequence[str] | None = None  # of the run that this one goes on from
+        self.began: Sequence[str] | None = None  # The digests of the run that is being resumed.
         self._now: list[str] = []
-        self._counts = True  # whether what is loaded now is loaded by the script, and before the first step
+        self._counts = True  # A state that is loaded now is loaded by the script, before the first step.
 
     def watch(self, optimizer: torch.optim.Optimizer) -> None:
-        """Another optimizer is distributed. Raises UsageError, as does loading a state, for a checkpoint's own."""
+        """Watch another optimizer. This, or a later load, raises UsageError if the script resumes by itself."""
         number = len(self._now)
         self._now.append("")
         self._note(number, optimizer.state_dict()["state"])
         optimizer.register_load_state_dict_pre_hook(lambda _, state: self._note(number, state["state"]))
 
     def go_on(self, began: Sequence[str] | None) -> None:
-        """The training goes on from a checkpoint. Raises UsageError if the script does too."""
+        """Compare with the digests from a snapshot. Raises UsageError if the script resumes by itself."""
         self.began = began
         for number in range(len(self._now)):
             self._demand_same(number)
 
     def told(self) -> Sequence[str]:
-        """For checkpoints."""
+        """Return the digests for a snapshot."""
         return self._now if self.began is None else self.began
 
     def begins(self) -> None:
-        """The first step is made: what is loaded from now on is a part of the training."""
+        """Stop watching, because states loaded after the first step are part of the training."""
         self._counts = False
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Within it the training itself loads states."""
-        before, self._counts = self._counts, False
+        """Ignore the states that Paceline itself loads in this context."""
+        before = self._counts
+        self._counts = False
         try:
             yield
         finally:
@@ -72,10 +72,10 @@ class LoadedStates:
 
 
 def _digest(state: Mapping[Any, Mapping[str, Any]]) -> str:
-    """Of numbers, and of the first elements of each tensor."""
+    """Hash the state's numbers, and the first elements of each tensor."""
     found = xxh3_64()
-    for parameter, held in state.items():
-        for name, value in held.items():
+    for parameter, values in state.items():
+        for name, value in values.items():
             sample = value.detach().flatten()[:SAMPLE].tolist() if isinstance(value, torch.Tensor) else value
             found.update(f"{parameter} {name} {sample}".encode())
     return found.hexdigest() if state else ""

@@ -1,9 +1,8 @@
-"""SIGTERM in a worker of a training that saves: it ends once a checkpoint is whole, and loses no step.
+"""Handle SIGTERM in a worker of a training that saves checkpoints: exit once one is complete, and lose no step.
 
-A thread sees the signal, through signal.set_wakeup_fd: Python calls a handler in the main thread alone, and that may
-wait in torch's C++ for others' gradients. When the state for a checkpoint is sent, the script is held between two
-steps, so that no step is made which the checkpoint does not have. A second thread asks server 0 or the coordinator
-whether it is whole.
+Python runs signal handlers only in the main thread, which may be blocked in torch's C++ code, so a thread watches
+signal.set_wakeup_fd instead. After the snapshot for the checkpoint is sent, the script is held between two steps. A
+second thread polls shard 0 or the coordinator until the checkpoint is complete.
 """
 
 import logging
@@ -22,46 +21,49 @@ from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch
 
-ASK_SECONDS = 0.1  # between two questions
-CONNECT_SECONDS = 1.0  # for who answers them: a server that has gone is not waited for
-EXIT = 128 + signal.SIGTERM  # as a shell says it of a process that the signal ended
-# what the pipe tells: the system saw the signal, Python did, the script is held
-SIGNAL, HANDLED, HELD = bytes([signal.SIGTERM]), b"h", b"s"
+ASK_SECONDS = 0.1  # The polling interval.
+CONNECT_SECONDS = 1.0  # The connect timeout for polling; a server that is gone is not waited for.
+EXIT = 128 + signal.SIGTERM  # The code that a shell reports for a process killed by SIGTERM.
+# The bytes in the pipe: the system delivered the signal, Python's handler ran, or the script is held.
+SIGNAL = bytes([signal.SIGTERM])
+HANDLED = b"h"
+HELD = b"s"
 log = logging.getLogger("paceline")
 
 
 class Preemption:
-    """One worker's. It does nothing where SIGTERM has a handler of the script's, before or from later on."""
+    """One worker's SIGTERM handling. It does nothing if the script installs its own handler, before or after."""
 
     def __init__(self, launch: Launch, tell_rest: Callable[[], None]) -> None:
-        self._tell_rest = tell_rest  # of this worker's steps
-        self._launch, self._client = launch, StoreClient(launch, CONNECT_SECONDS)
+        self._tell_rest = tell_rest  # Sends the remaining step reports.
+        self._launch = launch
+        self._client = StoreClient(launch, CONNECT_SECONDS)
         self._told = False
-        self._held = 0  # the checkpoint for which the state is sent
+        self._held = 0  # The checkpoint that the script is held for, or 0.
         self._leaving = False
         self._failure: Exception | None = None
         self._released = threading.Event()
-        self._lock = threading.Lock()  # of leaving in order, or ending by the signal
+        self._lock = threading.Lock()  # Orders a normal exit against an exit by the signal.
         self._asks: threading.Thread | None = None
         self._forking = threading.local()
         self._watches = self._is_free() and self._watch()
 
     def hold(self, checkpoint: int, last: bool) -> None:
-        """The state for a checkpoint is sent, and nothing has begun since: stay here if the training ends with it.
+        """Block between two steps if the training ends with the checkpoint whose snapshot was just sent.
 
-        Raises PeerLost when server 0 has ended.
+        Raises PeerLost if shard 0 or the coordinator has exited.
         """
         if not (last or self._told) or not self._is_ours():
             return
         self._held = checkpoint
         os.write(self._write, HELD)
         self._released.wait(self._launch.grace)
-        self._held = 0  # whoever was to end has not: on with the training
+        self._held = 0  # Nothing terminated within the grace period, so training continues.
         if self._failure is not None:
             raise self._failure
 
     def leave(self) -> None:
-        """The script has come to its end: it is let end in order."""
+        """Let the script, which has ended, exit normally."""
         with self._lock:
             self._leaving = True
 
@@ -71,16 +73,16 @@ class Preemption:
         return main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 
     def _is_ours(self) -> bool:
-        """Whether SIGTERM is not for the script itself."""
+        """Return True unless the script handles SIGTERM itself."""
         return self._watches and signal.getsignal(signal.SIGTERM) == self._handle
 
     def _watch(self) -> bool:
         self._read, self._write = os.pipe()
         os.set_blocking(self._write, False)
         signal.signal(signal.SIGTERM, self._handle)
-        signal.siginterrupt(signal.SIGTERM, False)  # else a call of a library may fail with EINTR
+        signal.siginterrupt(signal.SIGTERM, False)  # Library calls could otherwise fail with EINTR.
         before = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
-        if before != -1:  # the script's: then `_handle` has to do
+        if before != -1:  # The script uses the wakeup descriptor, so rely on `_handle`.
             signal.set_wakeup_fd(before)
         os.register_at_fork(before=self._forks, after_in_parent=self._has_forked, after_in_child=self._forked)
         self._thread = threading.Thread(target=self._run, name="preemption", daemon=True)
@@ -94,14 +96,14 @@ class Preemption:
             os.write(self._write, HANDLED)
 
     def _forks(self) -> None:
-        """Let no SIGTERM come to the new process before it is its own: it would be told here, and not there."""
+        """Block SIGTERM during a fork, because the child would report it to this process's pipe."""
         self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
     def _has_forked(self) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, self._forking.mask)
 
     def _forked(self) -> None:
-        """In a process that the script's has forked, SIGTERM is what it was: nobody else's end."""
+        """Restore the default SIGTERM handling in a forked child."""
         if signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if (found := signal.set_wakeup_fd(-1)) != self._write:
@@ -111,33 +113,36 @@ class Preemption:
     def _run(self) -> None:
         try:
             self._wait_for_signals()
-        except Exception:  # the training goes on, and SIGTERM ends this process at once
-            log.exception("no checkpoint can be saved any more because of SIGTERM")
+        except Exception:  # Training continues, and SIGTERM now exits at once.
+            log.exception("SIGTERM can no longer trigger a checkpoint")
 
     def _wait_for_signals(self) -> None:
-        """Of each signal the pipe tells twice, or once where another has taken the wakeup descriptor."""
-        seen, until, same_until = {SIGNAL: 0, HANDLED: 0}, None, 0.0
+        """Read the pipe. Each signal appears twice, or once if the script has taken the wakeup descriptor."""
+        seen = {SIGNAL: 0, HANDLED: 0}
+        until = None
+        same_until = 0.0
         while until is None or time.monotonic() < until:
             left = None if until is None else max(0.0, until - time.monotonic())
-            told = os.read(self._read, 1) if select.select([self._read], [], [], left)[0] else b""
-            if told == HELD:
+            event = os.read(self._read, 1) if select.select([self._read], [], [], left)[0] else b""
+            if event == HELD:
                 self._ask()
-            elif told in seen and self._is_ours():
-                seen[told] += 1
+            elif event in seen and self._is_ours():
+                seen[event] += 1
                 if time.monotonic() < same_until:
-                    seen[told] = 1
+                    seen[event] = 1
                 elif max(seen.values()) > 1:
-                    self._end("ends at once: it was told again")
+                    self._end("exits at once after a second SIGTERM")
                 if until is None:
-                    # the runner tells it too, when it has looked
-                    until, same_until = self._begin(), time.monotonic() + 2 * limits.SAME_ORDER_SECONDS
-        self._end(f"ends without a checkpoint: none was whole within {self._launch.end_limit:.3g} s")
+                    # The runner forwards the same signal shortly afterwards.
+                    until = self._begin()
+                    same_until = time.monotonic() + 2 * limits.SAME_ORDER_SECONDS
+        self._end(f"exits without a checkpoint: none was complete within {self._launch.end_limit:.3g} s")
 
     def _begin(self) -> float:
-        """Told to end; gives the time until which that may take."""
+        """Start terminating, and return the deadline."""
         log.warning(
-            "%s was told to end (SIGTERM): it does when a checkpoint is saved, after the next update, and in %.3g s at "
-            "the latest; another SIGTERM ends it at once",
+            "%s received SIGTERM and will exit once a checkpoint is saved after the next update, within %.3g s at "
+            "most; a second SIGTERM stops it at once",
             self._launch.name,
             self._launch.end_limit,
         )
@@ -155,7 +160,7 @@ class Preemption:
             try:
                 if self._told or self._held:
                     self._ask_once()
-            except Exception as error:  # whoever waits for this thread must go on
+            except Exception as error:  # The held script must be released.
                 self._nobody_answers(error)
                 return
             time.sleep(ASK_SECONDS)
@@ -164,12 +169,12 @@ class Preemption:
         over, saved = self._client.ending(self._held, self._told)
         if over and self._told:
             self._tell_rest()
-            self._end(f"ends; the newest checkpoint is that of step {saved}" if saved else "ends: nothing to save")
+            self._end(f"exits; the newest checkpoint is at step {saved}" if saved else "exits: nothing to save")
 
     def _nobody_answers(self, error: Exception) -> None:
         if self._told:
-            self._end(f"ends: {error}")
-        gone = f"{self._launch.first_server} has ended after the checkpoint of step {self._held}"
+            self._end(f"exits: {error}")
+        gone = f"{self._launch.first_server} exited after the checkpoint at step {self._held}"
         named = isinstance(error, PacelineError) and error.from_peer
         self._failure = error.with_traceback(None) if named else PeerLost(f"{gone}: {error}")
         self._released.set()

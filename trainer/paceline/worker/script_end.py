@@ -1,6 +1,6 @@
-"""Says what keeps a worker alive after its script has ended: Python waits for threads and processes of the script.
+"""Warn about the threads and processes that keep a worker alive after its script has ended.
 
-Paceline waits with it, because they may still train, or save what was trained.
+Paceline waits for them too, because they may still be training or saving.
 """
 
 import logging
@@ -8,12 +8,14 @@ import multiprocessing
 import threading
 import time
 
-FIRST_SECONDS, NEXT_SECONDS = 5.0, 60.0  # after the end of the script, and after what was said last
+# The delay before the first warning, and between later ones.
+FIRST_SECONDS = 5.0
+NEXT_SECONDS = 60.0
 log = logging.getLogger("paceline")
 
 
 def watch(name: str) -> None:
-    """Wait for the end of the script of this worker, in a thread of its own."""
+    """Start a thread that waits for the script's end."""
     threading.Thread(target=_watch, args=(name,), name="script-end", daemon=True).start()
 
 
@@ -27,15 +29,15 @@ def _watch(name: str) -> None:
             return
         pause = NEXT_SECONDS
         log.warning(
-            "the script of %s has come to its end, but Python waits for its %s: let it end, or make it a daemon; "
-            "Ctrl-C or spec.runPolicy.activeDeadlineSeconds ends the run",
+            "the script of %s has ended, but Python is waiting for its %s; stop that or make it a daemon, or end the "
+            "run with Ctrl-C or spec.runPolicy.activeDeadlineSeconds",
             name,
             ", ".join(waited_for),
         )
 
 
 def lasting() -> list[str]:
-    """The threads and processes that Python waits for when the main thread has ended."""
+    """Return the threads and processes that Python waits for after the main thread has ended."""
     own = (threading.main_thread(), threading.current_thread())
     threads = [f"thread {t.name!r}" for t in threading.enumerate() if t not in own and not t.daemon]
     return threads + [f"process {p.name!r} ({p.pid})" for p in multiprocessing.active_children() if not p.daemon]

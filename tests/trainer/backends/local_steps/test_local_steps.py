@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.local_steps.exchange import follow_steps
+from paceline._torch.optimizer_hooks import on_step
 from paceline_core.timeouts import Timeouts
 from tests.support.runs import Outcome, Run, manifest
 from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
@@ -308,7 +308,7 @@ def test_a_second_optimizer_is_refused_with_what_to_do(run: Run) -> None:
 def test_a_step_that_raised_does_not_end_the_exchanges() -> None:
     weight, said = torch.nn.Parameter(torch.ones(2)), list[str]()
     optimizer = torch.optim.SGD([weight], lr=0.1)
-    follow_steps(optimizer, lambda: said.append("begins"), lambda: said.append("ends"))
+    on_step(optimizer, lambda *_: said.append("begins"), lambda *_: said.append("ends"))
     with pytest.raises(MemoryError):
         optimizer.step(lambda: (_ for _ in ()).throw(MemoryError()))
     optimizer.step()

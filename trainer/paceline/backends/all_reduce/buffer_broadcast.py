@@ -1,10 +1,8 @@
-"""Buffers, as the statistics of BatchNorm: every worker takes those of worker 0 at each step.
+"""Broadcast worker 0's buffers, such as BatchNorm's statistics, to all workers in each step.
 
-They are found by their names: a module may put another tensor in a buffer's place. Small ones travel together at each
-step; a large one, as a causal mask of 16 MiB, only after it changed on any worker.
-
-Where a ring is made anew (paceline/worker/all_reduce/recovery), who lacks the small ones of an exchange takes
-them from a worker that has them.
+Buffers are found by name, because a module may replace their tensors. Small ones are sent together in each step. A
+large one, such as a 16 MiB causal mask, is sent only after it has changed on some worker. After a ring is rebuilt, a
+worker that missed a broadcast gets the small buffers from one that has them.
 """
 
 import hashlib
@@ -22,49 +20,51 @@ from paceline._torch.tensors import buffer_table, copy_each
 from paceline_core.errors import PeerLost
 
 SMALL_BYTES = 64 * 1024
-SEARCH_STEPS = 1000  # between two searches for buffers that were registered meanwhile
+SEARCH_STEPS = 1000  # Steps between two searches for newly registered buffers.
 
 
 @dataclass
 class Place:
-    """Where a buffer is: under `key` of a module's dictionary; a tensor of another shape there stays by itself."""
+    """A buffer's entry in its module. A tensor of another shape or dtype in that entry is not broadcast."""
 
     name: str
     holder: dict[str, torch.Tensor | None]
     key: str
-    like: torch.Tensor = field(repr=False)  # on the meta device: shape and dtype
+    like: torch.Tensor = field(repr=False)  # Its shape and dtype, on the meta device.
 
     def tensor(self) -> torch.Tensor | None:
-        """What is there now."""
+        """Return the current tensor, or None if it is gone or has another layout."""
         found = self.holder.get(self.key)
         fits = found is not None and found.shape == self.like.shape and found.dtype == self.like.dtype
         return found if fits else None
 
     @property
     def nbytes(self) -> int:
-        """Its size."""
+        """Return the size in bytes."""
         return self.like.numel() * self.like.element_size()
 
 
 class Buffers:
-    """The buffers of one model. `begin` sends them, `end` waits for them."""
+    """The buffers of one model. `begin` starts a broadcast, and `end` waits for it."""
 
     def __init__(self, model: torch.nn.Module, group: Any, device: torch.device) -> None:
-        self._model, self._group, self._device = model, group, device
-        self._sent = False  # by this worker, in the exchange in progress
+        self._model = model
+        self._group = group
+        self._device = device
+        self._sent = False  # This worker is the source of the broadcast in progress.
         self.exchanges = 0
         self._arriving: list[tuple[Any, _Packed]] = []
-        self._changed: tuple[Any, torch.Tensor] | None = None  # of the step before, by large buffer
+        self._changed: tuple[Any, torch.Tensor] | None = None  # The previous step's change count per large buffer.
         self._places: list[Place] = []
-        self._large_changed = False  # a large one, at any time
+        self._large_changed = False  # A large buffer has changed at some point.
         self._laid_out_anew = False
-        self._reached = 0  # exchanges that others have completed, and the small buffers of the last of them
+        self._reached = 0  # The broadcasts that other workers have completed; `_given` is the result of the last.
         self._given: torch.Tensor | None = None
-        self._held = 0  # the exchange of which the small buffers are packed
-        self._small: _Packed | None = None  # of that exchange
-        self._coming: _Packed | None = None  # of the one in progress
-        self._noted: _Packed | None = None  # when the script asked for a batch
-        self._noted_after = 0  # the exchange before that
+        self._held = 0  # The broadcast that `_small` holds.
+        self._small: _Packed | None = None
+        self._coming: _Packed | None = None  # The broadcast in progress.
+        self._noted: _Packed | None = None  # A copy from the last batch request.
+        self._noted_after = 0  # The last broadcast before that request.
         self._lay_out(list(_places(model)))
         if self._small:
             self._small.pack()
@@ -74,14 +74,14 @@ class Buffers:
 
     @torch.no_grad()
     def begin(self) -> None:
-        """Begin to send worker 0's."""
+        """Start broadcasting worker 0's buffers."""
         self.exchanges += 1
         if self.exchanges > self._reached:
             self._begin()
 
     @torch.no_grad()
     def end(self) -> None:
-        """Take them."""
+        """Wait for the broadcast, and set the buffers."""
         if self.exchanges > self._reached:
             self._wait()
         if self.exchanges <= self._reached:
@@ -94,14 +94,14 @@ class Buffers:
 
     @property
     def _is_source(self) -> bool:
-        """The lowest worker that is here."""
+        """Return True on the lowest rank in the ring."""
         return bool(self._group.rank() == 0)
 
     def _begin(self) -> None:
-        first = self.exchanges == self._reached + 1  # of a group that was made anew: others may have searched before
+        first = self.exchanges == self._reached + 1  # Right after a rebuild, the others may have searched already.
         if (self.exchanges in (2, 10, 100) or self.exchanges % SEARCH_STEPS == 0) and not first:
             self._search()
-            if self.exchanges <= self._reached:  # others have gone on, and completed it
+            if self.exchanges <= self._reached:  # The ring was rebuilt, and the others completed this broadcast.
                 return
         self._sent = self._is_source
         if self._coming:
@@ -112,97 +112,99 @@ class Buffers:
             self._send_changed()
 
     def _hold(self) -> None:
-        """This worker has the small buffers of the exchange."""
+        """Record that this worker has the small buffers of the current broadcast."""
         self._small, self._coming, self._held = self._coming, self._small, self.exchanges
 
     @property
     def held(self) -> int:
-        """The last exchange of which this worker has all."""
+        """Return the last broadcast that this worker has completely."""
         return self._held if self._small else self.exchanges
 
     def packed(self) -> torch.Tensor:
-        """The small ones of that exchange, as bytes."""
+        """Return the small buffers of that broadcast, as bytes."""
         return self._small.flat if self._small else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def go_on(self, exchanges: int, reached: int, given: torch.Tensor | None) -> None:
-        """So many exchanges were made here, and `reached` by others: what came of the last is `given`.
+        """Continue after `exchanges` broadcasts, while the others have completed `reached`, the last with result
+        `given`.
 
-        Raises PeerLost when it is of other buffers than these.
+        Raises PeerLost if the result has another size than this worker's buffers.
         """
         if given is not None and len(given) != len(self.packed()):
-            raise PeerLost(f"{len(given)} bytes of buffers came from another worker, and here are {len(self.packed())}")
-        self.exchanges, self._reached, self._given = exchanges, reached, given
+            raise PeerLost(f"another worker sent {len(given)} bytes of buffers instead of {len(self.packed())}")
+        self.exchanges = exchanges
+        self._reached = reached
+        self._given = given
 
     def small(self) -> list[torch.Tensor]:
-        """Those that travel at each step."""
+        """Return the buffers that are sent in each step."""
         return [t for p in self._places if p.nbytes <= SMALL_BYTES and (t := p.tensor()) is not None]
 
     def note(self) -> None:
-        """The script asks for a batch: copy the small ones."""
+        """Copy the small buffers at a batch request."""
         if self._noted:
             self._noted.pack()
             self._noted_after = self._held
 
     def noted(self) -> torch.Tensor:
-        """The small ones as they were then, as bytes."""
+        """Return that copy, as bytes."""
         return self._noted.flat if self._noted else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def noted_others(self) -> bool:
-        """Whether those were others than the exchange before had made them."""
+        """Return True if that copy differs from the result of the broadcast before it."""
         if not (self._noted and self._small and self._coming):
             return False
         before = self._small if self._held == self._noted_after else self._coming
         return not torch.equal(before.flat, self._noted.flat)
 
     def set_noted(self, given: torch.Tensor) -> None:
-        """Set the small ones to what another worker has noted."""
+        """Set the small buffers to another worker's copy."""
         if self._noted:
             self._noted.flat.copy_(given)
             self._noted.unpack()
 
     def obstacle(self) -> str | None:
-        """Why what is under way could not be sent again over another group, if so."""
+        """Return the reason why a broadcast could not be repeated in a rebuilt ring, or None."""
         if self._laid_out_anew or [(p.name, p.like.shape) for p in _places(self._model)] != [
             (p.name, p.like.shape) for p in self._places
         ]:
-            return "buffers were registered while the training ran"
+            return "buffers were registered during the training"
         if self._large_changed or any(watcher.changed_flag(self._device) for watcher in self._watchers):
             return "a large buffer has changed"
         return None
 
     def take(self) -> None:
-        """What was given, if this is the exchange of it."""
+        """Apply the result that another worker provided, if it is for the current broadcast."""
         if self._small and self._given is not None and self.exchanges == self._reached:
             self._small.flat.copy_(self._given)
             self._small.unpack()
-            self._held, self._given = self.exchanges, None
+            self._held = self.exchanges
+            self._given = None
 
     def are_set(self) -> None:
-        """All were set to those of another worker: of the small ones those of the last exchange count."""
+        """Handle buffers that were copied from another worker. The small ones are reset to the last broadcast."""
         if self._small:
             self._small.unpack()
         self.were_set_alike()
 
     def were_set_alike(self) -> None:
-        """Every worker has set them to the same."""
+        """Record that every worker has set the buffers to the same values."""
         self._watchers = [_watch(buffer) for buffer in self._large]
 
     def drain(self) -> None:
-        """The group is broken: wait until nothing is on its way any more."""
+        """Wait until the operations on a broken group have failed."""
         for work, _ in self._arriving:
             with suppress(RuntimeError):
                 work.wait()
         if self._changed is not None:
             work, counts = self._changed
-            with suppress(
-                RuntimeError
-            ):  # each knows its own, and who takes the lost one's place sees what that changed
+            with suppress(RuntimeError):  # Each worker still knows its own changes, and a replacement sees them.
                 work.wait()
                 self._large_changed = self._large_changed or bool(counts.any())
         self._changed = None
 
     def send_again(self) -> None:
-        """Send over another group what was on its way, unless others have it."""
+        """Repeat the interrupted broadcast in a rebuilt ring, unless other workers completed it."""
         again = [packed for _, packed in self._arriving] if self.exchanges > self._reached else []
         if again and self._sent is not self._is_source:
             self._turn_around(again[0])
@@ -212,12 +214,12 @@ class Buffers:
             self._changed = self._group.allreduce([none]), none
 
     def _turn_around(self, small: "_Packed") -> None:
-        """Another worker is the lowest now: send the small ones in its place, or take them from it."""
+        """Switch between sending and receiving, because the lowest rank has changed."""
         self._sent = not self._sent
         if self._sent:
             small.pack()
             self._hold()
-        else:  # as before they were packed
+        else:  # Undo `_hold`.
             self._small, self._coming, self._held = self._coming, self._small, self.exchanges - 1
 
     def _wait(self) -> None:
@@ -241,7 +243,7 @@ class Buffers:
         self._changed = None
 
     def _search(self) -> None:
-        """Look for new buffers; they travel once every worker has the same. If the group breaks, look the next time."""
+        """Look for new buffers, and include them once all workers have the same. If the ring breaks, try next time."""
         known = {(p.name, p.key): p for p in self._places}
         found = [known.get((p.name, p.key), p) for p in _places(self._model)]
         layout = repr([(p.name, tuple(p.like.shape), p.like.dtype) for p in found])
@@ -259,7 +261,7 @@ class Buffers:
             self._laid_out_anew = True
 
     def _send_changed(self) -> None:
-        """What changed since the step before, as that step's question to all workers found; and ask anew."""
+        """Send the large buffers that changed in the previous step, and start counting the changes of this one."""
         changed = torch.stack([watcher.changed_flag(self._device) for watcher in self._watchers])
         for watcher in self._watchers:
             watcher.reset()
@@ -280,7 +282,7 @@ class Buffers:
 
 
 class _Packed:
-    """Buffers of any dtype as one run of bytes. In the run, wide elements come first: so all are aligned."""
+    """Buffers of any dtype in one byte tensor. The widest elements come first, so that all are aligned."""
 
     def __init__(self, places: Sequence[Place], device: torch.device) -> None:
         self._places = sorted(places, key=lambda p: -p.like.element_size())
@@ -291,13 +293,13 @@ class _Packed:
         ]
 
     def pack(self) -> None:
-        """Copy the buffers as they now are."""
+        """Copy the buffers into the byte tensor."""
         pairs = [(v, t) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
         if pairs:
             copy_each([v for v, _ in pairs], [t for _, t in pairs])
 
     def unpack(self) -> None:
-        """Set the buffers."""
+        """Copy the byte tensor into the buffers."""
         pairs = [(t, v) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
         if pairs:
             copy_each([t for t, _ in pairs], [v for _, v in pairs])

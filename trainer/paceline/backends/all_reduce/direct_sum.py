@@ -1,9 +1,8 @@
-"""A sum over all workers that takes few messages, for the gradients of small models on CPUs.
+"""An all-reduce with few messages, for the gradients of small models on CPUs.
 
-gloo's ring sends 2(n - 1) messages one after the other, each handed from thread to thread: where the processors sleep
-in between, that takes longer than the bytes. Here every worker has a connection to the first, at which the training's
-own thread sends and waits. Two workers give each other their tensors, and both add; of more, the first adds up in the
-order of the workers, and sends the sum to all.
+gloo's ring sends 2(n - 1) messages in sequence and passes each between threads, which takes longer than the transfer.
+Here each worker's training thread uses a direct connection to rank 0. Two workers swap their tensors, and both add.
+With more, rank 0 adds in rank order and sends the sum to all.
 """
 
 import errno
@@ -20,27 +19,28 @@ from typing import Any
 
 import torch
 
-MOST_BYTES = 256 * 1024  # of all tensors together, since all pass the first worker
-MOST_BYTES_OF_TWO = 1 << 20  # of each: two workers send no more than gloo's do
-TOKEN_BYTES, RANK = 16, struct.Struct("!I")
-GREETING_SECONDS = 1.0  # for one that has connected
-LONGEST = (1 << 31) - 1  # milliseconds that poll(2) takes
-MOST_WORKERS = 64  # each costs the first a connection, and of more only the smallest gradients are small enough
+MOST_BYTES = 256 * 1024  # Summed over all workers, because everything passes through rank 0.
+MOST_BYTES_OF_TWO = 1 << 20  # Per worker. Two workers send no more this way than with gloo.
+TOKEN_BYTES = 16
+RANK = struct.Struct("!I")
+GREETING_SECONDS = 1.0  # For a new connection to send its token.
+LONGEST = (1 << 31) - 1  # The longest timeout that poll(2) accepts, in milliseconds.
+MOST_WORKERS = 64  # Each worker costs rank 0 a connection, and with more, few gradients are small enough.
 NOTHING = memoryview(b"")
-NOWHERE = "-"  # in place of an address, where the first worker cannot tell its own
+NOWHERE = "-"  # Stored instead of an address if rank 0 does not know its own.
 
 
 def is_small(tensor: torch.Tensor, workers: int) -> bool:
-    """Whether to sum it in this way."""
+    """Return True if the tensor should be summed directly."""
     if not tensor.is_cpu or tensor.layout is not torch.strided:
         return False
     return tensor.nbytes <= MOST_BYTES_OF_TWO if workers == 2 else tensor.nbytes * workers <= MOST_BYTES
 
 
 class PeerLine:
-    """A connection to another worker. What is to be sent waits here while the kernel has no room for it.
+    """A connection to another worker, with a queue for data that the kernel cannot take yet.
 
-    `limit`: how long one waits for the other. Raises RuntimeError, as torch.distributed does.
+    `limit` is the timeout for the peer. Errors are RuntimeError, as in torch.distributed.
     """
 
     def __init__(self, connection: socket.socket, limit: timedelta) -> None:
@@ -50,14 +50,15 @@ class PeerLine:
         connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(seconds), int(seconds % 1 * 1e6))
         )
-        self.connection, self._seconds = connection, seconds
-        self._waiting = deque[Any]()  # arrays of bytes
-        self._begun = self._sent = 0  # bytes since the beginning
+        self.connection = connection
+        self._seconds = seconds
+        self._waiting = deque[Any]()  # Byte arrays.
+        self._begun = self._sent = 0  # Total bytes queued, and sent.
 
     def send(self, data: Any) -> int:
-        """Begin to send; gives the place up to which to `receive` until all of it has gone.
+        """Queue data, and return the offset to pass to `receive` to finish sending it.
 
-        A connection that has ended is told there: a ring can be made anew where one waits, and not here.
+        A broken connection raises there and not here, because a ring can be rebuilt only during a wait.
         """
         self._waiting.append(data)
         self._begun += len(data)
@@ -65,20 +66,21 @@ class PeerLine:
             self._push()
         return self._begun
 
-    def receive(self, room: Any, sent: int) -> None:
-        """Fill the room, and have sent all up to a place. Both at a time: the other may do the same."""
-        filled, ends = 0, time.monotonic() + self._seconds
+    def receive(self, buffer: Any, sent: int) -> None:
+        """Fill a buffer while sending up to an offset. Both must overlap, because the peer may do the same."""
+        filled = 0
+        deadline = time.monotonic() + self._seconds
         while self._sent < sent:
-            asked = select.POLLOUT | (select.POLLIN if filled < len(room) else 0)
-            self._poll(asked, ends)
+            events = select.POLLOUT | (select.POLLIN if filled < len(buffer) else 0)
+            self._poll(events, deadline)
             self._push()
-            if filled < len(room):
+            if filled < len(buffer):
                 with suppress(BlockingIOError):
-                    filled += self._fill(room[filled:], socket.MSG_DONTWAIT)
-        while filled < len(room):
-            self._poll(select.POLLIN, ends)
-            with suppress(BlockingIOError):  # it stopped within the tensor, or socket.setdefaulttimeout() is at work
-                filled += self._fill(room[filled:], socket.MSG_WAITALL)
+                    filled += self._fill(buffer[filled:], socket.MSG_DONTWAIT)
+        while filled < len(buffer):
+            self._poll(select.POLLIN, deadline)
+            with suppress(BlockingIOError):  # A partial receive, or the script has called socket.setdefaulttimeout().
+                filled += self._fill(buffer[filled:], socket.MSG_WAITALL)
 
     def _push(self) -> None:
         while self._waiting:
@@ -95,74 +97,79 @@ class PeerLine:
             else:
                 self._waiting.popleft()
 
-    def _fill(self, room: Any, how: int) -> int:
+    def _fill(self, buffer: Any, how: int) -> int:
         try:
-            count = self.connection.recv_into(room, 0, how)
+            count = self.connection.recv_into(buffer, 0, how)
         except BlockingIOError:
             raise
         except OSError as error:
             raise _broken(error) from error
         if not count:
-            raise _broken("it has ended")
+            raise _broken("end of stream")
         return count
 
-    def _poll(self, asked: int, ends: float) -> None:
+    def _poll(self, events: int, deadline: float) -> None:
         poll = select.poll()
-        poll.register(self.connection, asked)
-        if not poll.poll(min(LONGEST, max(0.0, 1e3 * (ends - time.monotonic())))):
+        poll.register(self.connection, events)
+        if not poll.poll(min(LONGEST, max(0.0, 1e3 * (deadline - time.monotonic())))):
             raise _late()
 
 
 class Star:
-    """The lines of one worker: of the first to all others, in their order, else to the first."""
+    """One worker's connections: from rank 0 to all others in rank order, or from another rank to rank 0."""
 
     def __init__(self, lines: Sequence[PeerLine], rank: int, workers: int) -> None:
-        self.lines, self.rank, self.workers = lines, rank, workers
+        self.lines = lines
+        self.rank = rank
+        self.workers = workers
         self._room = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def sum(self, tensor: torch.Tensor) -> "DirectSum":
-        """Begin to sum a contiguous tensor over all workers, in place."""
+        """Start summing a contiguous tensor over all workers, in place."""
         return DirectSum(self, tensor)
 
     def room_like(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Where to receive one like this; the same memory at each call."""
+        """Return a receive buffer like this tensor. All calls share the memory."""
         if len(self._room) < tensor.nbytes:
             self._room = torch.empty(tensor.nbytes, dtype=torch.uint8, device="cpu")
         return self._room[: tensor.nbytes].view(tensor.dtype).view(tensor.shape)
 
     def descriptors(self) -> set[int]:
-        """Those of its connections."""
+        """Return the file descriptors of the connections."""
         return {line.connection.fileno() for line in self.lines}
 
     def shut_down(self) -> None:
-        """End the connections: whoever waits at one, here or at its other end, is told so at once."""
+        """Shut down the connections, which wakes anyone waiting at either end."""
         for line in self.lines:
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # It is already closed.
                 line.connection.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Give them back."""
+        """Close the sockets."""
         for line in self.lines:
             line.connection.close()
 
 
 class DirectSum:
-    """Sums `tensor` in place; ends within `wait`, which all workers call in the same order."""
+    """An in-place sum in progress. It completes in `wait`, which all workers call in the same order."""
 
     def __init__(self, star: Star, tensor: torch.Tensor) -> None:
-        self._star, self._tensor, self._own = star, tensor, _bytes(tensor)
+        self._star = star
+        self._tensor = tensor
+        self._own = _bytes(tensor)
         self._sent = star.lines[0].send(self._own) if star.rank or star.workers == 2 else 0
 
     def wait(self) -> None:
-        """Wait until the sum is there. Raises RuntimeError when the ring broke, also when called again then."""
+        """Wait for the sum. Raises RuntimeError if the ring is broken, on every call."""
         try:
             self._finish()
         except RuntimeError:
-            self._star.shut_down()  # the others wait for this worker
+            self._star.shut_down()  # Wake the workers that wait for this one.
             raise
 
     def _finish(self) -> None:
-        star, tensor = self._star, self._tensor
+        star = self._star
+        tensor = self._tensor
         if star.rank and star.workers > 2:
             star.lines[0].receive(self._own, self._sent)
             return
@@ -170,7 +177,7 @@ class DirectSum:
         for line in star.lines:
             line.receive(_bytes(other), self._sent)
             first, second = (other, tensor) if star.rank else (tensor, other)
-            torch.add(first, second, out=tensor)  # in this order: of two numbers that are none, the first's bits remain
+            torch.add(first, second, out=tensor)  # The order matters: the sum of two NaNs has the first one's bits.
         if star.workers > 2:
             for line, sent in [(line, line.send(self._own)) for line in star.lines]:
                 line.receive(NOTHING, sent)
@@ -179,17 +186,16 @@ class DirectSum:
 def connect(
     rank: int, workers: int, host: str | None, store: Any, key: str, connects: timedelta, limit: timedelta
 ) -> Star | None:
-    """Connect all workers to the first; None where there are many, or that cannot tell an address of its own (`host`).
+    """Connect all workers to rank 0. Return None if there are too many, or rank 0 does not know its address (`host`).
 
-    They meet in the store, under this key. Who connects has a token from there, so that no stranger takes a place.
-    `connects`: how long that may take; `limit`: how long one waits for another in a sum. Raises RuntimeError when a
-    worker does not come.
+    Rank 0 publishes its address and a token, which keeps strangers out, under `key`. `connects` is the timeout for
+    connecting, and `limit` the one for a sum. Raises RuntimeError if a worker does not connect.
     """
     if workers > MOST_WORKERS:
         return None
     if rank:
-        place = store.get(key).decode()
-        lines = None if place == NOWHERE else [_call(place, rank, connects)]
+        address = store.get(key).decode()
+        lines = None if address == NOWHERE else [_call(address, rank, connects)]
     elif (listener := _listen(host, workers)) is None:
         store.set(key, NOWHERE)
         lines = None
@@ -210,8 +216,8 @@ def _listen(host: str | None, workers: int) -> socket.socket | None:
     return None
 
 
-def _call(place: str, rank: int, connects: timedelta) -> socket.socket:
-    host, port, token = place.split(" ")
+def _call(address: str, rank: int, connects: timedelta) -> socket.socket:
+    host, port, token = address.split(" ")
     try:
         connection = socket.create_connection((host, int(port)), connects.total_seconds())
         connection.sendall(bytes.fromhex(token) + RANK.pack(rank))
@@ -220,12 +226,12 @@ def _call(place: str, rank: int, connects: timedelta) -> socket.socket:
     return connection
 
 
-def _answer(listener: socket.socket, token: bytes, others: int, ends: float) -> list[socket.socket]:
-    """The connections of so many others, by their ranks."""
+def _answer(listener: socket.socket, token: bytes, others: int, deadline: float) -> list[socket.socket]:
+    """Accept the other workers' connections, and return them in rank order."""
     found: dict[int, socket.socket] = {}
     try:
         while len(found) < others:
-            listener.settimeout(max(0.001, ends - time.monotonic()))
+            listener.settimeout(max(0.001, deadline - time.monotonic()))
             connection, _ = listener.accept()
             rank = _greeted(connection, token)
             if rank is None:
@@ -233,18 +239,19 @@ def _answer(listener: socket.socket, token: bytes, others: int, ends: float) -> 
             else:
                 found[rank] = connection
     except OSError as error:
-        for connection in found.values():  # who has come waits for this worker
+        for connection in found.values():  # Wake the workers that have connected.
             connection.close()
         raise _broken(error) from error
     return [found[rank] for rank in sorted(found)]
 
 
 def _greeted(connection: socket.socket, token: bytes) -> int | None:
-    """The rank of who has connected; None of a stranger."""
-    greeting, ends = b"", time.monotonic() + GREETING_SECONDS
+    """Return the peer's rank, or None if it does not send the token."""
+    greeting = b""
+    deadline = time.monotonic() + GREETING_SECONDS
     with suppress(OSError):
         while missing := TOKEN_BYTES + RANK.size - len(greeting):
-            connection.settimeout(max(0.001, ends - time.monotonic()))
+            connection.settimeout(max(0.001, deadline - time.monotonic()))
             more = connection.recv(missing)
             if not more:
                 return None
@@ -259,10 +266,10 @@ def _bytes(tensor: torch.Tensor) -> Any:
 
 
 def _broken(why: object) -> RuntimeError:
-    if isinstance(why, OSError):  # its text may speak of time, as of one who is only late
-        why = "it did not come" if why.errno is None else errno.errorcode.get(why.errno, why.errno)
+    if isinstance(why, OSError):  # Its text may mention a timeout, which would be taken for a slow worker.
+        why = "the worker did not connect" if why.errno is None else errno.errorcode.get(why.errno, why.errno)
     return RuntimeError(f"a direct sum: Connection closed by peer: {why}")
 
 
 def _late() -> RuntimeError:
-    return RuntimeError("a direct sum: timed out while it waited for another worker")
+    return RuntimeError("a direct sum: timed out waiting for another worker")

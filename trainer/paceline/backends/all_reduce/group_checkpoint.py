@@ -1,7 +1,7 @@
-"""A model and its optimizer in a ring as parts of a checkpoint, and back.
+"""Save and restore one optimizer group of a ring.
 
-Every worker has all of it, and writes the share that a parameter server of its number would hold, in the same files:
-so that servers can go on from them, and a ring from a server's.
+Every worker holds the whole model, and writes the slices that a parameter server of its rank would hold, in the same
+files. A checkpoint can therefore be resumed in either topology.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -23,14 +23,16 @@ from paceline_core.buckets import Slice
 from paceline_core.errors import UsageError
 from paceline_core.launch import Launch
 
-WHOLE = 1 << 62  # bytes of a slice: no parameter is cut
-FLAT = "flat:"  # begins the name of a state [n] of a parameter that has n elements and another shape: it is no slice
-ON_CPU = ("step", "mu_product")  # what torch.optim keeps there, unless the optimizer is capturable or fused
+WHOLE = 1 << 62  # A slice size at which no parameter is split.
+FLAT = "flat:"  # Marks a flat state with one element per element of its parameter, which must not be reshaped.
+ON_CPU = ("step", "mu_product")  # torch.optim keeps these on the CPU, unless the optimizer is capturable or fused.
 
 
 def share(launch: Launch, pairs: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Part:
-    """This worker's share of pair `number`, copied. Raises UsageError when it is not what was distributed any more."""
-    pair, signature, first = pairs[number], signatures[number], launch.ordinal == 0
+    """Copy this worker's share of a group. Raises UsageError if the model has changed since it was distributed."""
+    pair = pairs[number]
+    signature = signatures[number]
+    first = launch.ordinal == 0
     _demand_unchanged(pair, signature, again=any(each.model is pair.model for each in pairs[:number]))
     slices = _slices(launch, signature)
     tensors = {
@@ -38,20 +40,18 @@ def share(launch: Launch, pairs: Sequence[RingOptimizer], signatures: Sequence[S
     }
     if first:
         tensors |= {name: part_writer.copy(tensor) for name, tensor in untrained(pair.model, signature).items()}
-    step, described = sum(each.number for each in pairs), signature.to_json() if first else None
+    step = sum(each.number for each in pairs)
+    described = signature.to_json() if first else None
     return Part(step, number, len(pairs), pair.number, tensors, [_state(pair, cut) for cut in slices], described)
 
 
 def with_state(part: Part, launch: Launch, pair: RingOptimizer, signature: Signature) -> Part:
-    """The part with the optimizer's state as it is now."""
+    """Return the part with the optimizer's current state."""
     return replace(part, optimizer=[_state(pair, cut) for cut in _slices(launch, signature)])
 
 
 def with_changed(part: Part, signature: Signature, changed: Mapping[int, torch.Tensor]) -> Part:
-    """The part with frozen parameters and buffers that the script has changed after the step, by their numbers.
-
-    Not what it has made something else of, as by half().
-    """
+    """Return the part with the untrained tensors that the script changed after the step, unless it converted them."""
     tensors = dict(part.tensors)
     for number, tensor in changed.items():
         name = signature.untrained[number].name
@@ -62,23 +62,27 @@ def with_changed(part: Part, signature: Signature, changed: Mapping[int, torch.T
 
 @torch.no_grad()
 def restore(
-    restored: Restored, number: int, model: torch.nn.Module, optimizer: torch.optim.Optimizer, signature: Signature,
+    restored: Restored,
+    number: int,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    signature: Signature,
     others: Collection[torch.Tensor],
-) -> None:  # fmt: skip
-    """Fill pair `number`; `others` are parameters that pairs before it train.
+) -> None:
+    """Load group `number` from a checkpoint. `others` are the parameters that earlier groups train.
 
-    Raises ModelMismatch, CheckpointDamaged.
+    Raises ModelMismatch or CheckpointDamaged.
     """
     restored.check_model(number, signature)
     parameters = dict(enumerate(trained_parameters(optimizer)))
     for index, whole in saved_tensors.parameters(restored, number, signature, parameters).items():
         parameters[index].copy_(whole.view(parameters[index].shape))
-    held_untrained = untrained(model, signature)
+    untrained_tensors = untrained(model, signature)
     for index, data in saved_tensors.untrained(restored, number, signature).items():
         info = signature.untrained[index]
-        if data and held_untrained[info.name] not in others:
-            held = torch.frombuffer(bytearray(data), dtype=getattr(torch, info.dtype))
-            held_untrained[info.name].copy_(held.view(info.shape))
+        if data and untrained_tensors[info.name] not in others:
+            saved = torch.frombuffer(bytearray(data), dtype=getattr(torch, info.dtype))
+            untrained_tensors[info.name].copy_(saved.view(info.shape))
     optimizer.state.clear()
     for index, state in saved_tensors.optimizer_states(restored, number, parameters).items():
         group = optimizer.param_groups[signature.groups[index]]
@@ -89,7 +93,7 @@ def restore(
 
 
 def _slices(launch: Launch, signature: Signature) -> list[Slice]:
-    """An optimizer that may look at a parameter as a whole has its state whole."""
+    """Return this worker's slices. Parameters are split only for optimizers that are known to work element-wise."""
     element_wise = signature.optimizer in optimizers.OPTIMIZERS
     most = int(launch.spec.gradients.bucket_mib * (1 << 20)) if element_wise else WHOLE
     plan = signature.plan(launch.world_size, most)[launch.ordinal]
@@ -100,7 +104,7 @@ def _demand_unchanged(pair: RingOptimizer, signature: Signature, again: bool) ->
     now = replace(describe(pair.model, pair.optimizer, signature.model, again), settings=signature.settings)
     difference = signature.difference(now)
     if difference is None and set(pair.optimizer.state) - set(pair.parameters):
-        difference = "a state of the optimizer that belongs to no parameter"
+        difference = "the optimizer has a state that belongs to no parameter"
     if difference is not None:
         raise UsageError(f"the model or its optimizer has changed since paceline.distribute(): {difference}")
 
@@ -111,9 +115,9 @@ def _piece(parameter: torch.Tensor, cut: Slice) -> torch.Tensor:
 
 def _state(pair: RingOptimizer, cut: Slice) -> tuple[Slice, dict[str, Any]]:
     parameter = pair.parameters[cut.parameter]
-    held = pair.optimizer.state.get(parameter, {})
-    state = optimizer_state.cut(parameter, held, cut)
-    return cut, {_named(key, held[key], parameter): part_writer.copy(value) for key, value in state.items()}
+    whole = pair.optimizer.state.get(parameter, {})
+    state = optimizer_state.cut(parameter, whole, cut)
+    return cut, {_named(key, whole[key], parameter): part_writer.copy(value) for key, value in state.items()}
 
 
 def _named(key: str, value: Any, parameter: torch.Tensor) -> str:
@@ -122,14 +126,14 @@ def _named(key: str, value: Any, parameter: torch.Tensor) -> str:
 
 
 def untrained(model: torch.nn.Module, signature: Signature) -> dict[str, torch.Tensor]:
-    """Frozen parameters and buffers as they stand under their names now."""
+    """Return the current frozen parameters and buffers, by name."""
     model = uncompiled(model)
-    held = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers())
-    return {info.name: held[info.name] for info in signature.untrained}
+    tensors = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers())
+    return {info.name: tensors[info.name] for info in signature.untrained}
 
 
 def placed(key: str, value: Any, parameter: torch.Tensor, group: dict[str, Any]) -> Any:
-    """A value of the state where the optimizer keeps it, and in the parameter's layout if it has its shape."""
+    """Move a state value to where the optimizer keeps it, in the parameter's memory layout if it has its shape."""
     if not isinstance(value, torch.Tensor):
         return value
     if key.startswith(FLAT):

@@ -1,4 +1,4 @@
-"""What each worker of a ring does beside the reduction: join, measure steps, tell who broke the ring, and leave."""
+"""A ring worker's duties besides the reduction: measure steps, help diagnose a broken ring, save weights and leave."""
 
 import os
 import time
@@ -33,7 +33,11 @@ from paceline_core.spec import OnNonFinite
 
 
 class RingMember:
-    """One worker's place in a ring."""
+    """One worker's membership in a ring.
+
+    All workers of a ring have the same step time, so the slow one is the one that waits least. A worker's wait lasts
+    from its last local gradient until the mean arrives.
+    """
 
     def __init__(
         self,
@@ -48,13 +52,18 @@ class RingMember:
     ) -> None:
         self._store = store
         self._generation = generation  # Returns the generation of the current ring.
-        self.launch, self.clock, self._injected_delay = launch, telemetry.clock, telemetry.injected_delay
-        self._telemetry, self.observer, self._total = telemetry, observer, total_steps
+        self.launch = launch
+        self.clock = telemetry.clock
+        self._injected_delay = telemetry.injected_delay
+        self._telemetry = telemetry
+        self.observer = observer
+        self._total = total_steps
         self.waiting = Waiting(observer)
         self.socket_queues = SocketQueues((), self._waits)
-        self.number = 0  # of the last step
-        self._not_finite: dict[int, tuple[int, int]] = {}  # by pair: last step whose mean gradient was not, how many
-        self._moved = 0.0  # bytes of gradients, each way
+        self.number = 0  # The number of the last step.
+        # Per group, the last step with a non-finite mean gradient, and the number of such steps in a row.
+        self._not_finite: dict[int, tuple[int, int]] = {}
+        self._moved = 0.0  # Gradient bytes in each direction.
         step_metrics = StepMetrics(telemetry.metrics, observer.device, gradient_bytes)
         self.reporter = Reporter(launch, signature, total_steps, step_metrics, telemetry.clocks_compared)
         self.steps = StepRecords(telemetry, self.reporter, observer)
@@ -66,10 +75,10 @@ class RingMember:
         self._telemetry.describe(device, backend, self.launch.node)
 
     def not_finite(self, pair: int, step: int, name: str, own: str | None) -> None:
-        """The mean gradient of a parameter is not finite: its update is left out on every worker.
+        """Handle a non-finite mean gradient, whose update every worker skips.
 
-        `step` is one of this pair: each counts its own. `own`: a parameter of which this worker's own is not. Raises
-        NotFinite where the training is to end, and WorkerQuarantined where another process is to take this one's place.
+        `step` is the group's own count, and `own` names a parameter whose local gradient is not finite. Raises
+        NotFinite if the training must fail, or WorkerQuarantined if this worker must be replaced.
         """
         last, in_a_row = self._not_finite.get(pair, (0, 0))
         in_a_row = in_a_row + 1 if step == last + 1 else 1
@@ -84,11 +93,11 @@ class RingMember:
             raise NotFinite(mean if own is None else finiteness.of_gradient(self.launch.ordinal, step, own))
 
     def step_ended(self, gradient_bytes: int, skipped: bool = False) -> None:
-        """An optimizer that reduced so many bytes of gradients made its step, or left it out."""
+        """Record a step, which may have skipped its update."""
         now = time.perf_counter()
         ready = self.clock.last_gradient or now
         self.number += 1
-        # of the gradients, each worker sends and receives this share in a ring
+        # In a ring, each worker sends and receives this many bytes.
         shared = gradient_bytes * 2 * (self.launch.world_size - 1) / self.launch.world_size
         self._moved += shared
         traffic = int(self._moved), int(self._moved)
@@ -99,25 +108,25 @@ class RingMember:
             self.socket_queues.pace(shared / seconds)
 
     def step_repeated(self) -> None:
-        """A step has ended that was told before, by another process."""
+        """Count a replayed step, which the lost worker has already reported."""
         self.number += 1
         self.observer.discard_step()
 
     def weights_due(self) -> bool:
-        """Whether the workers' weights are compared after the step that ended."""
+        """Return True if the workers' weights are compared after the step that just ended."""
         return weight_checksum.due(self.number, self._total)
 
     def ends_uncompared(self) -> bool:
-        """Whether the weights of the last step are still to be compared. Of one step they are told once."""
+        """Return True if the weights of the last step have not been compared yet."""
         return self.number > 0 and not self.weights_due()
 
     def tell_weights(self, pair: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
-        """Let the coordinator compare the weights of the step that ended with the other workers'."""
+        """Send checksums of the weights, which the coordinator compares with the other workers'."""
         sums = weight_checksum.checksums(parameters)
         self.reporter.weights(partial(weight_checksum.told, self.number, pair, names, sums))
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
-        """Write the weights."""
+        """Write the final weights."""
         if not self.launch.output:
             return
         for index, model in enumerate(models):
@@ -133,7 +142,7 @@ class RingMember:
                 self.reporter.weights_not_finite(name if index == 0 else f"{name} (model {index + 1})")
 
     def leave(self) -> None:
-        """Tell that this worker is done, and end its connections."""
+        """Report that this worker is done, and close its connections."""
         self.socket_queues.close()
         self.reporter.leave()
         if dist.is_initialized():
@@ -142,7 +151,7 @@ class RingMember:
         self._responder.close()
 
     def explain(self, error: BaseException) -> BaseException:
-        """What to tell of an error that ended the script: of a broken ring, who broke it, if that can be found out."""
+        """Return the error to report. For a broken ring, it names the worker at fault if that can be determined."""
         if not failure.broken_ring(error):
             return error
         try:
@@ -157,21 +166,21 @@ class RingMember:
             return waited
         return error
 
-    def _asked(self, said: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Another found the ring broken: tell whether this one waits too. Or it is told which generation is over."""
-        broken = said.get("broken")
+    def _asked(self, message: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Answer whether this worker is waiting too, or shut down a generation that the coordinator declares broken."""
+        broken = message.get("broken")
         if broken is None:
             return {"step": self._waits_in()}
-        if int(broken) >= self._generation():  # else another has taken the lost one's place
+        if int(broken) >= self._generation():  # Otherwise the ring has already been rebuilt.
             self.socket_queues.shut_down()
         return None
 
     def _waits(self) -> bool:
-        """Whether this worker has done its own part of the step, and waits for the sum of all gradients."""
+        """Return True while this worker waits for the others."""
         return self.waiting.active
 
     def _waits_in(self) -> int:
-        """The step in which this worker waits for others' gradients, or for worker 0's buffers; 0: it does not wait."""
+        """Return the step in which this worker is waiting, or 0."""
         return self.number + 1 if self.waiting.active else 0
 
 

@@ -1,15 +1,13 @@
-"""Reduces gradients over the workers by hooks on the parameters: after backward() each gradient is the mean of all.
+"""Average gradients over the workers with parameter hooks, so that each gradient is the mean when backward() returns.
 
-Whoever calls what, a gradient comes to be in its parameter's `.grad`, and its hook is called. A bucket whose
-parameters all have theirs is sent while backward goes on with the others; the end of the pass sends the rest, waits,
-and writes the means back. Buckets travel in the order of their numbers on every worker, also on one that uses other
-layers than the others do.
+A bucket is sent as soon as all its gradients are ready, while the backward pass continues. The end of the pass sends
+the rest, waits, and writes the means back. Every worker sends buckets in the same order, even if it uses other layers.
 
-Of a ring that is made anew while it reduces (paceline/worker/all_reduce/recovery) a reduction is made again, or
-its means come from others who had completed it: until all buckets are there no gradient has changed.
+No gradient changes until all buckets are complete. So after a ring is rebuilt, an interrupted reduction can be
+repeated, or its means can be taken from a worker that completed it.
 
-A worker's gradient is always what all have in common plus its own share since. So the mean of all gradients is right
-whatever was reduced before: several backward passes, passes within no_sync(), and gradients set by hand.
+A worker's gradient is always the common part plus its own contribution since the last reduction. Averaging is therefore
+correct after several backward passes, after no_sync(), and for gradients that are set by hand.
 """
 
 import weakref
@@ -24,30 +22,30 @@ from paceline.control.own_process import OwnProcess
 from paceline_core.errors import PeerLost, UsageError
 
 OTHER_SETTINGS = (
-    "since another took a lost worker's place, the workers have other learning rates, or another setting of an "
-    "optimizer or GradScaler: give what sets them to paceline.state(), as paceline.state(scheduler=scheduler)"
+    "since a worker was replaced, the workers have different learning rates or other optimizer or GradScaler "
+    "settings; register the object that sets them, for example with paceline.state(scheduler=scheduler)"
 )
 
 FAILED = (
-    "a backward pass failed when some of its gradients were on their way to the other workers: to go on after such an "
-    "error, as when memory runs out, set gradients.overlap to false"
+    "a backward pass failed after some of its gradients were sent to the other workers; to continue after such an "
+    "error, for example out of memory, set gradients.overlap to false"
 )
 
 
 class Waits(Protocol):
-    """Who is told when a bucket has its last gradient, and of the time in which this worker waits for the others'."""
+    """The receiver of timing events: when gradients are ready, and while this worker waits for the others."""
 
     gradient_ready: Callable[[torch.Tensor], None]
 
     def begin(self) -> None:
-        """This worker has all its gradients; it waits from when the last was ready."""
+        """Start the wait, as of the moment when the last gradient was ready."""
 
     def end(self) -> None:
-        """The means are there."""
+        """End the wait."""
 
 
 class Reducer:
-    """The gradients of parameters that one optimizer trains. `passes` counts the reductions so far."""
+    """The all-reduce of one optimizer's gradients. `passes` counts the reductions so far."""
 
     def __init__(
         self,
@@ -62,35 +60,41 @@ class Reducer:
         self._parameters: list[torch.Tensor] = []
         self._names: list[str] = []
         self._sparse = sparse
-        self._group, self._waits, self._own = group, waits, OwnProcess()
-        self._most_bytes, self._overlap = most_bytes, overlap
-        self.passes, self.paused = 0, False
-        self._begun_with: Any = None  # the node of the model's output, in a pass that it has begun
+        self._group = group
+        self._waits = waits
+        self._own = OwnProcess()
+        self._most_bytes = most_bytes
+        self._overlap = overlap
+        self.passes = 0
+        self.paused = False
+        self._begun_with: Any = None  # The autograd node of the model's output, during a backward pass.
         self._watches = self._keeps = False
-        self._count, self._adds = group.size(), True
-        self._first = True  # no pass has ended in this process
-        self._reached = 0  # passes that others have made, which are not made again here
-        self._given: Sequence[torch.Tensor] | None = None  # the means of the last of them
-        self._pending = False  # gradients have come that no reduction holds
-        self._queued = False  # the end of this backward pass will reduce
-        self._end: Callable[[], object] = lambda: None  # gives what is called then, until the pass has ended or failed
-        self._notes_each = False  # whether the time of each gradient is noted, and not of a bucket's last alone
-        self._next = 0  # the first bucket that is not sent
-        self._without: list[torch.Tensor] = []  # parameters that had no gradient on any worker
+        self._count = group.size()
+        self._adds = True
+        self._first = True  # No reduction has completed in this process.
+        self._reached = 0  # The reductions that other workers have completed, which are skipped here.
+        self._given: Sequence[torch.Tensor] | None = None  # The means of the last of those.
+        self._pending = False  # There are gradients that have not been reduced.
+        self._queued = False  # The end of this backward pass will reduce.
+        # A weak reference to that callback, which dies if the pass fails.
+        self._end: Callable[[], object] = lambda: None
+        self._notes_each = False  # Time every gradient, and not only each bucket's last.
+        self._next = 0  # The first unsent bucket.
+        self._without: list[torch.Tensor] = []  # The parameters without a gradient on any worker.
         self.add(parameters, names)
 
     @property
     def has_sparse(self) -> bool:
-        """Whether gradients of some parameters are sparse."""
+        """Return True if some gradients are sparse."""
         return bool(self._sparse)
 
     @property
     def has_gradients(self) -> bool:
-        """Whether gradients have come that are not reduced."""
+        """Return True if there are gradients that have not been reduced."""
         return self._pending
 
     def add(self, parameters: Sequence[torch.Tensor], names: Sequence[str]) -> None:
-        """Reduce the gradients of these too, from the next reduction on; not while a backward pass runs."""
+        """Include these parameters from the next reduction on. Do not call this during a backward pass."""
         for index, parameter in enumerate(parameters, len(self._parameters)):
             _register(parameter, self._hook(index))
         self._parameters += parameters
@@ -98,16 +102,16 @@ class Reducer:
         self._plan()
 
     def expect(self) -> None:
-        """A backward pass has begun that may end without a hook of its own: of nested passes, or of layers not used."""
+        """Make sure that the backward pass ends with a reduction, even if it is nested or reaches no parameter."""
         self._forget_failed()
         if not self._queued and not self.paused:
             self._begun_with = autograd.current_node()
             self._queue()
 
     def settle(self, since: int) -> int:
-        """Before a step: reduce what is not reduced, at least once after `since` passes; gives the passes so far.
+        """Finish reducing before a step, with at least one reduction after number `since`, and return `passes`.
 
-        Raises UsageError when a parameter got a gradient that the others cannot know of.
+        Raises UsageError if a gradient was assigned after the reduction.
         """
         if self._pending or self._queued or self.passes == since:
             self.reduce()
@@ -121,7 +125,7 @@ class Reducer:
         return self.passes
 
     def reduce(self) -> None:
-        """Make every gradient the mean of all workers'. Raises PeerLost where one has other settings."""
+        """Replace every gradient with the mean. Raises PeerLost if the workers' optimizer settings differ."""
         self._group.verify_rejoin()
         self._waits.begin()
         with torch.no_grad():
@@ -135,67 +139,72 @@ class Reducer:
         self._waits.end()
 
     def forget(self) -> None:
-        """Gradients that came while this was paused are gone."""
+        """Forget the gradients that arrived while paused, because they were discarded."""
         self._pending = False
 
     def keep(self) -> None:
-        """From now on keep the means of the last reduction, for workers that have not completed it."""
+        """Keep the means of the last reduction from now on, for workers that do not complete it."""
         self._keeps = True
         self._plan()
 
     def means(self) -> list[torch.Tensor] | None:
-        """Those of the last reduction, a tensor for each bucket; None when they are not all kept."""
+        """Return the means of the last reduction, one tensor per bucket, or None if they are not all kept."""
         kept = [means for bucket in self._buckets if (means := bucket.means) is not None]
         return kept if len(kept) == len(self._buckets) else None
 
     def go_on(self, passes: int, reached: int, given: Sequence[torch.Tensor] | None) -> None:
-        """So many passes were made here, and `reached` by others, of which the last gave these means."""
-        self.passes, self._reached, self._given = passes, reached, given if passes < reached else None
+        """Continue after `passes` reductions, while the others have completed `reached`, the last with `given`."""
+        self.passes = passes
+        self._reached = reached
+        self._given = given if passes < reached else None
 
     def mean_of(self, workers: Sequence[int], own: int) -> None:
-        """From the next bucket that is sent on, the mean is that of these workers; any other adds nothing to it."""
-        self._count, self._adds = len(workers), own in workers
+        """Average over only these workers from the next bucket on. Any other worker contributes zeros."""
+        self._count = len(workers)
+        self._adds = own in workers
         for bucket in self._buckets:
-            bucket.world_size, bucket.adds = self._count, self._adds
+            bucket.world_size = self._count
+            bucket.adds = self._adds
 
     def drain(self) -> None:
-        """The group is broken: wait until nothing is on its way any more."""
+        """Wait until the operations on a broken group have failed."""
         for bucket in self._buckets:
             bucket.drain()
 
     def send_again(self) -> None:
-        """Send over another group what was on its way."""
-        count, self._next = self._next, 0
+        """Send the interrupted buckets again in a rebuilt ring."""
+        count = self._next
+        self._next = 0
         with torch.no_grad():
             self._launch(count)
 
     def watch(self) -> None:
-        """From now on look whether gradients are finite: the means, and where they are not this worker's own."""
+        """Check from now on that the means are finite and, if they are not, whether this worker's gradients are."""
         self._watches = True
         self._plan()
 
     def own_not_finite(self) -> str | None:
-        """The name of a parameter of which this worker's own gradient was not finite in the last reduction."""
+        """Return the name of a parameter whose local gradient was not finite in the last reduction, or None."""
         for bucket in self._buckets:
-            place = bucket.own_not_finite()
-            if place is not None:
-                parameter = bucket.parameters[place]
+            index = bucket.own_not_finite()
+            if index is not None:
+                parameter = bucket.parameters[index]
                 return self._names[next(i for i, p in enumerate(self._parameters) if p is parameter)]
         return None
 
     def _sum(self) -> bool:
-        """Sum all buckets; False where others did that without this worker, and their means are not to be had.
+        """Sum all buckets. Return False if the others did so without this worker, and their means are unavailable.
 
-        Raises PeerLost when the means are of other gradients than these.
+        Raises PeerLost if their means have another layout.
         """
-        if self._first and self._frozen_or_not() != self._flags:  # in a lost worker's place: so the others have it
+        if self._first and self._frozen_or_not() != self._flags:  # A replacement must use the others' layout at once.
             self._plan()
         if self.passes >= self._reached:
             self._launch(len(self._buckets))
-        others = self._frozen_or_not() != self._flags  # seen while the gradients are on their way
+        needs_new_plan = self._frozen_or_not() != self._flags  # Checked while the buckets are in flight.
         if self.passes >= self._reached:
             self._wait()
-        if others:  # alike on all workers, as their scripts are
+        if needs_new_plan:  # All workers freeze or unfreeze in the same step.
             self._plan()
             if self.passes >= self._reached:
                 self._launch(len(self._buckets))
@@ -205,16 +214,17 @@ class Reducer:
             return True
         if self._given is None or self.passes + 1 < self._reached:
             return False
-        dense = [bucket for bucket in self._buckets if isinstance(bucket, ReductionBucket)]  # sparse ones keep no means
+        # Sparse buckets keep no means.
+        dense = [bucket for bucket in self._buckets if isinstance(bucket, ReductionBucket)]
         if [len(means) for means in self._given] != [bucket.length for bucket in dense]:
-            raise PeerLost("another worker's gradients are in other buckets than this worker's")
+            raise PeerLost("another worker has divided its gradients into different buckets")
         for bucket, means in zip(dense, self._given, strict=True):
             bucket.take(means)
         self._given = None
         return True
 
     def _wait(self) -> None:
-        """Wait for all buckets, over another group if this one breaks, or until others have completed them."""
+        """Wait for all buckets, across rebuilds of the ring, or until other workers have completed them."""
         waits = True
         while waits and self.passes >= self._reached:
             try:
@@ -225,7 +235,7 @@ class Reducer:
                 self._group.recover(error)
 
     def _plan(self) -> None:
-        """Lay out the buckets for the parameters that are trained now."""
+        """Assign the parameters that now require gradients to buckets."""
         self._flags = self._frozen_or_not()
         trained = [p for p, flag in zip(self._parameters, self._flags, strict=True) if flag]
         dense = [p for p in trained if p not in self._sparse]
@@ -235,14 +245,17 @@ class Reducer:
             *(SparseBucket(p, world_size) for p in trained if p in self._sparse),
         ]
         for each in self._buckets:
-            each.watches, each.keeps, each.adds = self._watches, self._keeps, self._adds
-        place = {p: number for number, bucket in enumerate(self._buckets) for p in bucket.parameters}
-        self._places = [place.get(p, -1) for p in self._parameters]
+            each.watches = self._watches
+            each.keeps = self._keeps
+            each.adds = self._adds
+        bucket_of = {p: number for number, bucket in enumerate(self._buckets) for p in bucket.parameters}
+        self._places = [bucket_of.get(p, -1) for p in self._parameters]
         self._sizes = [len(bucket.parameters) for bucket in self._buckets]
         self._begin()
 
     def _begin(self) -> None:
-        self._left, self._fired = list(self._sizes), bytearray(len(self._parameters))
+        self._left = list(self._sizes)
+        self._fired = bytearray(len(self._parameters))
         self._next = 0
         self._pending = self._queued = False
 
@@ -252,7 +265,7 @@ class Reducer:
     def _hook(self, index: int) -> Callable[[torch.Tensor], None]:
         note = self._waits.gradient_ready
 
-        def ready(parameter: torch.Tensor) -> None:  # called for each parameter in each pass: every microsecond counts
+        def ready(parameter: torch.Tensor) -> None:  # This is the hot path: it runs for each parameter in each pass.
             if self.paused:
                 note(parameter)
                 self._pending = True
@@ -266,40 +279,40 @@ class Reducer:
                     return
                 self._queue()
             self._fired[index] = 1
-            place = self._places[index]
-            if place >= 0:
-                self._left[place] = left = self._left[place] - 1
+            bucket = self._places[index]
+            if bucket >= 0:
+                self._left[bucket] = left = self._left[bucket] - 1
                 if not left or self._notes_each:
                     note(parameter)
-                if not left and place == self._next and self._overlap and not self._first:
+                if not left and bucket == self._next and self._overlap and not self._first:
                     self._launch_complete()
 
         return ready
 
     def _forget_failed(self) -> bool:
-        """Whether the pass before failed, and the script went on: what came of it is forgotten.
+        """Discard the state of a backward pass that failed, and return True if there was one.
 
-        Raises UsageError when the others may have it.
+        Raises UsageError if some of its buckets were already sent.
         """
         if not self._queued or self._end() is not None:
             return False
         if self._next:
             raise UsageError(FAILED)
-        pending = self._pending  # of passes before, which accumulated gradients
+        pending = self._pending  # From earlier passes that accumulated gradients.
         self._begin()
         self._pending = pending
         return True
 
     def _came_again(self, index: int) -> None:
-        """A second gradient in one pass, which has a pass within it: buckets have to wait for the end.
+        """Stop sending early, because a nested pass produced a second gradient for a parameter.
 
-        The first pass sends nothing early, to see this. Raises UsageError when it comes too late.
+        The first pass sends nothing early, in order to detect this. Raises UsageError if the bucket was already sent.
         """
         self._overlap = False
         if 0 <= self._places[index] < self._next:
             raise UsageError(
-                f"{self._names[index]} got a second gradient in a backward pass when its first was on its way, as with "
-                "reentrant checkpointing: use use_reentrant=False, or set gradients.overlap to false"
+                f"{self._names[index]} got a second gradient in a backward pass after its first was sent, as happens "
+                "with reentrant checkpointing; pass use_reentrant=False, or set gradients.overlap to false"
             )
 
     def _launch_complete(self) -> None:
@@ -313,10 +326,10 @@ class Reducer:
             self._launch(end)
 
     def _launch(self, end: int) -> None:
-        """Send the buckets up to `end` that are not sent."""
+        """Send the unsent buckets before `end`."""
         if self.passes < self._reached or self._next >= end:
             return
-        self._own.demand("backward() of the model that is trained, or step() of its optimizer,")
+        self._own.demand("backward() or step() of a distributed model")
         if not self._next:
             for bucket in self._buckets[:1]:
                 bucket.common = self._group.settings_checksum()
@@ -333,23 +346,26 @@ class Reducer:
             gradient = parameter.grad
             if gradient is not None and gradient.layout is not torch.strided and parameter not in self._sparse:
                 return UsageError(
-                    f"the gradient of {name} is sparse: only those of nn.Embedding and nn.EmbeddingBag can be"
+                    f"the gradient of {name} is sparse, which is supported only for nn.Embedding and nn.EmbeddingBag"
                 )
         return None
 
     def _queue(self) -> None:
         ended = self._pass_ended
-        self._queued, self._end = True, weakref.ref(ended)
+        self._queued = True
+        self._end = weakref.ref(ended)
         autograd.after_backward(ended)
 
     def _pass_ended(self) -> None:
         if autograd.current_node() is not None:
-            # a pass within another, as of reentrant checkpointing: the outer one goes on, and may end without us
-            self._queued, self._pending, self._overlap = False, True, False
+            # This pass is nested, as in reentrant checkpointing. The outer one may end without calling us.
+            self._queued = False
+            self._pending = True
+            self._overlap = False
         elif self._queued:
             self._queued = False
             has_some = any(self._fired)
-            self._notes_each = has_some and any(self._left)  # a bucket without all its gradients does not tell the last
+            self._notes_each = has_some and any(self._left)  # An incomplete bucket does not report its last gradient.
             if self._notes_each:
                 self._waits.gradient_ready(self._parameters[0])
             # torch.autograd.grad may run on one worker alone, so it must not start a reduction.
@@ -359,7 +375,7 @@ class Reducer:
 
 
 def _register(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
-    """Also on a frozen parameter, which may be trained later: the hook stays with it."""
+    """Register a gradient hook, also on a frozen parameter, which may be unfrozen later."""
     frozen = not parameter.requires_grad
     parameter.requires_grad_(True)
     parameter.register_post_accumulate_grad_hook(hook)

@@ -1,4 +1,4 @@
-"""Gradients that are summed over the workers in one call: many dense ones in one buffer, or a sparse one by itself."""
+"""Gradients that are summed in one collective: many dense ones in a flat buffer, or a single sparse one."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -11,11 +11,11 @@ from paceline._torch.tensors import copy_each, norm_each
 from paceline.model.finite_gradients import surely_finite
 
 HALVES = (torch.float16, torch.bfloat16)
-EXACT = 1 << 24  # whole numbers up to this one are, in float32
+EXACT = 1 << 24  # float32 represents integers exactly up to this value.
 
 
 class _Buffer:
-    """Room for one gradient of each parameter, and at its end for one element each, and one for `common`."""
+    """A flat buffer: each parameter's gradient, then one presence flag per parameter, then one element for `common`."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         dtype = torch.float32 if parameters[0].dtype in HALVES else parameters[0].dtype
@@ -27,46 +27,47 @@ class _Buffer:
 
 
 class ReductionBucket:
-    """Dense gradients of one device and dtype, in one buffer.
+    """Dense gradients of one device and dtype.
 
-    Halves are summed and divided in float32 and rounded once. At the buffer's end stands one element for each
-    parameter: 1 from a worker that has a gradient for it. A parameter without a gradient on any worker keeps none;
-    one with a gradient on some of them gets the mean, in which the others count as zeros.
+    Half-precision gradients are averaged in float32 and rounded once. A parameter without a gradient on any worker
+    keeps none. If only some workers have one, the others count as zeros.
 
-    One that does not `add` sends zeros, and takes the mean of the others' gradients as they do. A bucket that `keeps`
-    has a second buffer, so that the means of the last reduction are there until the next ends.
-
-    `common` is a number that all workers should give alike: the mean of all tells whether they did.
+    Without `adds`, the bucket sends zeros and receives the other workers' mean. With `keeps`, a second buffer preserves
+    the last means until the next reduction ends. `common` is a number that all workers should agree on, and its mean
+    shows whether they do.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
-        self.parameters, self.world_size = parameters, world_size
-        self._divisor = world_size  # of the sum; 1 where that is the mean
+        self.parameters = parameters
+        self.world_size = world_size
+        self._divisor = world_size  # It is 1 if the sum is already the mean.
         self._buffer = _Buffer(parameters)
-        self._other: _Buffer | None = None  # once there are two
-        self.keeps, self.adds = False, True
+        self._other: _Buffer | None = None  # The second buffer, for `keeps`.
+        self.keeps = False
+        self.adds = True
         self.means: torch.Tensor | None = None
         self.common: int | None = None
         self._ones = torch.ones_like(self._buffer.presence)
         self._gradients: list[torch.Tensor | None] = []
         self._work: Any = None
-        self.watches = False  # whether to look for what is not finite
-        self._own_norms: Sequence[tuple[int, torch.Tensor]] = ()  # with places; none where the means are finite
+        self.watches = False  # Check for non-finite values.
+        self._own_norms: Sequence[tuple[int, torch.Tensor]] = ()  # By index; empty if the means are finite.
 
     @property
     def length(self) -> int:
-        """Elements of its means."""
+        """Return the number of elements in the buffer."""
         return len(self._buffer.flat)
 
     def own_not_finite(self) -> int | None:
-        """The place of the first parameter of which this worker's own gradient was not finite, when it was watched."""
-        return next((place for place, norm in self._own_norms if not math.isfinite(norm)), None)
+        """Return the index of the first parameter whose local gradient was not finite, or None."""
+        return next((index for index, norm in self._own_norms if not math.isfinite(norm)), None)
 
     def launch(self, group: Any) -> None:
-        """Begin to sum the gradients as they now are. Raises RuntimeError when one is sparse."""
+        """Start summing the current gradients. Raises RuntimeError if one is sparse."""
         if self.means is self._buffer.flat:
             self._buffer, self._other = self._other or _Buffer(self.parameters), self._buffer
-        buffer, self._gradients = self._buffer, [p.grad for p in self.parameters]
+        buffer = self._buffer
+        self._gradients = [p.grad for p in self.parameters]
         gradients = self._gradients
         present: list[Any] = [g for g in gradients if g is not None]
         if len(present) == len(gradients):
@@ -78,43 +79,47 @@ class ReductionBucket:
                 copy_each([buffer.views[i] for i in here], present)
             buffer.presence.copy_(torch.tensor([g is not None for g in gradients], dtype=torch.bool, device="cpu"))
         if self.common is not None:
-            self.common %= EXACT // self.world_size  # so that the sum is exact
+            self.common %= EXACT // self.world_size  # This keeps the sum exact.
             buffer.common.fill_(self.common)
         if not self.adds:
             buffer.flat.zero_()
         self._divisor = self.world_size
         if buffer.flat.is_cpu and not self._divisor & (self._divisor - 1):
-            buffer.flat.mul_(1 / self._divisor)  # of a power of two it is the same, and the buffer is in the cache here
+            buffer.flat.mul_(1 / self._divisor)  # This is exact for a power of two, and the buffer is in the cache now.
             self._divisor = 1
         self._work = group.sum(buffer.flat)
 
     def wait(self) -> None:
-        """Wait for the sum; on a GPU its stream waits, and not the caller."""
+        """Wait for the sum. On a GPU, the stream waits instead of the caller."""
         self._work.wait()
         self._work = None
 
     def drain(self) -> None:
-        """Wait until what was launched over a group that is broken has failed."""
-        work, self._work = self._work, None
+        """Wait until an operation on a broken group has failed."""
+        work = self._work
+        self._work = None
         if work is not None:
             with suppress(RuntimeError):
                 work.wait()
 
     def take(self, means: torch.Tensor) -> None:
-        """Take the means that others have, in place of a reduction."""
+        """Use another worker's means instead of reducing."""
         self._gradients = [p.grad for p in self.parameters]
         self._buffer.flat.copy_(means)
-        self._divisor, self.common = 1, None
+        self._divisor = 1
+        self.common = None
 
     def differs(self) -> bool:
-        """Whether other workers gave another `common` in the reduction whose means were written."""
+        """Return True if the workers disagreed on `common` in the last reduction."""
         if self.common is None:
             return False
-        return bool(abs(self._buffer.common.item() - self.common) > 0.5)  # a GPU divides by multiplying
+        return bool(abs(self._buffer.common.item() - self.common) > 0.5)  # A GPU divides inexactly.
 
     def write(self) -> list[int]:
-        """Put the means into the gradients; gives the places of parameters that have none on any worker."""
-        buffer, gradients, self._gradients = self._buffer, self._gradients, []
+        """Copy the means into the gradients, and return the indices of parameters that have none on any worker."""
+        buffer = self._buffer
+        gradients = self._gradients
+        self._gradients = []
         if self._divisor != 1:
             buffer.flat.div_(self._divisor)
         self.means = buffer.flat if self.keeps else None
@@ -124,7 +129,7 @@ class ReductionBucket:
         if len(present) == len(gradients):
             copy_each(present, buffer.views)
             return []
-        # whoever lacks a gradient asks who has one; the others need not wait for their device
+        # Only a worker that lacks a gradient reads the presence flags, which waits for the device.
         nowhere = [i for i, share in enumerate(buffer.presence.tolist()) if share == 0]
         for i, gradient in enumerate(gradients):
             if gradient is not None:
@@ -136,25 +141,26 @@ class ReductionBucket:
 
 
 class SparseBucket:
-    """The sparse gradient of one parameter. Who has none adds nothing."""
+    """One parameter's sparse gradient. A worker without one contributes nothing."""
 
     def __init__(self, parameter: torch.Tensor, world_size: int) -> None:
-        self.parameters, self.world_size = [parameter], world_size
+        self.parameters = [parameter]
+        self.world_size = world_size
         self._sum: Any = None
         self._work: Any = None
         self.watches = self.keeps = False
-        self.adds = True  # always: a ring with sparse gradients is not made anew
-        self.means: torch.Tensor | None = None  # none are kept
-        self.common: int | None = None  # not compared
+        self.adds = True  # These settings serve rebuilds, and a ring with sparse gradients is never rebuilt.
+        self.means: torch.Tensor | None = None
+        self.common: int | None = None
         self.length = 0
         self._own: torch.Tensor | None = None
 
     def own_not_finite(self) -> int | None:
-        """0 when this worker's own gradient was not finite, and it was watched."""
+        """Return 0 if the local gradient was not finite, and otherwise None."""
         return None if self._own is None or math.isfinite(self._own) else 0
 
     def launch(self, group: Any) -> None:
-        """Begin to sum the gradients as they now are."""
+        """Start summing the current gradient."""
         parameter = self.parameters[0]
         gradient = parameter.grad
         if gradient is None:
@@ -163,7 +169,7 @@ class SparseBucket:
             self._sum = gradient.clone() if gradient.layout is torch.sparse_coo else gradient.to_sparse(1)
         self._sum = self._sum.coalesce()
         if self.watches:
-            self._own = self._sum.values().norm()  # read only if the mean is not finite
+            self._own = self._sum.values().norm()  # It is read only if the mean is not finite.
         self._work = group.allreduce([self._sum])
 
     def wait(self) -> None:
@@ -172,15 +178,17 @@ class SparseBucket:
         self._work = None
 
     def drain(self) -> None:
-        """Nothing is waited for: a ring with sparse gradients is not made anew."""
+        """Do nothing, because this ring is never rebuilt."""
 
     def differs(self) -> bool:
-        """Nobody can have joined such a ring."""
+        """Return False, because no replacement can have joined."""
         return False
 
     def write(self) -> list[int]:
-        """Make the mean the gradient; [0] when no worker has one."""
-        parameter, mean, self._sum = self.parameters[0], self._sum.coalesce(), None
+        """Make the mean the gradient, and return [0] if no worker has one."""
+        parameter = self.parameters[0]
+        mean = self._sum.coalesce()
+        self._sum = None
         if parameter.grad is None and mean.indices().shape[1] == 0:
             return [0]
         mean.values().div_(self.world_size)
@@ -189,26 +197,26 @@ class SparseBucket:
 
 
 def _norms(gradients: Sequence[torch.Tensor | None]) -> list[tuple[int, torch.Tensor]]:
-    """Of those that there are, with their places. They are read only if a mean is not finite: no GPU waits."""
-    present = [(place, g) for place, g in enumerate(gradients) if g is not None]
+    """Return the index and norm of each gradient that exists, without waiting for a GPU."""
+    present = [(index, g) for index, g in enumerate(gradients) if g is not None]
     if not present:
         return []
     dtype = torch.float32 if present[0][1].dtype in HALVES else None
     norms = norm_each([g for _, g in present], dtype)
-    return [(place, norm) for (place, _), norm in zip(present, norms, strict=True)]
+    return [(index, norm) for (index, _), norm in zip(present, norms, strict=True)]
 
 
 def _no_rows(parameter: torch.Tensor) -> torch.Tensor:
-    """A sparse gradient as an embedding's backward makes them, one sparse dimension, without any row."""
+    """Return an empty sparse gradient, with one sparse dimension like an embedding's."""
     rows = torch.empty((0, *parameter.shape[1:]), dtype=parameter.dtype, device=parameter.device)
     index = torch.empty((1, 0), dtype=torch.int64, device=parameter.device)
     return torch.sparse_coo_tensor(index, rows, parameter.shape, check_invariants=False)
 
 
 def fill(parameters: Sequence[torch.Tensor], world_size: int, most_bytes: int) -> Iterator[ReductionBucket]:
-    """Dense parameters in buckets: from the last to the first, as backward makes their gradients.
+    """Group dense parameters into buckets from last to first, the order in which backward computes their gradients.
 
-    A bucket holds no more than `most_bytes`, or else a single parameter.
+    A bucket holds at most `most_bytes`, or a single larger parameter.
     """
     open_buckets: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     for parameter in reversed(parameters):

@@ -1,4 +1,4 @@
-"""A model and its optimizer in a ring: what happens before and after each step of this optimizer."""
+"""The hooks that run before and after each step of an optimizer in a ring."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -21,23 +21,23 @@ from paceline_core.spec import Gradients
 
 
 class StepListener(Protocol):
-    """Who is told of the steps."""
+    """The receiver of an optimizer's step events."""
 
     def before_update(self, pair: "RingOptimizer") -> None:
-        """Gradients and settings are final."""
+        """Handle the start of an update, when gradients and settings are final."""
 
     def after_update(self, pair: "RingOptimizer", skipped: bool) -> None:
-        """The parameters are those of the next step; they are as before when the update was left out."""
+        """Handle the end of a step. If it was `skipped`, the parameters are unchanged."""
 
     def not_finite(self, pair: "RingOptimizer", name: str, own: str | None) -> None:
-        """The mean gradient of a parameter is not finite, and perhaps this worker's own of one. May raise NotFinite."""
+        """Handle a non-finite mean gradient; `own` names a non-finite local one. May raise NotFinite."""
 
 
 @dataclass
 class RingOptimizer:
-    """Reduces before the optimizer's update, clips, and takes worker 0's buffers.
+    """One optimizer group in a ring. Before each update it reduces and clips, and takes worker 0's buffers.
 
-    `reducers` are all that reduce one of its parameters, its own first: another optimizer may train the same.
+    `reducers` are all those that cover its parameters, its own first, because another optimizer may share some.
     """
 
     model: torch.nn.Module
@@ -45,36 +45,37 @@ class RingOptimizer:
     parameters: list[torch.Tensor]
     names: list[str]
     reducers: Sequence[Reducer]
-    reducer_of: dict[torch.Tensor, Reducer]  # of all pairs
+    reducer_of: dict[torch.Tensor, Reducer]  # Shared by all groups.
     group: Any
     max_norm: float | None
     listener: StepListener
     waiting: Waiting
     buffers: Buffers
     checks_gradients: bool = False
-    number: int = 0  # of its last step
-    reached: int = 0  # the last step that was made without this process: up to it, steps are left out
+    number: int = 0  # The number of its last step.
+    reached: int = 0  # Steps up to this one were made without this process, and are replayed.
     calls_closures: bool = False
-    has_adopted: bool = False  # parameters that were added to the optimizer
-    changes_settings: bool = False  # the optimizer itself, of its parameter groups
-    # if worker 0 may be lost while it sends its buffers, others take them before the update: another worker 0 can then
-    # run the model again with the same weights
+    has_adopted: bool = False  # Parameters were added to the optimizer.
+    changes_settings: bool = False  # The optimizer changes its own parameter groups.
+    # If worker 0 can be replaced, buffers are received before the update. Its replacement can then repeat the forward
+    # pass with the same weights.
     is_repeatable: bool = False
 
     def __post_init__(self) -> None:
         self.gradient_bytes = gradient_bytes(self.parameters)
         self.since_step = TensorWatcher.quick(self.parameters)
         self.look()
-        self._evaluates = False  # whether the step in progress calls a closure
-        self._left_out: list[torch.Tensor | None] | None = None  # gradients that are not finite, during the step
-        self._settings: bytes | None = None  # of another's optimizer, when its update begins
+        self._evaluates = False  # The current step has a closure.
+        # The gradients, while they are hidden from the optimizer.
+        self._left_out: list[torch.Tensor | None] | None = None
+        self._settings: bytes | None = None  # A third-party optimizer's settings at the start of the update.
         if self.checks_gradients:
             for reducer in self.reducers:
                 reducer.watch()
         on_step(self.optimizer, self._before, self._after)
 
     def look(self) -> None:
-        """What was reduced so far belongs to earlier steps."""
+        """Attribute all reductions so far to earlier steps."""
         self._seen = [reducer.passes for reducer in self.reducers]
 
     def _before(self, _: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -82,7 +83,7 @@ class RingOptimizer:
         closure = arguments[1] if len(arguments) > 1 else named.get("closure")
         self._evaluates = callable(closure)
         self.calls_closures = self.calls_closures or self._evaluates
-        if closure is not None and self._evaluates:  # it computes the gradients within the step, perhaps several times
+        if closure is not None and self._evaluates:  # It computes gradients within the step, maybe repeatedly.
             return (arguments[0], self._evaluated(closure), *arguments[2:]), _without(named, "closure")
         self._settle()
         if self.buffers:
@@ -100,26 +101,26 @@ class RingOptimizer:
 
     @property
     def shared(self) -> tuple[int, int]:
-        """Reductions of the gradients that its own reducer has, and exchanges of buffers, in this attempt."""
+        """Return the number of gradient reductions and buffer broadcasts in this attempt."""
         return self.reducers[0].passes, self.buffers.exchanges
 
     def were_set_alike(self) -> None:
-        """Every worker has set its weights and buffers to the same, as from a checkpoint: none has to be sent."""
+        """Record that every worker has loaded the same weights and buffers, so none need to be sent."""
         self.since_step.reset()
         self.buffers.were_set_alike()
 
     def given_state(self) -> None:
-        """The servers' affair: here a checkpoint has the optimizer's state as the script leaves it."""
+        """Return None, because a ring's checkpoint holds the optimizer state as the script left it."""
 
     @property
     def is_within(self) -> bool:
-        """Whether the optimizer is making its step, without gradients."""
+        """Return True during a step whose gradients are hidden."""
         return self._left_out is not None
 
     @property
-    def repeats(self) -> bool:
-        """Whether the step in progress, or else the next, was made without this process."""
-        return self.number < self.reached
+    def repeats(self) -> int:
+        """Return the number of steps that remain to be replayed, including the current one."""
+        return max(0, self.reached - self.number)
 
     def _end_exchange(self) -> None:
         self.waiting.begin_buffers()
@@ -128,7 +129,7 @@ class RingOptimizer:
 
     def _after(self, *_: Any) -> None:
         if self.buffers and (self._evaluates or not self.is_repeatable):
-            if self._evaluates:  # the model ran within this step
+            if self._evaluates:  # The model ran within this step.
                 self.buffers.begin()
             self._end_exchange()
         self.since_step.reset()
@@ -143,22 +144,21 @@ class RingOptimizer:
         self.listener.after_update(self, skipped)
 
     def _leave_out_what_is_not_finite(self) -> None:
-        """Of a mean that is not finite, which is so on every worker alike, the optimizer shall see nothing.
-
-        A GradScaler looks by itself.
+        """Skip the update if the mean gradient is not finite. Every worker sees the same mean; a GradScaler checks
+        itself.
         """
         if getattr(self.optimizer, "found_inf", None) is not None:
             return
         gradients = [p.grad for p in self.parameters]
-        place = first_not_finite(gradients)
-        if place is None:
+        index = first_not_finite(gradients)
+        if index is None:
             return
         own = next((name for r in self.reducers if (name := r.own_not_finite()) is not None), None)
-        self.listener.not_finite(self, self.names[place], own)
+        self.listener.not_finite(self, self.names[index], own)
         self._leave_out()
 
     def _leave_out(self) -> None:
-        """Without gradients the optimizer changes nothing."""
+        """Hide the gradients, so that the optimizer changes nothing."""
         self._left_out = [p.grad for p in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
@@ -174,7 +174,7 @@ class RingOptimizer:
             _clip(self.parameters, self.max_norm, getattr(self.optimizer, "grad_scale", None))
 
     def _adopt(self) -> None:
-        """Take in the parameters of groups that were added since the last step, with worker 0's values."""
+        """Include the parameter groups that were added since the last step, with worker 0's values."""
         self.has_adopted = True
         known = set(self.parameters)
         new = [p for p in trained_parameters(self.optimizer) if p not in known]
@@ -182,7 +182,7 @@ class RingOptimizer:
         names = [named.get(p, f"optimizer.{i}") for i, p in enumerate(new, len(known))]
         spread(new, self.group, self.parameters[0].device)
         own = [(p, name) for p, name in zip(new, names, strict=True) if p not in self.reducer_of]
-        self.reducers[0].reduce()  # what there is, with the parameters that it was planned for
+        self.reducers[0].reduce()  # Finish with the old bucket layout first.
         self.reducers[0].add([p for p, _ in own], [name for _, name in own])
         self.reducers[0].reduce()
         self.reducer_of.update((p, self.reducers[0]) for p, _ in own)
@@ -192,7 +192,7 @@ class RingOptimizer:
         self.since_step = TensorWatcher.quick(self.parameters)
 
     def _evaluated(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """The closure with the mean gradients and, where the optimizer goes by the loss, the mean loss."""
+        """Wrap a closure so that it averages the gradients and, if the optimizer depends on it, the loss."""
         common = _goes_by_the_loss(self.optimizer)
 
         def evaluate() -> Any:
@@ -225,9 +225,9 @@ def make_ring_optimizer(
     waiting: Waiting,
     joins: bool = False,
 ) -> RingOptimizer:
-    """Give every worker worker 0's model, and reduce from now on what no reducer in `reducer_of` does yet.
+    """Broadcast worker 0's model, and start reducing the parameters that no reducer in `reducer_of` covers.
 
-    One that `joins` others takes the model from them in another way.
+    A worker that `joins` a running ring gets the model during recovery instead.
     """
     parameters = trained_parameters(optimizer)
     device = parameters[0].device
@@ -239,22 +239,33 @@ def make_ring_optimizer(
     reducer = Reducer(list(own), list(own.values()), sparse, group, waiting, most_bytes, gradients.overlap)
     reducer_of.update(dict.fromkeys(own, reducer))
     reducers = list(dict.fromkeys([reducer, *(reducer_of[p] for p in parameters)]))
-    buffers, most = Buffers(model, group, device), gradients.max_norm
+    buffers = Buffers(model, group, device)
+    most = gradients.max_norm
     return RingOptimizer(
-        model, optimizer, parameters, list(names), reducers, reducer_of, group, most, listener, waiting, buffers,
+        model,
+        optimizer,
+        parameters,
+        list(names),
+        reducers,
+        reducer_of,
+        group,
+        most,
+        listener,
+        waiting,
+        buffers,
         gradients.on_non_finite.checks_gradients,
-    )  # fmt: skip
+    )
 
 
 def _clip(parameters: Iterable[torch.Tensor], most: float, scale: torch.Tensor | None) -> None:
-    """As clip_grad_norm_; `scale`: of gradients that a fused optimizer divides by it within its step (GradScaler)."""
+    """Clip like clip_grad_norm_. `scale` is the GradScaler's, if a fused optimizer unscales within its step."""
     known = [p for p in parameters if p.grad is not None]
     norm = torch.nn.utils.get_total_norm([p.grad for p in known if p.grad is not None])
     torch.nn.utils.clip_grads_with_norm_(known, most, norm if scale is None else norm / scale)
 
 
 def _goes_by_the_loss(optimizer: torch.optim.Optimizer) -> bool:
-    """Of torch's own optimizers only LBFGS compares losses; of others one cannot know."""
+    """Return True if the optimizer may depend on the loss. Of torch's own, only LBFGS does."""
     return not _is_torchs_own(optimizer) or isinstance(optimizer, torch.optim.LBFGS)
 
 
@@ -271,13 +282,13 @@ def _without(named: dict[str, Any], key: str) -> dict[str, Any]:
 
 
 def with_sparse_gradients(model: torch.nn.Module) -> set[torch.Tensor]:
-    """Parameters whose gradients are sparse."""
+    """Return the parameters whose gradients are sparse."""
     kinds = (torch.nn.Embedding, torch.nn.EmbeddingBag)
     return {module.weight for module in model.modules() if isinstance(module, kinds) and module.sparse}
 
 
 def spread(tensors: Sequence[torch.Tensor], group: Any, device: torch.device) -> None:
-    """Give every worker the values that worker 0 has, as bytes, because not every backend knows every dtype."""
+    """Broadcast worker 0's tensors as bytes, because not every backend supports every dtype."""
     sent = []
     for tensor in dict.fromkeys(tensors):
         raw = tensor.detach().contiguous().view(-1).view(torch.uint8).to(device)

@@ -1,8 +1,8 @@
-"""One worker's part in the checkpoints of a ring: it goes on from one, asks when to save, and writes its share.
+"""A ring worker's part in checkpoints: restore one, ask the coordinator when to save, and write this worker's share.
 
-What is saved is copied at the end of a step, since a script may change weights before it asks for the next batch, to
-evaluate others. Whether more optimizers will step with this batch is not known there: each step copies anew until the
-state of the script is taken (paceline/recovery/resume.py), and the last copies are written.
+The share is copied at the end of a step, because the script may swap in other weights for evaluation before the next
+batch. It is not yet known then whether more optimizers will step with this batch. So each step copies again until the
+snapshot is captured, and the last copies are written.
 """
 
 from collections.abc import Collection, Sequence
@@ -29,13 +29,13 @@ from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.telemetry.worker.reporter import Reporter
 from paceline_core.errors import UsageError
 
-MOST_COPIES = 16  # for one checkpoint, where a script makes so many steps with a batch
+MOST_COPIES = 16  # Per checkpoint, for a script that makes many steps with one batch.
 
 
 class RingCheckpointing:
-    """One worker's; `pairs` grows with each call of paceline.distribute().
+    """One worker's checkpointing. `pairs` grows with each call of paceline.distribute().
 
-    Raises CheckpointDamaged, and UsageError for a checkpoint from which a ring cannot go on.
+    The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot resume.
     """
 
     def __init__(
@@ -77,16 +77,19 @@ class RingCheckpointing:
 
     @property
     def step(self) -> int:
-        """Steps that were made, of all pairs, where this process goes on."""
+        """Return the restored step count of all groups together."""
         return self._restored.manifest.step if self._restored else sum(self._numbers)
 
     def add(
-        self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, signature: Signature,
+        self,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        signature: Signature,
         others: Collection[torch.Tensor],
-    ) -> int:  # fmt: skip
-        """Another pair: fill it, if there is something to go on from, and give the number of its last step.
+    ) -> int:
+        """Add a group, load it from the checkpoint if there is one, and return its restored step count.
 
-        `others` are the parameters that pairs before it train. Raises UsageError, ModelMismatch, CheckpointDamaged.
+        `others` are the parameters of earlier groups. Raises UsageError, ModelMismatch or CheckpointDamaged.
         """
         number = len(self._signatures)
         self._resume.check_group(number)
@@ -101,31 +104,33 @@ class RingCheckpointing:
         return self._restored.version(number)
 
     def restore_again(self) -> None:
-        """The script is where it was: what it has done on its way there, as between epochs, it had done before."""
-        filled, self._filled = self._filled, {}
-        if self._restored is not None and any(it.watcher.has_changed() for it in filled.values()):
-            for number, it in filled.items():
-                signature, others = self._signatures[number], self._others[number]
-                group_checkpoint.restore(self._restored, number, it.model, it.optimizer, signature, others)
+        """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""
+        filled = self._filled
+        self._filled = {}
+        if self._restored is not None and any(group.watcher.has_changed() for group in filled.values()):
+            for number, group in filled.items():
+                signature = self._signatures[number]
+                others = self._others[number]
+                group_checkpoint.restore(self._restored, number, group.model, group.optimizer, signature, others)
                 self._pairs[number].were_set_alike()
 
     def added(self) -> None:
-        """The newest pair is ready for its first step: all have its weights from worker 0."""
-        if (it := self._filled.get(len(self._signatures) - 1)) is not None:
-            it.watcher.reset()
+        """Take the newest group's weights, after worker 0's broadcast, as the restored state."""
+        if (group := self._filled.get(len(self._signatures) - 1)) is not None:
+            group.watcher.reset()
 
     def step_begins(self, pair: RingOptimizer) -> None:
-        """An optimizer is about to update."""
+        """Handle the start of an update."""
         number = self._pairs.index(pair)
         if not self._copies or (number in self._stepped and not self._steps_again(number)):
             self._resume.step_started(number)
 
     def _steps_again(self, number: int) -> bool:
-        """Whether it is with the batch of the step before: then the checkpoint waits for this one."""
+        """Return True if a step reuses the previous step's batch, so that the checkpoint must wait for it."""
         return 0 < self._loop.steps_with_batch(number) < MOST_COPIES
 
     def step_ended(self, pair: RingOptimizer) -> None:
-        """An optimizer has updated: copy, if a checkpoint is due."""
+        """Copy this worker's share after an update, if a checkpoint is due."""
         number = self._pairs.index(pair)
         step = sum(each.number for each in self._pairs)
         if self._writer is not None and (self._copies or step >= self.ask_after):
@@ -137,7 +142,7 @@ class RingCheckpointing:
         self._resume.step_ended(number, step if self._copies else 0, self._last)
 
     def leave(self) -> None:
-        """The script has ended: write what is on its way."""
+        """Finish the checkpoint in progress."""
         if self._writer is not None:
             self._resume.script_ended()
             self._writer.close()
@@ -152,20 +157,22 @@ class RingCheckpointing:
         return found
 
     def _demand_common(self, restored: Restored, numbers: Sequence[int]) -> None:
-        """In a ring all make the same steps; where workers do not wait for each other, each makes its own."""
+        """Raise UsageError unless this worker took part in every update of the checkpoint, as a ring requires."""
         versions = restored.manifest.versions
         if tuple(numbers) != versions:
             raise UsageError(
                 f"the checkpoint {restored.place} has {sum(versions)} updates, of which worker-{self._launch.ordinal} "
-                f"took part in {sum(numbers)}: {self._launch.spec.topology} goes on where every worker took part in all"
+                f"took part in {sum(numbers)}; {self._launch.spec.topology} can resume only if every worker took part "
+                "in all updates"
             )
 
     def _is_due(self, step: int) -> bool:
-        asked = self._store.after(step)
-        self.ask_after, self._last = asked.ask_after, asked.last
-        if asked.meet:
+        decision = self._store.after(step)
+        self.ask_after = decision.ask_after
+        self._last = decision.last
+        if decision.meet:
             self._recovery.another_has_come()
-        return asked.save
+        return decision.save
 
     def _copy(self) -> None:
         self._copies.clear()
@@ -173,7 +180,7 @@ class RingCheckpointing:
             copied = partial(group_checkpoint.share, self._launch, self._pairs, self._signatures, number)
             self._copies.append(part_writer.attempt(copied))
         self._states = [TensorWatcher(partial(_state_tensors, pair.optimizer)) for pair in self._pairs]
-        if self._launch.ordinal == 0 and not any(isinstance(it, str) for it in self._copies):
+        if self._launch.ordinal == 0 and not any(isinstance(part, str) for part in self._copies):
             self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._pairs))]
 
     def untrained(self, number: int) -> list[torch.Tensor]:
@@ -185,19 +192,24 @@ class RingCheckpointing:
         if self._writer is not None and checkpoint:
             for number, copied in enumerate(self._copies):
                 self._writer.write(checkpoint, self._with_late_changes(number, self._with_late_state(number, copied)))
-            self._copies, self._late, self._states, self._stepped = [], [], [], set()
+            self._copies = []
+            self._late = []
+            self._states = []
+            self._stepped = set()
 
     def _with_late_state(self, number: int, copied: Part | str) -> Part | str:
-        """The script may have loaded another state after the step, or cleared it."""
+        """Update the copy if the script loaded or cleared the optimizer state after the step."""
         if isinstance(copied, str) or not self._states[number].has_changed():
             return copied
-        pair, signature = self._pairs[number], self._signatures[number]
+        pair = self._pairs[number]
+        signature = self._signatures[number]
         return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, pair, signature))
 
     def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
         if isinstance(copied, str) or not self._late:
             return copied
-        late, is_computed = self._late[number], self._loop.has_gradients
+        late = self._late[number]
+        is_computed = self._loop.has_gradients
         renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number])
         return part_writer.attempt(lambda: renewed(late.found(is_computed, MAX_CHANGED_BYTES)))
 

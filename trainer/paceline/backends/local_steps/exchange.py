@@ -1,11 +1,11 @@
-"""Steps that a worker makes with the script's own optimizer, and now and then an exchange of what they changed.
+"""Let the script's own optimizer make the steps, and exchange their combined change at the end of each round.
 
-The servers' parameters are kept as the worker took them over (the *anchor*). At an exchange the anchor minus the
-worker's parameters travels as a gradient does, in the anchor's own memory; the servers apply SGD to the mean of all,
-and the answer is the next anchor (DiLoCo, arXiv 2311.08105, algorithm 1).
+The worker keeps the servers' parameters as it received them: the *anchor*. It sends the anchor minus its own parameters
+like a gradient, in the anchor's memory. The servers apply SGD to the mean of all workers, and their answer is the next
+anchor (DiLoCo, arXiv 2311.08105, algorithm 1).
 
-With `overlapSteps` the worker goes on while that is under way, and adds what these steps changed to what it takes over
-(Streaming DiLoCo, arXiv 2501.18512, overlaps likewise, and mixes the two).
+With `overlapSteps`, the worker keeps stepping during the exchange, and adds those steps' change to the answer.
+Streaming DiLoCo (arXiv 2501.18512) overlaps in the same way, but interpolates between the two.
 """
 
 import logging
@@ -38,14 +38,14 @@ from paceline_core.finiteness import NONFINITE
 from paceline_core.knobs import Encoding, LocalRounds
 from paceline_core.launch import Launch
 
-NOTED = 4  # parameters of which some elements are compared
-LEAST_WEIGHT = 1e-9  # of a change without steps, which only has an update made
+NOTED = 4  # The number of parameters that are sampled for changes.
+LEAST_WEIGHT = 1e-9  # The weight of a change without steps, which only triggers an update.
 log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
 class UnderWay:
-    """A push whose answer is taken so many `steps` later, and the parameters as they were when it began."""
+    """A push whose answer is installed `steps` steps later, and the parameters from when it was sent."""
 
     push: BegunPush
     parameters: Sequence[torch.Tensor] = ()
@@ -53,14 +53,14 @@ class UnderWay:
 
 
 class LocalExchange:
-    """Stands where an Exchange does, for one pair of a model and an optimizer.
+    """The counterpart of Exchange for local steps.
 
-    `called` tells the newest version for which the servers have called the workers; `samples` how many are in the batch
-    that this worker was given last. Of a `learner` with several processes all come to the same decisions.
+    `called` returns the newest version for which the servers have requested changes, and `samples` the size of the
+    newest batch. All processes of a `learner` make the same decisions.
     """
 
-    shared = 0, 0  # for the servers merge parameters and buffers
-    repeats = 0  # what another process in this worker's place had not brought is made again
+    shared = 0, 0  # The servers merge parameters and buffers.
+    repeats = 0  # Steps that a lost worker had not sent are trained again, not replayed.
 
     def __init__(
         self,
@@ -75,36 +75,49 @@ class LocalExchange:
         learner: Learner | None = None,
     ) -> None:
         assert launch.spec.knobs.local is not None, "made where workers make steps of their own"
-        self._local, self.pair, self._clock, self._total = launch.spec.knobs.local, pair, telemetry.clock, total_steps
-        self._called, self._samples = called, samples
+        self._local = launch.spec.knobs.local
+        self.pair = pair
+        self._clock = telemetry.clock
+        self._total = total_steps
+        self._called = called
+        self._samples = samples
         self.parameters = trained_parameters(pair.optimizer)
         self._buffers = averaged_buffers(pair)
         here = [tensor for tensor in self._tensors() if tensor is not None]
         self._anchor = [torch.empty(t.shape, dtype=t.dtype, device="cpu").copy_(t.detach()) for t in here]
         outer = outer_optimizer(self._local, self._anchor[: len(self.parameters)], self._anchor[len(self.parameters) :])
         is_exact = self._local.encoding is Encoding.FLOAT32
-        # what rounding has left out, to be sent with the next change
+        # The quantization error, which is added to the next change.
         self._rounded = [] if is_exact else [torch.zeros_like(anchor) for anchor in self._anchor]
         exchange = partial(
-            Exchange, launch, replace(pair, optimizer=outer), telemetry, observer, others, is_watched=False,
+            Exchange,
+            launch,
+            replace(pair, optimizer=outer),
+            telemetry,
+            observer,
+            others,
+            is_watched=False,
             encode=None if is_exact else self._encode,
-        )  # fmt: skip
+        )
         self._learner = learner
         self._exchange, self.gradients = (
             self._join_alone(exchange, observer) if learner is None else self._join_with(learner, exchange, observer)
         )
         self.untrained = self._exchange.untrained
         self._own = OwnProcess()
-        self._made, self._weight = 0, 0  # steps since the last exchange began, and the samples behind them
+        # The steps since the last exchange began, and their total weight.
+        self._made = 0
+        self._weight = 0
         self._under_way: UnderWay | None = None
-        self._is_owed = False  # the last change came too late for its update: it is in the next, if there is one
-        self.steps = 0  # in all
-        self._is_early = False  # the steps that the script makes now were made before it had come to its place
-        self.save_asked, self.save_last = 0, False
-        self._owed = 0, False  # the same, of an answer that came before a step
+        self._is_owed = False  # The last change missed its update, and will be part of the next one, if there is one.
+        self.steps = 0  # All steps of the script's optimizer.
+        self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
+        self.save_asked = 0
+        self.save_last = False
+        self._owed = 0, False  # A checkpoint request that arrived before a step.
         self._watcher = TensorWatcher(lambda: self.parameters)
         self._since_step = TensorWatcher(lambda: self.parameters, self._sampled_parameters)
-        self._constrains = False  # whether the script has changed the parameters after the last two steps, too
+        self._constrains = False  # The script also changed the parameters after the previous step.
         self._install()
 
     def _join_alone(
@@ -113,26 +126,27 @@ class LocalExchange:
         for parameter in self.parameters:
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(observer.gradient_ready)
-        made = exchange()
-        return made, made.gradients
+        joined = exchange()
+        return joined, joined.gradients
 
     def _join_with(
         self, learner: Learner, exchange: Callable[[], Exchange], observer: Observer
     ) -> tuple[Exchange | LearnerExchange, GradientBuckets | LearnerGradients]:
-        model, signature = self.pair.model, self.pair.signature
-        made = LearnerExchange(learner, self._anchor, exchange, UntrainedChanges(model, signature))
+        model = self.pair.model
+        signature = self.pair.signature
+        joined = LearnerExchange(learner, self._anchor, exchange, UntrainedChanges(model, signature))
         learner.spread([*model.parameters(), *model.buffers()])
         names = [info.name for info in signature.parameters[: len(self.parameters)]]
-        return made, LearnerGradients(learner.reducer(names, Waiting(observer)), learner.buffers())
+        return joined, LearnerGradients(learner.reducer(names, Waiting(observer)), learner.buffers())
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
-        """The script's."""
+        """Return the script's optimizer."""
         return self.pair.optimizer
 
     @property
     def number(self) -> int:
-        """Of the last exchange that has begun."""
+        """Return the number of the last exchange that has started."""
         return self._exchange.number + (self._under_way is not None)
 
     @number.setter
@@ -141,35 +155,36 @@ class LocalExchange:
 
     @property
     def version(self) -> int:
-        """Updates that the parameters hold which this worker last took over."""
+        """Return the version of the parameters that this worker last installed."""
         return self._exchange.version
 
     @property
     def is_between(self) -> bool:
-        """Whether steps were made that the servers do not have."""
+        """Return True if there are steps that the servers do not have."""
         return self._made > 0
 
     @property
     def is_over(self) -> bool:
-        """Whether the training has made its updates."""
+        """Return True if the training has made all its updates."""
         return self._local.updates is not None and self._exchange.version >= self._local.updates
 
     @property
     def leaves_out(self) -> bool:
-        """Whether the step to come does not count."""
+        """Return True if the next step does not count."""
         return self._is_early
 
     def begins(self) -> None:
-        """The script's optimizer is about to make a step.
+        """Handle the script's own changes to the parameters before a step.
 
-        What the script has set since the last exchange, as by load_state_dict(), is no change that steps have made: it
-        is told by itself, and is for all, but that of one in a lost worker's place. What it does to them after each
-        step, as to keep them within bounds, belongs to the steps.
+        Parameters that it has set since the last exchange, for example with load_state_dict(), are sent separately and
+        apply to all workers, unless this is a restarted replacement. A change that it makes after every step, such as
+        clamping, counts as part of the steps.
         """
-        self._own.demand("step() of the optimizer")
+        self._own.demand("step() of a distributed optimizer")
         if isinstance(self.gradients, LearnerGradients):
             self.gradients.settle()
-        constrained, has_written = self._constrains, self._since_step.was_overwritten()
+        constrained = self._constrains
+        has_written = self._since_step.was_overwritten()
         self._constrains = has_written and self.steps > 0
         if self._under_way is not None and not self._made and self._decides(lambda: has_written and not constrained):
             self._take_over(self._under_way, installs=False)
@@ -178,7 +193,7 @@ class LocalExchange:
         if not self._decides(lambda: not (constrained and has_written) and self._is_set()):
             return
         if self._exchange.begins_anew and not self.steps:
-            log.warning("the training is at version %d: what the script loaded is not taken over", self.version)
+            log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
             self._install()
             return
         for anchor, tensor in self._held():
@@ -189,22 +204,26 @@ class LocalExchange:
         self._install()
 
     def step(self) -> LastStep:
-        """The script's optimizer has made a step: go on, or exchange what changed and take over what came of all."""
+        """Count a step of the script's optimizer, and exchange with the servers if the round is over."""
         if self._is_early:
             return LastStep(self._exchange.version, 0, True, "")
-        self._made, self.steps = self._made + 1, self.steps + 1
+        self._made = self._made + 1
+        self.steps = self.steps + 1
         self._weight += max(1, self._samples()) if self._local.by_samples else 1
         self._since_step.reset()
-        (self.save_asked, self.save_last), self._owed = self._owed, (0, False)
-        is_last, last = self.steps == self._total, LastStep(self._exchange.version, 0, True, "")
+        (self.save_asked, self.save_last) = self._owed
+        self._owed = (0, False)
+        is_last = self.steps == self._total
+        last = LastStep(self._exchange.version, 0, True, "")
         if self._under_way is not None:
-            push, goes_on = self._under_way.push, self._made < self._under_way.steps and not is_last
-            if goes_on and not self._decides(lambda: self._is_called(push)):
+            push = self._under_way.push
+            continues = self._made < self._under_way.steps and not is_last
+            if continues and not self._decides(lambda: self._is_called(push)):
                 return last
             last = self._take_over(self._under_way)
             if self.is_over:
                 return last
-        wanted = self._exchange.local_steps  # in a run that follows another
+        wanted = self._exchange.local_steps  # Set only when replaying a recorded run.
         is_whole = self._made >= (wanted or self._local.steps) or is_last
         if is_whole or (not wanted and self._decides(lambda: self._called() >= self._exchange.version)):
             merged = self._merge(partial=not is_whole, waits=is_last)
@@ -212,22 +231,23 @@ class LocalExchange:
         return last
 
     def takes_place(self, number: int, reached: int = 0, is_early: bool = False) -> None:
-        """This worker goes on where another was after exchange `number`; what that had not brought is made again."""
+        """Replace a lost worker after its exchange `number`. The steps that it had not sent are trained again."""
         reached = max(number, reached, self._exchange.reached)
         self._exchange.takes_place(reached, reached)
         self._is_early = is_early and number > 0
 
     def take_anew(self) -> None:
-        """Take parameters and buffers as they are on the servers, whatever the script has made of them here."""
-        self._is_early, self._made = False, 0
+        """Fetch parameters and buffers from the servers, discarding the script's local changes."""
+        self._is_early = False
+        self._made = 0
         self._exchange.take_anew()
         self._install()
 
     def given_state(self) -> None:
-        """The same."""
+        """Return None, because the script's optimizer holds its own state."""
 
     def leave(self) -> None:
-        """Bring the steps since the last exchange, or what the script has set after them (best weights), and leave."""
+        """Send the steps since the last exchange, or weights that the script loaded after them, and disconnect."""
         is_between = self._made > 0 or self._under_way is not None
         is_set = self._decides(lambda: not (self._constrains and is_between) and self._since_step.was_overwritten())
         if self._under_way is not None:
@@ -242,7 +262,7 @@ class LocalExchange:
         self._exchange.leave()
 
     def _decides(self, ask: Callable[[], int]) -> int:
-        """What the first process of a learner says, for all of them."""
+        """Return the local leader's decision in every process of a learner."""
         return ask() if self._learner is None else self._learner.decide(ask)
 
     @property
@@ -256,7 +276,7 @@ class LocalExchange:
         return [*trained[:: max(1, len(trained) // NOTED)], trained[-1]]
 
     def _is_set(self) -> bool:
-        """Whether the script has made other parameters of those that came of the last exchange."""
+        """Return True if the script has changed the parameters that came from the last exchange."""
         changed = self._watcher.changes()
         if changed.certain:
             return True
@@ -264,73 +284,83 @@ class LocalExchange:
 
     @property
     def traffic(self) -> tuple[int, int]:
-        """Payload bytes sent and received since the start, or since a connection was made anew."""
+        """Return the payload bytes sent and received since the start or the last reconnect."""
         return self._exchange.traffic
 
     def _merge(self, partial: bool, waits: bool) -> LastStep:
-        """Push what changed. Unless it `waits`, the worker may go on before it takes over what comes of it."""
+        """Push the round's change. Unless it `waits`, the worker may continue before the answer is installed."""
         self._clock.enter("encode")
         now = trained_parameters(self.pair.optimizer)
         if len(now) != len(self.parameters) or any(map(is_not, now, self.parameters)):
             raise UsageError(ADDED_LATE)
         for number, (anchor, tensor) in enumerate(self._held()):
             anchor.sub_(tensor.detach().to("cpu"))
-            is_kept = not anchor.any() and not (self._rounded and self._rounded[number].any())  # as a frozen one
-            anchor.grad = None if is_kept else anchor.detach()  # in the same memory
+            # For example, a frozen parameter.
+            is_kept = not anchor.any() and not (self._rounded and self._rounded[number].any())
+            anchor.grad = None if is_kept else anchor.detach()  # It shares the anchor's memory.
         weight = float(max(1, self._weight)) if self._local.by_samples else 1.0
         weight = weight if self._made else LEAST_WEIGHT
         push = self._exchange.push({"weight": weight, "local": self._made, "partial": partial, "last": waits})
         self._made = self._weight = 0
-        steps, follows = self._local.overlap, self._exchange.local_steps > 0
+        steps = self._local.overlap
+        follows = self._exchange.local_steps > 0
         if waits or not steps:
             return self._take_over(UnderWay(push))
-        held = [parameter.detach().clone() for parameter in self.parameters]
-        self._under_way = UnderWay(push, held, min(steps, self._decides(push.wanted) or steps) if follows else steps)
+        parameters = [parameter.detach().clone() for parameter in self.parameters]
+        self._under_way = UnderWay(
+            push, parameters, min(steps, self._decides(push.wanted) or steps) if follows else steps
+        )
         return LastStep(self._exchange.version, 0, True, "")
 
     def _is_called(self, push: BegunPush) -> bool:
-        """Whether what came of a push is here, and cannot wait: the round after it is about to end, or the training."""
+        """Return True if a push's answer has arrived and is urgent, because the next round or the training ends."""
         answer = push.answer
         if answer is None or self._exchange.local_steps:
             return False
         return answer.last or self._called() >= answer.version
 
-    def _take_over(self, it: UnderWay, installs: bool = True) -> LastStep:
-        """Wait for what came of all; the steps that were made meanwhile are kept, unless they were the last."""
+    def _take_over(self, pending: UnderWay, installs: bool = True) -> LastStep:
+        """Wait for the merged parameters, and keep the steps made in the meantime unless the training is over."""
         self._under_way = None
-        if it.parameters:
+        if pending.parameters:
             self._clock.enter("wait")
-        before, last = self._exchange.version, self._exchange.take(it.push)
-        self._is_owed = last.accepted and last.version == before + last.staleness  # else the update is one more
+        before = self._exchange.version
+        last = self._exchange.take(pending.push)
+        self._is_owed = last.accepted and last.version == before + last.staleness  # An applied change adds a version.
         if self._exchange.save_asked:
-            self.save_asked, self.save_last = self._exchange.save_asked, self._exchange.save_last
-        is_odd = last.reason == NONFINITE
+            self.save_asked = self._exchange.save_asked
+            self.save_last = self._exchange.save_last
+        is_not_finite = last.reason == NONFINITE
         if installs:
-            keeps = bool(it.parameters) and not is_odd and not self.is_over
+            keeps = bool(pending.parameters) and not is_not_finite and not self.is_over
             self._install(
-                [before.neg_().add_(now.detach()) for now, before in zip(self.parameters, it.parameters, strict=True)]
+                [
+                    before.neg_().add_(now.detach())
+                    for now, before in zip(self.parameters, pending.parameters, strict=True)
+                ]
                 if keeps
                 else None
             )
-        if is_odd:
-            self._weight = 0  # what was made meanwhile is left out too
+        if is_not_finite:
+            self._weight = 0  # The steps made in the meantime are discarded too.
             self._mend()
-        if not last.accepted:  # that may have been no number, whatever it was rejected for
+        if not last.accepted:  # Whatever the reason for the rejection, the quantization error may be NaN.
             for rest in self._rounded:
                 rest.zero_()
         return last
 
     def _encode(self, bucket: Bucket) -> list[memoryview]:
-        """A bucket of what changed in fewer bits. What rounding leaves out is kept for the next time.
+        """Quantize a bucket of changes, and keep the error for the next round.
 
-        Buffers travel as they are: rounded, a small variance beside a large one may be negative.
+        Buffers are sent exactly: quantizing a small variance next to a large one could make it negative.
         """
         out = []
         for cut in bucket.slices:
             part = slice(cut.start, cut.stop)
-            rest, change = self._rounded[cut.parameter].view(-1)[part], self._anchor[cut.parameter].view(-1)[part]
+            rest = self._rounded[cut.parameter].view(-1)[part]
+            change = self._anchor[cut.parameter].view(-1)[part]
             is_absent = self._anchor[cut.parameter].grad is None
-            if cut.parameter >= len(self.parameters):  # a buffer: its next change does not add to this one
+            if cut.parameter >= len(self.parameters):  # A buffer, whose changes do not accumulate.
                 out.append(memory(torch.zeros_like(change) if is_absent else change))
                 continue
             if is_absent:
@@ -343,18 +373,18 @@ class LocalExchange:
         return out
 
     def _tensors(self) -> list[torch.Tensor | None]:
-        """What is merged, as it is here: parameters, and the buffers that stand under their names now."""
+        """Return the tensors that are merged: the parameters, then the current buffers."""
         return [*self.parameters, *(table.get(key) for table, key in self._buffers)]
 
     def _held(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Each anchor with its tensor; one that the script has taken away counts as unchanged."""
+        """Yield each anchor with its tensor. A tensor that the script has removed counts as unchanged."""
         for anchor, tensor in zip(self._anchor, self._tensors(), strict=True):
             yield anchor, anchor if tensor is None else tensor
 
     def _install(self, since: Sequence[torch.Tensor] | None = None) -> None:
-        """Take over what the servers have, with what the worker's steps have changed `since` it was asked for.
+        """Install the servers' parameters, plus the change of the local steps `since` the push.
 
-        The buffers are then as the worker has them: they are in the next mean.
+        With such a change, the local buffers are kept, and become part of the next mean.
         """
         with torch.no_grad():
             if since is None:
@@ -367,8 +397,8 @@ class LocalExchange:
         self._since_step.reset()
 
     def _mend(self) -> None:
-        """What this worker's steps had made was no number: nor may be what its optimizer remembers of them."""
-        log.warning("this worker's parameters were not finite: it goes on from the others'")
+        """Zero the non-finite values in the optimizer state, after this worker's parameters were not finite."""
+        log.warning("this worker's parameters were not finite, so it continues from those of the other workers")
         for state in self.pair.optimizer.state.values():
             for value in state.values():
                 if isinstance(value, torch.Tensor) and value.is_floating_point():
@@ -378,7 +408,7 @@ class LocalExchange:
 def outer_optimizer(
     local: LocalRounds, parameters: Sequence[torch.Tensor], buffers: Sequence[torch.Tensor]
 ) -> torch.optim.Optimizer:
-    """The servers' optimizer: SGD for parameters; buffers become their mean."""
+    """Return the servers' optimizer: SGD for parameters, and a plain mean for buffers."""
     groups: list[dict[str, Any]] = [{"params": list(parameters)}]
     if buffers:
         groups.append({"params": list(buffers), "lr": 1.0, "momentum": 0.0, "nesterov": False})
@@ -388,19 +418,19 @@ def outer_optimizer(
 def merging_optimizer(
     local: LocalRounds, model: torch.nn.Module, optimizer: torch.optim.Optimizer
 ) -> torch.optim.Optimizer:
-    """The same, of the tensors that a worker's own model has: what its signature describes."""
+    """Return the outer optimizer over the model's own tensors, from which its signature is made."""
     return outer_optimizer(local, trained_parameters(optimizer), [buffer for _, buffer in _averaged(model)])
 
 
 def averaged_buffers(pair: ModelAndOptimizer) -> list[Place]:
-    """Where the buffers are that this pair merges."""
+    """Return where the buffers are that this group merges."""
     model = uncompiled(pair.model)
     return [place_of(model, name) for name, _ in _averaged(model)]
 
 
 def _averaged(model: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
-    """Buffers that may follow the data, as BatchNorm's: of the state dict, and finite, which a mask may not be."""
+    """Return the buffers that may follow the data, like BatchNorm's: persistent and finite, which a mask may not be."""
     model = uncompiled(model)
-    kept = [it for it in model.named_buffers() if it[0] not in transient_buffers(model)]
-    real = [(name, it) for name, it in kept if str(it.dtype).removeprefix("torch.") in TRAINABLE]
-    return [(name, it) for name, it in real if it.numel() and torch.isfinite(it).all()]
+    kept = [entry for entry in model.named_buffers() if entry[0] not in transient_buffers(model)]
+    real = [(name, entry) for name, entry in kept if str(entry.dtype).removeprefix("torch.") in TRAINABLE]
+    return [(name, entry) for name, entry in real if entry.numel() and torch.isfinite(entry).all()]

@@ -1,4 +1,4 @@
-"""all_gather and mean: what every worker has, given to each of them."""
+"""The collectives of the public API: all_gather and mean."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,17 +9,18 @@ from paceline.control.collectives.json_values import decode, encode
 from paceline.control.collectives.store_client import StoreClient
 from paceline_core.errors import UsageError
 
-ALL_GATHER, MEAN = "paceline.all_gather", "paceline.mean"
+ALL_GATHER = "paceline.all_gather"
+MEAN = "paceline.mean"
 
 
 def all_gather(value: Any, store: StoreClient | None) -> list[Any]:
-    """Every worker's value in rank order; of a worker alone, its own."""
+    """Return every worker's value in rank order. A standalone run has no store."""
     text = encode(value, ALL_GATHER)
     return [decode(t) for t in store.gather(ALL_GATHER, text)] if store else [value]
 
 
 def mean(value: Any, store: StoreClient | None) -> Any:
-    """The mean of every worker's value; of a worker alone, its own."""
+    """Return the mean of all workers' values. A standalone run has no store."""
     _check(value)
     text = encode(value, MEAN)
     if store is None:
@@ -33,17 +34,19 @@ def _check(value: Any) -> None:
             _check(each)
     elif isinstance(value, torch.Tensor):
         if not value.is_floating_point():
-            raise UsageError(f"{MEAN}() takes floating-point tensors, not {value.dtype}: convert it, as by .float()")
+            raise UsageError(
+                f"{MEAN}() takes floating-point tensors, not {value.dtype}; convert it, for example with .float()"
+            )
     elif value is None or isinstance(value, str | list | tuple):
         raise UsageError(f"{MEAN}() takes a number, a tensor or a dict of these, not {type(value).__qualname__}")
 
 
 def _mean(values: Sequence[Any], own: Any) -> Any:
-    """In float64, summed in rank order, so that it is the same on every worker."""
+    """Average in float64 and in rank order, so that every worker gets the same result."""
     kinds = [_kind(v) for v in values]
     for rank, kind in enumerate(kinds):
         if kind != kinds[0]:
-            raise UsageError(f"worker-{rank} gave {kind} to {MEAN}(), and worker-0 {kinds[0]}")
+            raise UsageError(f"worker-{rank} passed {kind} to {MEAN}(), but worker-0 passed {kinds[0]}")
     if isinstance(own, Mapping):
         return {k: _mean([v[k] for v in values], each) for k, each in own.items()}
     if isinstance(own, torch.Tensor):

@@ -1,4 +1,4 @@
-"""Values that workers give each other, as JSON: nothing that is received is ever run, as a pickle would be."""
+"""Encode the values of collectives as JSON, so that nothing that is received can run code, as a pickle could."""
 
 import base64
 import json
@@ -16,14 +16,24 @@ from paceline_core.errors import ProtocolError, UsageError
 DTYPES = {
     str(d).removeprefix("torch."): d
     for d in (
-        torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128, torch.bool,
-        torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64,
+        torch.float16,
+        torch.bfloat16,
+        torch.float32,
+        torch.float64,
+        torch.complex64,
+        torch.complex128,
+        torch.bool,
+        torch.uint8,
+        torch.int8,
+        torch.int16,
+        torch.int32,
+        torch.int64,
     )
-}  # fmt: skip
+}
 
 
 def encode(value: Any, what: str) -> str:
-    """A value as text. Raises UsageError, naming the function `what`, when it is of another kind or too large."""
+    """Encode a value. Raises UsageError, naming the function `what`, if it is unsupported or too large."""
     try:
         text = json.dumps(_plain(value, what), separators=(",", ":"))
     except RecursionError as error:
@@ -34,11 +44,11 @@ def encode(value: Any, what: str) -> str:
 
 
 def decode(text: str) -> Any:
-    """The value that a text stands for; tensors are on the CPU. Raises ProtocolError when there is none."""
+    """Decode a value, with tensors on the CPU. Raises ProtocolError if the text is invalid."""
     try:
         return _value(json.loads(text))
     except (ValueError, KeyError, TypeError, RuntimeError, RecursionError) as error:
-        raise ProtocolError("bad_payload", f"a worker's value that cannot be read: {error}") from error
+        raise ProtocolError("bad_payload", f"a worker's value cannot be decoded: {error}") from error
 
 
 def _plain(value: Any, what: str) -> Any:
@@ -67,8 +77,8 @@ def _from_tensor(value: torch.Tensor, what: str) -> list[Any]:
         raise UsageError(f"{what}() cannot take a tensor of {value.dtype}, {value.layout}, on {value.device}")
     if value.nbytes > VALUE_LIMIT:
         raise _too_large(what, value.nbytes)
-    held = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    return [name, list(held.shape), base64.b64encode(memory(held)).decode()]
+    dense = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    return [name, list(dense.shape), base64.b64encode(memory(dense)).decode()]
 
 
 def _value(plain: Any) -> Any:
@@ -79,7 +89,8 @@ def _value(plain: Any) -> Any:
     if "dict" in plain:
         return {k: _value(v) for k, v in plain["dict"].items()}
     name, shape, data = plain["tensor"]
-    dtype, raw = DTYPES[name], bytearray(base64.b64decode(data, validate=True))
+    dtype = DTYPES[name]
+    raw = bytearray(base64.b64decode(data, validate=True))
     if len(raw) != math.prod(shape) * dtype.itemsize or any(s < 0 for s in shape):
         raise ValueError(f"{len(raw)} bytes for a tensor of {name} and shape {shape}")
     return torch.frombuffer(raw, dtype=dtype).view(shape) if raw else torch.empty(shape, dtype=dtype, device="cpu")

@@ -1,4 +1,4 @@
-"""A torch.distributed store over Paceline's authenticated wire, for rendezvous without an open port."""
+"""A torch.distributed store over Paceline's authenticated transport, for a rendezvous without an open port."""
 
 import base64
 import os
@@ -14,24 +14,24 @@ from paceline_core.launch import Launch
 
 
 class AfterStep(NamedTuple):
-    """What all workers do after a step."""
+    """The coordinator's instructions to all workers after a step."""
 
     save: bool
-    ask_after: int  # the step after which to ask again
-    last: bool  # with the checkpoint the training ends
-    meet: bool  # another worker has come: all make another ring with it
+    ask_after: int  # The step after which to ask again.
+    last: bool  # The training ends with the checkpoint.
+    meet: bool  # A worker is waiting to join, so the ring is rebuilt.
 
 
 class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
-    """Keys that the coordinator or shard 0 holds. One request at a time; errors are PeerLost, naming who is missing."""
+    """The keys that the coordinator or shard 0 holds. A timeout raises PeerLost, naming the missing worker."""
 
     def __init__(self, launch: Launch) -> None:
         super().__init__()
-        os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")  # gloo asks for all addresses at once
+        os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")  # gloo then fetches all addresses at once.
         self._lock = threading.Lock()
         self._seconds = launch.start_limit
-        self._number = 0  # of the last question
-        self.least_wait = 0.0  # whatever time-out is given
+        self._number = 0  # The number of the last request.
+        self.least_wait = 0.0  # A lower bound on the timeout of `wait`.
         self._connection = StoreConnection(launch, launch.start_limit)
         self._connection.open()
 
@@ -40,18 +40,18 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         self._ask({"op": "set", "key": key, "value": _text(value)})
 
     def get(self, key: str) -> bytes:
-        """Wait for a key and give its value."""
+        """Wait for a key and return its value."""
         return self.multi_get([key])[0]
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
-        """Wait for all these keys and give their values."""
+        """Wait for all keys and return their values."""
         found: list[str] = []
-        while len(found) < len(keys):  # an answer has as many as fit into it
+        while len(found) < len(keys):  # An answer holds only as many as fit into a frame.
             found += self._ask({"op": "get", "keys": list(keys[len(found) :]), "timeout": self._seconds})
         return [base64.b64decode(value) for value in found]
 
     def has_extended_api(self) -> bool:
-        """Whether there is `multi_get`: with it gloo asks once for the addresses of all workers."""
+        """Return True, so that gloo uses `multi_get`."""
         return True
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -60,7 +60,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         self._ask({"op": "wait", "keys": list(keys), "timeout": seconds})
 
     def check(self, keys: list[str]) -> bool:
-        """Whether all keys are set."""
+        """Return True if all keys are set."""
         return bool(self._ask({"op": "check", "keys": list(keys)}))
 
     def add(self, key: str, amount: int) -> int:
@@ -77,61 +77,60 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         return bool(self._ask({"op": "delete", "key": key}))
 
     def num_keys(self) -> int:
-        """How many keys there are."""
+        """Return the number of keys."""
         return int(self._ask({"op": "count"}))
 
     def meet(self) -> None:
-        """Wait until every worker is here: a start may take longer than torch waits, which is as long as for gradients.
+        """Wait for all workers within the start timeout, which is longer than torch's.
 
-        Raises PeerLost, naming those that did not come.
+        Raises PeerLost, naming those that are missing.
         """
         self._ask({"op": "meet"})
         self._connection.journal.answered({"op": "met"}, None)
 
     def broken(self, step: int, too_late: bool) -> None:
-        """Tell that the ring broke in this step. Raises PeerLost, naming who did it, if the coordinator finds out."""
+        """Report that the ring broke in this step. Raises PeerLost if the coordinator finds the worker at fault."""
         if self._connection.channel is not None:
             self._connection.channel.patience(MARGIN_SECONDS)
         self._ask({"op": "broken", "step": step, "too_late": too_late})
 
     def gradients(self, pair: int, step: int, name: str | None) -> None:
-        """Tell whether this worker's own gradient is finite in a step in which the mean is not, and wait for all.
+        """Report this worker's gradient in a step whose mean is not finite, and wait for all workers' reports.
 
-        The step is one of this pair of a model and an optimizer. `name`: the first parameter of which it is not.
-        Raises WorkerQuarantined, NotFinite.
+        `name` is the first parameter with a non-finite local gradient, if any. Raises WorkerQuarantined or NotFinite.
         """
         self._ask({"op": "gradients", "pair": pair, "step": step, "name": name})
 
     def takes_place(self) -> bool:
-        """Whether another process was this worker before."""
+        """Return True if this process replaces a lost worker."""
         return bool(self._ask({"op": "takes_place"}))
 
-    def regroup(self, before: int, told: Mapping[str, Any] | None) -> tuple[int, dict[int, Any]]:
-        """Wait for all workers to make the next group, after that of generation `before`, if there was one.
+    def regroup(self, before: int, position: Mapping[str, Any] | None) -> tuple[int, dict[int, Any]]:
+        """Wait for all workers to form the generation after `before`, and return its number and each worker's position.
 
-        Gives its generation and what each worker told. Raises PeerLost, naming who did not come.
+        Raises PeerLost, naming those that are missing.
         """
         answer = None
-        while answer is None:  # the others train, and this worker is not let in yet
-            answer = self._ask({"op": "regroup", "before": before, "told": told})
-        return int(answer["generation"]), {int(worker): it for worker, it in answer["members"].items()}
+        while answer is None:  # The others are training, and have not admitted this worker yet.
+            answer = self._ask({"op": "regroup", "before": before, "told": position})
+        return int(answer["generation"]), {int(worker): member for worker, member in answer["members"].items()}
 
     def after(self, step: int) -> "AfterStep":
-        """What all do after this step."""
+        """Return the instructions for after this step."""
         answer = self._ask({"op": "save", "step": step})
         return AfterStep(*(answer[name] for name in AfterStep._fields))
 
     def saved(self, part: Mapping[str, Any]) -> None:
-        """Tell what this worker has written of a checkpoint, or why it could not."""
+        """Report this worker's part of a checkpoint, or why it could not be written."""
         self._ask({"op": "saved", "part": part})
 
     def resumed_from(self) -> str | None:
-        """Where the checkpoint is that the training goes on from."""
+        """Return the location of the checkpoint that the training resumes from, or None."""
         where = self._ask({"op": "resume"})
         return None if where is None else str(where)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._connection.close()
 
     def _ask(self, value: Mapping[str, Any]) -> Any:

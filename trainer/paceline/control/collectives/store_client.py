@@ -1,4 +1,4 @@
-"""This worker's connection to what all workers hold in common: the store of shard 0 or of the coordinator."""
+"""The script's requests to the store on shard 0 or the coordinator: collectives, data seeds and termination."""
 
 import logging
 import threading
@@ -16,19 +16,16 @@ log = logging.getLogger("paceline")
 
 
 class ScriptPlace(NamedTuple):
-    """Where the script gives a value to all: another process in this worker's place gives it there again."""
+    """Where the script calls a collective, so that a replacement's call can be matched to it."""
 
-    data: str = ""  # its place in the data
-    in_steps: bool = False  # of an epoch, and not between them
-    is_early: bool = False  # it has not come to where this process goes on
-    is_clear: bool = True  # whether another process would call the place so too
+    data: str = ""  # The label of its data position.
+    in_steps: bool = False  # It is within an epoch.
+    is_early: bool = False  # The script has not reached the snapshot's data position yet.
+    is_clear: bool = True  # A replacement would compute the same label.
 
 
 class StoreClient:
-    """Asks the store, over one connection that is made when it is first needed; a broken one is made anew.
-
-    Every question may be asked again without harm. Raises PeerLost and UsageError, as the store does.
-    """
+    """A client whose requests are all safe to retry. The methods raise PeerLost or UsageError, as the store does."""
 
     def __init__(
         self, launch: Launch, patience: float | None = None, call_site: Callable[[], ScriptPlace] = ScriptPlace
@@ -44,61 +41,62 @@ class StoreClient:
 
     @property
     def world_size(self) -> int:
-        """How many workers share the store."""
+        """Return the number of workers."""
         return self._launch.world_size
 
     @property
     def rank(self) -> int:
-        """This worker's number."""
+        """Return this worker's rank."""
         return self._launch.ordinal
 
     def gather(self, what: str, value: str) -> list[str]:
-        """Every worker's value, in rank order; `what` is the function that the script called."""
+        """Return every worker's value in rank order. `what` names the function that the script called."""
         if self.is_alone:
             return [value] * self.world_size
         with self._lock:
             self._calls += 1
             here = self._call_site()
             self._here = here.data, (self._here[1] + 1 if self._here[0] == here.data else 0)
-            ask = {"op": "gather", "call": self._calls, "what": what, "value": value, **here._asdict()}
-            ask["place"] = f"{ask.pop('data')}#{self._here[1]}"
-            return [str(v) for v in self._ask(ask)]
+            request = {"op": "gather", "call": self._calls, "what": what, "value": value, **here._asdict()}
+            request["place"] = f"{request.pop('data')}#{self._here[1]}"
+            return [str(v) for v in self._ask(request)]
 
     def first(self, name: str, value: str, waits_for: str) -> str:
-        """What worker 0 said first under this name; of worker 0 that is `value`, unless it was replaced."""
-        ask = {"op": "first", "name": name, "value": value, "waits_for": waits_for}
+        """Return the first value that worker 0 stored under this name, which a replacement of worker 0 gets too."""
+        request = {"op": "first", "name": name, "value": value, "waits_for": waits_for}
         with self._lock:
-            return str(self._ask(ask))
+            return str(self._ask(request))
 
     def differs_from(self, name: str, text: str) -> int | None:
-        """The worker that said something else than `text` under this name, if there is one; nobody is waited for."""
+        """Return a worker that stored another text under this name, or None. This does not wait for the others."""
         with self._lock:
             found = self._ask({"op": "agree", "name": name, "text": text})
             return None if found is None else int(found)
 
     def ending(self, checkpoint: int, ends: bool) -> tuple[bool, int]:
-        """Whether no checkpoint is to be waited for (any more), and the newest that is whole (0: none).
+        """Return whether there is no checkpoint left to wait for, and the newest complete one (0 for none).
 
-        `checkpoint` is the one for which this worker has sent its state, 0 for none; then one is made if it `ends`.
+        `checkpoint` is the one for which this worker has sent its snapshot. If that is 0 and it `ends`, one is
+        requested.
         """
         with self._lock:
             answer = self._ask({"op": "ending", "step": checkpoint, "ends": ends})
             return bool(answer["over"]), int(answer["saved"])
 
     def close(self, leave: bool) -> None:
-        """End the connection; with `leave`, tell that this worker is done."""
+        """Close the connection. With `leave`, first report that this worker is done."""
         with self._lock:
             try:
                 if self._connection.was_opened and leave:
                     self._ask({"op": "leave"})
             except PacelineError as error:
-                log.warning("the end of this worker could not be told: %s", error)
+                log.warning("could not report that this worker is done: %s", error)
             self._connection.close()
 
-    def _ask(self, ask: Mapping[str, Any]) -> Any:
+    def _ask(self, request: Mapping[str, Any]) -> Any:
         if not self._own or get_worker_info() is not None:
             raise UsageError(
-                "paceline.all_gather(), mean() and shard() are for the script's own process, and were called in one "
-                "of its DataLoader's processes"
+                "paceline.all_gather(), mean() and shard() must be called in the script's own process, not in a "
+                "DataLoader worker or another forked process"
             )
-        return self._connection.request(ask)
+        return self._connection.request(request)

@@ -1,8 +1,8 @@
-"""Between which workers of a ring the data is divided, where others go on without a lost one until another has come.
+"""Track which workers of a ring share the data, while the ring continues without a lost worker.
 
-Until the step that broke is made again, each has the batches that it had. What is left of the epoch is then divided
-between those that are there, with what the lost worker was given and nobody trained with. Who comes goes on from the
-place of another worker, so that it is in the same step: up to then nothing of its gradients counts.
+Each worker keeps its batches until the interrupted step has been repeated. The rest of the epoch, including the lost
+worker's unused batches, is then resharded over those present. A joining worker starts from another worker's data
+position, so that it is in the same step, and its gradients do not count until the data is resharded again.
 """
 
 from collections.abc import Mapping
@@ -16,101 +16,117 @@ from paceline_core.errors import PeerLost
 
 
 class DataShares:
-    """One worker's view, which is the same on all. Reductions are counted to know the step."""
+    """One worker's view of the sharding, which is the same on all. Steps are identified by reduction counts."""
 
     def __init__(self, data_sets: DataSets, own: int, world_size: int) -> None:
-        self._data_sets, self._own = data_sets, own
-        self._members, self._lost = list(range(world_size)), dict[int, int]()
+        self._data_sets = data_sets
+        self._own = own
+        self._members = list(range(world_size))
+        self._lost = dict[int, int]()
         self._next: Redivision | None = None
-        self._unsure: Redivision | None = None  # whether others go by it
-        self._iteration: object = None  # that was open at the last ask
-        self._uses: bool | None = None  # its first batch before it asks for the second; None: that is to be seen
-        self._passes = self._counted = 0  # at the last ask: reductions, and batches of the open iteration in them
-        self._at_ask: dict[str, Any] | None = None  # where the open iteration was then
-        self._given: Mapping[str, Any] | None = None  # where another worker's was
+        self._unsure: Redivision | None = None  # A resharding that other workers may already have applied.
+        self._iteration: object = None  # The iteration that was open at the last batch request.
+        # The script computes with a batch before it requests the next; None if not known yet.
+        self._uses: bool | None = None
+        # At the last request: the reductions, and the open iteration's batches in them.
+        self._passes = self._counted = 0
+        self._at_ask: dict[str, Any] | None = None  # The open iteration's position at that request.
+        self._given: Mapping[str, Any] | None = None  # Another worker's position.
 
     @property
     def contributors(self) -> list[int]:
-        """The workers whose gradients make the mean."""
+        """Return the workers whose gradients count in the mean."""
         return [worker for worker in self._members if worker not in self._lost]
 
     def asks(self, passes: int, has_gradients: bool) -> bool:
-        """The script asks for a batch, after so many reductions; whether the data is divided anew from here on.
-
-        `has_gradients`: some that are not reduced yet.
-        """
-        it = self._data_sets.open()
+        """Handle a batch request after `passes` reductions, and return True if the data is resharded now."""
+        iteration = self._data_sets.open()
         used = passes != self._passes or has_gradients
-        if it is not self._iteration:
-            self._iteration, self._uses = it, None
-        elif it is not None and it.given > 0 and self._uses is None:
-            self._uses = used  # a later batch that is not was left out by the script, as one that is too small
+        if iteration is not self._iteration:
+            self._iteration = iteration
+            self._uses = None
+        elif iteration is not None and iteration.given > 0 and self._uses is None:
+            self._uses = used  # A later batch may be unused because the script skips it, for example a short one.
         return self.take_effect(passes)
 
     def take_effect(self, passes: int) -> bool:
-        """Before the next batch, after so many reductions: divide anew, if that is due."""
-        it, due = self._data_sets.open(), self._next is not None and passes >= self._next.after
+        """Reshard before the next batch if that is due, and return True if it was."""
+        iteration = self._data_sets.open()
+        due = self._next is not None and passes >= self._next.after
         if self._next is not None and due:
             places = {self._members.index(worker): count for worker, count in self._lost.items()}
-            self._members, self._lost = self._next.members, {}
+            self._members = self._next.members
+            self._lost = {}
             self._data_sets.divide(Division(self._members.index(self._own), len(self._members)), places)
             self._next = None
-        if it is None or passes != self._passes or due:
-            self._counted = 0 if it is None else it.given
+        if iteration is None or passes != self._passes or due:
+            self._counted = 0 if iteration is None else iteration.given
         self._passes = passes
-        self._at_ask = None if it is None else {
-            "epoch": it.epoch, "given": it.given, "base": it.rest.base, "missed": list(it.rest.missed)
-        }  # fmt: skip
+        self._at_ask = (
+            None
+            if iteration is None
+            else {
+                "epoch": iteration.epoch,
+                "given": iteration.given,
+                "base": iteration.rest.base,
+                "missed": list(iteration.rest.missed),
+            }
+        )
         return due
 
     def told(self, passes: int) -> Shares:
-        """What others need to know to divide the data alike."""
-        it, lost = self._data_sets.open(), list(self._lost.items())
-        # of batches for later steps nobody can tell here to which they belong
+        """Return what the other workers need to know to reshard in the same way."""
+        iteration = self._data_sets.open()
+        lost = list(self._lost.items())
+        # With prefetching, it is unknown which step a batch belongs to.
         ahead = self._uses is False or self._data_sets.fetches_ahead()
-        if it is None or it.size is None or not it.begins_anew or ahead:
+        if iteration is None or iteration.size is None or not iteration.begins_anew or ahead:
             return Shares(False, self._members, 0, False, lost)
-        counted = self._counted if passes == self._passes else it.given
-        return Shares(True, self._members, counted, it.given > counted, lost)
+        counted = self._counted if passes == self._passes else iteration.given
+        return Shares(True, self._members, counted, iteration.given > counted, lost)
 
     def agreed(self, found: Redivision) -> None:
-        """All have agreed on how to divide it."""
-        self._members, self._lost, self._next = found.between, found.lost, found
+        """Record the resharding that all workers have agreed on."""
+        self._members = found.between
+        self._lost = found.lost
+        self._next = found
 
-    def perhaps(self, told: Shares, found: Redivision) -> Shares:
-        """The ring broke before this worker knew that all had agreed on this: what it tells of its data then.
+    def perhaps(self, shares: Shares, found: Redivision) -> Shares:
+        """Return the shares to report if the ring broke again before this resharding was confirmed.
 
-        Where it takes effect at once, between two steps, others may go by it already.
+        If it takes effect at once, between two steps, other workers may already have applied it.
         """
         if found.after > self._passes:
-            return told
+            return shares
         self._unsure = found
-        return replace(told, perhaps=found.members)
+        return replace(shares, perhaps=found.members)
 
     def catch_up(self, members: list[int]) -> bool:
-        """Divide the data as others have done it meanwhile, if it is between these; whether it was necessary."""
-        unsure, self._unsure = self._unsure, None
+        """Apply the unconfirmed resharding if the others have, and return True if so."""
+        unsure = self._unsure
+        self._unsure = None
         if unsure is None or not unsure.members == members != self._members:
             return False
         self.agreed(unsure)
         return self.take_effect(unsure.after)
 
     def joins(self, found: Redivision) -> None:
-        """This process has just come, and reads as another worker does until then."""
+        """Start as a joining worker, which reads another worker's share until the resharding."""
         self.agreed(found)
         self._data_sets.division = Division(0, len(self._members))
 
     def at_ask(self) -> dict[str, Any] | None:
-        """Where this worker's open iteration was when its script asked for the newest batch."""
+        """Return the open iteration's position at the newest batch request."""
         return self._at_ask
 
     def give(self, given: Mapping[str, Any] | None) -> None:
-        """Hold where another worker's was."""
+        """Keep another worker's position."""
         self._given = given
 
     def take(self) -> None:
-        """The script has come to where that worker's was. Raises PeerLost when it has not."""
-        given, self._given = self._given, None
+        """Move to the other worker's position. Raises PeerLost if the script is in another epoch."""
+        given = self._given
+        self._given = None
         if given is not None and not self._data_sets.go_to(
             given["epoch"], given["given"], Remainder(given["base"], tuple(given["missed"]))
         ):

@@ -1,8 +1,7 @@
-"""One model and its optimizer in a ring that is made anew: what of it could not be repeated, and what a newcomer takes.
+"""Recover one optimizer group in a rebuilt ring: detect what cannot be repeated, and bring a replacement up to date.
 
-A newcomer's script comes to where it asks for the batch in which the ring broke, as every other worker's did. It is
-given the weights as they were there: small buffers are copied at each ask, and of what is larger it is only noted
-whether it has changed since.
+A replacement's script runs up to the request for the batch in which the ring broke, and needs the weights as they were
+there. So every worker copies its small buffers at each batch request, and watches larger tensors for changes.
 """
 
 from collections.abc import Mapping
@@ -20,38 +19,42 @@ from paceline.checkpoint import state_values
 from paceline.recovery.ring.process_group import RingGroup
 from paceline_core.errors import PeerLost
 
-COMPARED_OFTEN, COMPARED_SELDOM = 200, 50  # updates after a ring was made anew: settings in each, and then now and then
+# After a rebuild, settings are compared in each of the first 200 updates, and then in every 50th.
+COMPARED_OFTEN = 200
+COMPARED_SELDOM = 50
 Given = dict[str, Any]
 
 
 class PairRecovery:
-    """Of one pair. A newcomer's takes what it was `given` once its script is where the others' are."""
+    """The recovery of one optimizer group. A replacement installs what it was `given` once it has caught up."""
 
     def __init__(self, pair: RingOptimizer, group: RingGroup) -> None:
-        self.pair, self.group = pair, group
+        self.pair = pair
+        self.group = group
         trained = set(pair.parameters)
         frozen = [p for p in uncompiled(pair.model).parameters() if p not in trained]
         self._at_ask = [TensorWatcher.quick(each) for each in (pair.parameters, frozen) if each]
         self._frozen_at_step = TensorWatcher.quick(frozen)
-        self._passes = self._passes_at_step = pair.reducers[0].passes  # when the script asked for a batch, and before
-        self._stepped = False  # since then
+        self._passes = self._passes_at_step = pair.reducers[0].passes  # Reductions at the last batch request and step.
+        self._stepped = False  # A step was made since the last batch request.
         self._given: Given | None = None
-        self._begins = False  # whether the script was where this process goes on
-        self._taken = False  # what was given, at the end of the last step that was made again
-        self._was_changed = False  # of what was given: the weights, after that step
+        self._begins = False  # The script has made a batch request in this process.
+        self._taken = False  # The received state was installed at the end of the last replayed step.
+        self._was_changed = False  # The sender's script had changed the weights after that step.
         self._common_after: int | None = None  # The last step before the rebuild; None if there was no rebuild.
         self._to_verify: Given | None = None
-        self._scale: float | None = None  # a GradScaler's, in the newest step of all
+        self._scale: float | None = None  # The GradScaler's scale in the newest common step.
         pair.optimizer.register_step_pre_hook(self._note_scale)
 
     def asks(self, count: int) -> bool:
-        """The script asks for a batch, the `count`-th time since the last step; whether it has come to its place.
+        """Handle batch request number `count` since the last step, and return True if a replacement has now caught up.
 
-        Raises PeerLost when it made other steps.
+        Raises PeerLost if its script made different steps.
         """
-        given, comes = self._given, False
+        given = self._given
+        comes = False
         if given is not None and self.pair.repeats and not self._begins:
-            self._take_weights(given)  # before, a script may have loaded others
+            self._take_weights(given)  # The script may have loaded other weights.
         elif given is not None and not self.pair.repeats and count == given["asks"]:
             comes = True
             self._come_to_its_place(given)
@@ -59,15 +62,17 @@ class PairRecovery:
         for each in self._at_ask:
             each.reset()
         self.pair.buffers.note()
-        self._stepped, self._passes = False, self.pair.reducers[0].passes
+        self._stepped = False
+        self._passes = self.pair.reducers[0].passes
         return comes
 
     def stepped(self) -> None:
-        """A step has ended. Raises PeerLost.
+        """Handle the end of a step. Raises PeerLost.
 
-        What is given is taken here already, for what the script does before it asks for the next batch.
+        After the last replayed step, the received state is installed, for what the script does before the next batch.
         """
-        self._stepped, self._was_changed = True, False
+        self._stepped = True
+        self._was_changed = False
         self._passes_at_step = self.pair.reducers[0].passes
         self._frozen_at_step.reset()
         if self._given is not None and not self.pair.repeats and not self._given["changed"]:
@@ -76,11 +81,11 @@ class PairRecovery:
 
     @property
     def changed(self) -> bool:
-        """Whether weights are others than the last step made them."""
+        """Return True if the weights have changed since the last step."""
         return self._was_changed or self.pair.since_step.has_changed() or self._frozen_at_step.has_changed()
 
     def obstacle(self) -> str | None:
-        """Why what this worker does could not be repeated, if so."""
+        """Return the reason why this group's work could not be repeated in a new ring, or None."""
         pair = self.pair
         if pair.calls_closures:
             return "the optimizer calls a closure"
@@ -93,20 +98,20 @@ class PairRecovery:
         return pair.buffers.obstacle() or _obstacle_of_state(pair)
 
     def obstacle_with_newcomer(self) -> str | None:
-        """Why another could not begin where this worker's script asked for its batch, if so."""
+        """Return the reason why a replacement could not start at the last batch request, or None."""
         if self._stepped:
-            return "a step was made after the batch was asked for"
+            return "a step was made after the batch was requested"
         if any(watcher.has_changed() for watcher in self._at_ask):
-            return "weights were changed after the batch was asked for"
+            return "weights were changed after the batch was requested"
         if self.pair.reducers[0].passes - self._passes_at_step > 1:
-            # only the last means are kept, and the script may have made something of those before
+            # Only the last means are kept, and the script may have used the earlier ones.
             return "gradients were reduced several times since the last step (accumulate them in paceline.no_sync())"
         if self.changed and self.pair.buffers.noted_others():
             return "weights and buffers were changed after the last step"
         return None
 
     def content(self, asks: int) -> Given:
-        """What a newcomer is given; the script has asked so often for a batch since the last step."""
+        """Return the state for a replacement. `asks` is the number of batch requests since the last step."""
         return {
             "asks": asks,
             "changed": self.changed,
@@ -119,23 +124,25 @@ class PairRecovery:
         }
 
     def give(self, given: Given) -> None:
-        """Hold it, and compute with these weights meanwhile. Raises PeerLost where they are of another model."""
-        held, tensors = _tensors(self.pair), given["tensors"]
-        if {n: _layout(t) for n, t in held.items()} != {n: _layout(t) for n, t in tensors.items()}:
-            raise PeerLost("another worker's model has other tensors than this worker's")
-        self._given, self._taken = given, False
+        """Keep a received state, and compute with its weights for now. Raises PeerLost if it is of another model."""
+        local = _tensors(self.pair)
+        tensors = given["tensors"]
+        if {n: _layout(t) for n, t in local.items()} != {n: _layout(t) for n, t in tensors.items()}:
+            raise PeerLost("another worker's model has different tensors from this worker's")
+        self._given = given
+        self._taken = False
         self.group.refuses = PeerLost(
-            "after the steps that it made again, the script did not ask paceline.shard() for a batch as often as the "
-            "others' did"
+            "after the replay, the script made a different number of batch requests than on the other workers"
         )
         self._take_weights(given)
 
     def compare_settings(self, updates: int) -> None:
-        """From the next reduction on, after so many updates: what began anew with a newcomer's script may differ."""
-        self._common_after, self._scale = updates, None
+        """Compare optimizer settings from now on, because a replacement's script may have restarted its schedule."""
+        self._common_after = updates
+        self._scale = None
 
     def settings_checksum(self) -> int | None:
-        """Of the settings; None where they are not compared, which is the same on all workers."""
+        """Return a checksum of the settings, or None in the updates in which no worker compares them."""
         if self._common_after is None:
             return None
         since = self.pair.number - self._common_after
@@ -148,42 +155,45 @@ class PairRecovery:
             self._scale = current_scale(self.pair.optimizer)
 
     def _come_to_its_place(self, given: Given) -> None:
-        """Raises PeerLost."""
-        made, buffers = self.pair.reducers[0].passes, self.pair.buffers
-        if made != given["passes"]:
+        """Install the received state at the batch request that it belongs to. Raises PeerLost."""
+        passes = self.pair.reducers[0].passes
+        buffers = self.pair.buffers
+        if passes != given["passes"]:
             raise PeerLost(
-                f"after update {self.pair.number} the others had reduced gradients {given['passes']} times, and the "
-                f"script here {made} times: it left out other steps, as a GradScaler does"
+                f"after update {self.pair.number} the others had reduced gradients {given['passes']} times, but this "
+                f"script {passes} times; it skipped different steps, as a GradScaler may"
             )
         if given["buffers changed"] and not self._taken:
-            raise PeerLost("each worker's buffers were changed after the last step, and here no step was made again")
-        if given["buffers changed"]:  # by passes with its own data, perhaps: so they were here
+            raise PeerLost("each worker's buffers were changed after the last step, and this worker replayed no step")
+        if given["buffers changed"]:  # Perhaps by forward passes on each worker's own data, so keep the local ones.
             buffers.note()
         self._take(given)
         buffers.set_noted(buffers.noted() if given["buffers changed"] else given["buffers"])
-        self._passes_at_step, self._was_changed = given["passes at step"], given["changed"]
-        self._given, self.group.refuses = None, None
+        self._passes_at_step = given["passes at step"]
+        self._was_changed = given["changed"]
+        self._given = None
+        self.group.refuses = None
         self._to_verify = given
 
     def verify_rejoin(self) -> None:
-        """Where gradients are reduced next, the others' group broke: all must be as it was there. Raises PeerLost.
+        """Check, at a replacement's first reduction, that its state equals the others'. Raises PeerLost.
 
-        So a script is found that changes weights between asking for a batch and here: it has changed them twice.
+        This catches a script that changes the weights between the batch request and here, and so changed them twice.
         """
         given = self._to_verify
         if given is None:
             return
-        held = _tensors(self.pair)
-        small = {id(t) for t in self.pair.buffers.small()}  # these follow each worker's own data
-        other = {n: t for n, t in given["tensors"].items() if id(held[n]) not in small}
-        differ = [n for n, t in other.items() if not _equal(held[n], t)]
+        local = _tensors(self.pair)
+        small = {id(t) for t in self.pair.buffers.small()}  # These follow each worker's own data.
+        other = {n: t for n, t in given["tensors"].items() if id(local[n]) not in small}
+        differ = [n for n, t in other.items() if not _equal(local[n], t)]
         states = self._placed(given)
         if any(not _same(self.pair.optimizer.state.get(p, {}), state) for p, state in states.items()):
             differ.append("the optimizer's state")
         if differ:
             raise PeerLost(
-                f"worker-{self.group.rank()} cannot take the lost one's place alone: "
-                f"the script has changed {differ[0]} after it asked for a batch"
+                f"worker-{self.group.rank()} cannot be replaced alone: "
+                f"the script has changed {differ[0]} after it requested a batch"
             )
         self._to_verify = None
 
@@ -196,10 +206,10 @@ class PairRecovery:
 
     @torch.no_grad()
     def _take(self, given: Given) -> None:
-        """The model and the optimizer's state, whatever the script has made of them here. Raises PeerLost."""
+        """Install the received model and optimizer state, discarding local changes. Raises PeerLost."""
         pair = self.pair
         if obstacle := self.obstacle():
-            raise PeerLost(f"worker {self.group.rank()} cannot take the lost one's place alone: {obstacle}")
+            raise PeerLost(f"worker-{self.group.rank()} cannot be replaced alone: {obstacle}")
         self._take_weights(given)
         pair.optimizer.state.clear()
         pair.optimizer.state.update({p: state for p, state in self._placed(given).items() if state})
@@ -208,9 +218,9 @@ class PairRecovery:
 
     @torch.no_grad()
     def _take_weights(self, given: Given) -> None:
-        held = _tensors(self.pair)
+        local = _tensors(self.pair)
         for name, tensor in given["tensors"].items():
-            held[name].copy_(tensor)
+            local[name].copy_(tensor)
         self.pair.buffers.take()
         self.pair.buffers.are_set()
 
@@ -228,14 +238,16 @@ def _obstacle_of_state(pair: RingOptimizer) -> str | None:
 
 
 def _settings(optimizer: torch.optim.Optimizer) -> list[list[tuple[str, Any]]]:
-    """Of each group. A learning rate may be a tensor, or numpy's, on some workers and a plain number on others."""
+    """Return comparable settings. A learning rate may be a tensor on some workers and a float on others."""
     groups = [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
     return [sorted((k, v.tolist() if hasattr(v, "tolist") else v) for k, v in group.items()) for group in groups]
 
 
 def _tensors(pair: RingOptimizer) -> dict[str, torch.Tensor]:
-    """All that the model and the optimizer hold, each tensor once."""
-    model, out, seen = uncompiled(pair.model), dict[str, torch.Tensor](), set[int]()
+    """Return every tensor of the model and the optimizer once, by name."""
+    model = uncompiled(pair.model)
+    out = dict[str, torch.Tensor]()
+    seen = set[int]()
     named = [*model.named_parameters(), *model.named_buffers()]
     for name, tensor in [*named, *((f"optimizer.{i}", p) for i, p in enumerate(pair.parameters))]:
         if id(tensor) not in seen:
@@ -255,7 +267,7 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _equal(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Also where both are not a number."""
+    """Compare two tensors, treating NaNs as equal."""
     other = other.to(one.device)
     if _layout(one) != _layout(other):
         return False

@@ -1,4 +1,4 @@
-"""The process group of one model and its optimizer: another takes its place when the ring is made anew."""
+"""Create the process groups of a ring, and replace them when it is rebuilt."""
 
 import os
 from collections.abc import Callable
@@ -19,18 +19,22 @@ from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch
 
 GLOO = "gloo"
-CONNECT_SECONDS, CONNECT_SECONDS_EACH = 7.5, 0.05  # among workers that are all there; for each of them
-FIRST_CONNECT = timedelta(seconds=60)  # for small sums, when all processes have just begun
-TRANSPORT, ENCRYPTED = "GLOO_DEVICE_TRANSPORT", "TCP_TLS"  # the same
-PIECE_BYTES = 64 << 20  # of what a newcomer is given, that are sent at a time
-GLOO_CONNECTS = 5  # times the time-out that it is given
+# The timeout for connecting during a rebuild: a base, and an amount per worker.
+CONNECT_SECONDS = 7.5
+CONNECT_SECONDS_EACH = 0.05
+FIRST_CONNECT = timedelta(seconds=60)  # For the direct-sum connections, when all processes have just started.
+# An environment variable of gloo, and its value for TLS.
+TRANSPORT = "GLOO_DEVICE_TRANSPORT"
+ENCRYPTED = "TCP_TLS"
+PIECE_BYTES = 64 << 20  # The chunk size for sending state to a replacement.
+GLOO_CONNECTS = 5  # gloo waits this many times its timeout for a connection.
 
 
 class RingGroup:
-    """Hands on to the group that there is. `recover` is called with an error of it, and raises that or another.
+    """A proxy for one optimizer's current process group.
 
-    When it returns, there is a new group, and whoever waited asks what has become of that. `limit`: how long one waits
-    for what another gives it.
+    `recover` is called with an error of the group. It either raises, or returns once a new group exists, and the caller
+    then checks what became of its operation. `limit` is the timeout for point-to-point transfers.
     """
 
     def __init__(
@@ -44,53 +48,55 @@ class RingGroup:
     ) -> None:
         self.settings_checksum = settings_checksum  # It is compared between the workers in each reduction.
         self.verify_rejoin = verify_rejoin  # It is called before a reduction ends, and may raise PeerLost.
-        self.made, self.recover, self.limit = made, recover, limit
-        self.star: Star | None = None  # for small sums, where there is one
-        self._has_ended = has_ended  # whether a connection has; None where the library always tells
-        self.refuses: PacelineError | None = None  # to reduce, and why
+        self.made = made
+        self.recover = recover
+        self.limit = limit
+        self.star: Star | None = None  # The connections for small sums, if there are any.
+        self._has_ended = has_ended  # Returns True if a connection has closed; None if the library always reports it.
+        self.refuses: PacelineError | None = None  # If set, every collective raises this.
 
     def size(self) -> int:
-        """How many workers there are."""
+        """Return the number of workers."""
         return int(self.made.size())
 
     def rank(self) -> int:
-        """This worker's number."""
+        """Return this worker's rank in the group."""
         return int(self.made.rank())
 
     def allreduce(self, tensors: list[torch.Tensor], *how: Any) -> Any:
-        """Begin to reduce them over all workers."""
+        """Start reducing tensors over all workers."""
         self._demand_ready()
         return self._guarded(self.made.allreduce(tensors, *how))
 
     def sum(self, tensor: torch.Tensor) -> Any:
-        """Begin to sum it over all workers. It may end only while this worker waits for it, as all do at one place."""
+        """Start summing a tensor. It may complete only within `wait`, which all workers must call at the same point."""
         if self.star is None or not is_small(tensor, self.star.workers):
             return self.allreduce([tensor])
         self._demand_ready()
         return self.star.sum(tensor)
 
     def end(self) -> None:
-        """There is none any more."""
+        """Drop the group and close its direct connections."""
         self.made = None
         if self.star is not None:
             self.star.close()
         self.star = None
 
     def broadcast(self, tensor: torch.Tensor, root: int) -> Any:
-        """Begin to send a worker's tensor to all."""
+        """Start broadcasting a tensor from `root`."""
         self._demand_ready()
         return self._guarded(self.made.broadcast(tensor, root))
 
     def send(self, data: bytes, rank: int) -> None:
-        """Give one of them these bytes."""
+        """Send bytes to one worker."""
         length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
         self._transferred(self.made.send([length], rank, 0))
-        for begin in range(0, len(data), PIECE_BYTES):  # each is copied
+        for begin in range(0, len(data), PIECE_BYTES):  # Each chunk is copied.
             piece = torch.frombuffer(bytearray(data[begin : begin + PIECE_BYTES]), dtype=torch.uint8)
             self._transferred(self.made.send([piece], rank, 0))
 
     def receive(self, rank: int) -> bytes:
-        """What one of them sends."""
+        """Receive bytes from one worker."""
         length = torch.zeros(1, dtype=torch.int64, device="cpu")
         self._transferred(self.made.recv([length], rank, 0))
         data = torch.empty(int(length.item()), dtype=torch.uint8, device="cpu")
@@ -110,22 +116,25 @@ class RingGroup:
 
 
 class GroupMaker:
-    """Makes torch's process groups, those of one generation after those of the one before.
+    """The creator of torch's process groups, one generation after another.
 
-    gloo waits for a worker that dies while it connects five times as long as for gradients, and cannot be woken: so
-    workers that have met just now get less time to connect. `limit`: how long they may wait for each other then.
+    If a worker dies while connecting, gloo waits for five times the timeout and cannot be woken. Workers that have just
+    met therefore get a shorter timeout for connecting, and `limit` afterwards.
     """
 
     def __init__(self, launch: Launch, store: RendezvousStore, backend: str, limit: timedelta) -> None:
-        self._launch, self._store, self._backend, self._limit = launch, store, backend, limit
+        self._launch = launch
+        self._store = store
+        self._backend = backend
+        self._limit = limit
         self.generation = 0
-        self.members = list(range(launch.world_size))  # in the order of their ranks
-        self._host: str | None = None  # gloo's own address here, where that is known
+        self.members = list(range(launch.world_size))  # In rank order.
+        self._host: str | None = None  # gloo's local address, once it is known.
         self._default = DefaultGroup()
-        store.least_wait = limit.total_seconds()  # for keys: that ends by itself when another ring is to be made
+        store.least_wait = limit.total_seconds()  # A wait for a key ends by itself when the ring must be rebuilt.
 
     def make_default(self) -> set[int]:
-        """torch's default group; gives the descriptors of its connections."""
+        """Create torch's default group, and return the descriptors of its connections."""
         before = sockets()
         # After a rebuild, the script has not used the default group, and may never need its connections.
         with lazy_connections() if self.generation else nullcontext():
@@ -140,34 +149,40 @@ class GroupMaker:
         return set() if self.generation else self._connections("default", before)
 
     def make(self, number: int) -> tuple[Any, Star | None, set[int]]:
-        """The group of a pair, lines for its small sums, and the connections of both.
+        """Create an optimizer's group and its direct-sum connections, and return them with all their descriptors.
 
-        The first all make without having come from their scripts.
+        All workers create the first group right after the rendezvous; later ones depend on their scripts' timing.
         """
         before = sockets()
-        made: Any = dist.new_group(timeout=self._limit if number else self._connects())
-        dist.set_timeout(self._limit, made)
-        connections, star = self._connections(str(number), before), None
+        group: Any = dist.new_group(timeout=self._limit if number else self._connects())
+        dist.set_timeout(self._limit, group)
+        connections = self._connections(str(number), before)
+        star = None
         if self._backend == GLOO and len(self.members) > 1:
-            rank, key = self.members.index(self._launch.ordinal), f"generation-{self.generation}/first/{number}"
+            rank = self.members.index(self._launch.ordinal)
+            key = f"generation-{self.generation}/first/{number}"
             connects = min(self._limit, self._connects() * GLOO_CONNECTS if self.generation else FIRST_CONNECT)
             star = connect(rank, len(self.members), self._host, self._store, key, connects, self._limit)
-        return made, star, connections | (star.descriptors() if star is not None else set())
+        return group, star, connections | (star.descriptors() if star is not None else set())
 
     def _connections(self, group: str, before: set[tuple[int, str]]) -> set[int]:
-        """Those since then of which one end is where a worker listens for the others: each tells where it does.
+        """Return the new connections that have a worker's gloo listener at one end; each worker publishes its own.
 
-        The rest is the script's, or a scrape of this process's metrics.
+        Other new connections belong to the script, or to a scrape of this process's metrics.
         """
         found = connections_since(before)
         if self._backend != GLOO:
             return {*found}
         key = f"generation-{self.generation}/listens/{group}/"
-        self._store.set(f"{key}{self._launch.ordinal}", "\n".join(it.here for it in found.values() if it.there is None))
-        told = self._store.multi_get([f"{key}{worker}" for worker in self.members])
-        places = {place for each in told for place in each.decode().splitlines()}
-        kept = {number: it for number, it in found.items() if it.there is not None and not places.isdisjoint(it)}
-        hosts = [it.here.partition(" ")[0] for it in kept.values()]
+        self._store.set(
+            f"{key}{self._launch.ordinal}", "\n".join(ends.here for ends in found.values() if ends.there is None)
+        )
+        published = self._store.multi_get([f"{key}{worker}" for worker in self.members])
+        listeners = {address for each in published for address in each.decode().splitlines()}
+        kept = {
+            number: ends for number, ends in found.items() if ends.there is not None and not listeners.isdisjoint(ends)
+        }
+        hosts = [ends.here.partition(" ")[0] for ends in kept.values()]
         self._host = hosts[0] if hosts and os.environ.get(TRANSPORT) != ENCRYPTED else None
         return {*kept}
 

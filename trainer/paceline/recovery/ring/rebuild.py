@@ -1,12 +1,11 @@
-"""A ring that is made anew when a worker is lost: the others' processes go on, and another takes the lost one's place.
+"""Rebuild a ring after a worker is lost, without restarting the other workers.
 
-Whoever sees that the group is broken ends its own connections of it, so that all see it within milliseconds, also when
-the lost worker is only stopped. All meet at the coordinator with how far they are, and make another process group. What
-was on its way is reduced again there. The newcomer is given the model and the optimizer's state, and goes on from the
-place that was kept of the worker before it (paceline/recovery/resume.py): it makes the steps since then again without
-their updates, and takes what it was given after the last of them.
+A worker that sees the group break shuts down its own connections, so all notice within milliseconds, even if the lost
+worker is only stopped. They report their progress to the coordinator, create a new process group, and repeat the
+interrupted reduction. A replacement receives the model and the optimizer state. It resumes from the lost worker's
+snapshot, replays the steps since then without their updates, and installs what it received after the last one.
 
-It cannot be done where more was under way than gradients and small buffers: `obstacle` says so.
+This works only if nothing but gradients and small buffers was in flight; `obstacle` says why not.
 """
 
 import logging
@@ -34,14 +33,14 @@ from paceline.telemetry import failure
 from paceline_core.errors import PeerLost, RingMadeAnew
 from paceline_core.launch import Launch
 
-ALONE = -1  # the group of a process that was in none
-KEPT_OUT = 100  # steps after which it is said that another worker waits to be let in
-MOST_MEETINGS = 20  # in a row, of which none led to a ring
+ALONE = -1  # The generation of a process that has not been in a ring.
+KEPT_OUT = 100  # Steps after which a warning says that a worker is still waiting to join.
+MOST_MEETINGS = 20  # Consecutive rendezvous that may fail to form a ring.
 log = logging.getLogger("paceline")
 
 
 class RingRecovery:
-    """One worker's. `pairs` grows with each call of paceline.distribute(); a process that `joins` takes a place."""
+    """One worker's part in rebuilding its ring. `joins` is True in a replacement."""
 
     def __init__(
         self,
@@ -66,10 +65,11 @@ class RingRecovery:
         self._maker = GroupMaker(launch, store, backend, self._limit)
         self._groups: list[RingGroup] = []
         self._pairs: list[PairRecovery] = []
-        self._modules, self._shares = modules, shares
+        self._modules = modules
+        self._shares = shares
         self._goes_on_without = launch.spec.knobs.minimum is not None
-        self._asks = 0  # for a batch, since the last step
-        self._kept_out = 0  # steps since another has come
+        self._asks = 0  # Batch requests since the last step.
+        self._kept_out = 0  # Steps since a worker started waiting to join.
         self._has_divided_anew = False
         self._able = launch.replaced and backend == GLOO and process_groups.can_rebuild()
         self.joins = launch.replaced and store.takes_place()
@@ -77,7 +77,7 @@ class RingRecovery:
         self.connections = self._begin()
 
     def _begin(self) -> set[int]:
-        """Make the first group that this process is in; gives its connections."""
+        """Create this process's first process group, and return its connections."""
         if not self.joins:
             return self._maker.make_default()
         for _ in range(MOST_MEETINGS):
@@ -91,7 +91,7 @@ class RingRecovery:
         raise last
 
     def new_group(self) -> RingGroup:
-        """A process group for another pair: what the script itself sends does not come between."""
+        """Create the process group for another optimizer, so that the script's own collectives do not interleave."""
         has_ended = self.socket_queues.has_ended if self._backend == GLOO else None
         number = len(self._groups)
         group = RingGroup(
@@ -108,9 +108,9 @@ class RingRecovery:
         return group
 
     def joined(self, pair: RingOptimizer, shared: Sequence[tuple[int, int]]) -> int:
-        """A pair is there. Of a newcomer, take what the others have; gives the steps that it makes again.
+        """Add an optimizer group. In a replacement, receive its state and return the number of steps to replay.
 
-        `shared`: the reductions and exchanges of each pair that were made at its place. Raises PeerLost.
+        `shared` are each group's reduction and broadcast counts in the snapshot. Raises PeerLost.
         """
         number = len(self._pairs)
         self._pairs.append(PairRecovery(pair, self._groups[number]))
@@ -129,7 +129,7 @@ class RingRecovery:
 
     @contextmanager
     def _joining_again(self, pair: int) -> Iterator[None]:
-        """Where the ring breaks while a newcomer is given this pair: come back when it has that of another ring."""
+        """Join again if the ring breaks while a replacement receives this optimizer group."""
         try:
             yield
         except (RuntimeError, RingMadeAnew) as error:
@@ -140,30 +140,30 @@ class RingRecovery:
                 raise
 
     def generation(self) -> int:
-        """Of the ring that there is, or is being made."""
+        """Return the generation of the ring that exists or is being built."""
         return self._maker.generation
 
     @property
     def is_first(self) -> bool:
-        """Whether this worker is the lowest of those that are here."""
+        """Return True on the lowest rank in the ring."""
         return self._maker.members[0] == self._launch.ordinal
 
     def takes_over(self, pair: int) -> bool:
-        """Whether this pair is given to this process by others; one that is distributed later, all make alike."""
+        """Return True if this process receives the group from others, and False if all workers create it together."""
         return self._agreement is not None and pair < self._agreement.pairs
 
     def next_question(self, own: int) -> int:
-        """The step after which to ask for a checkpoint: the others' of who has just joined them, else its own."""
+        """Return the step after which to ask whether to save: the other workers' in a replacement, or else `own`."""
         if self._agreement is None or not self.takes_over(len(self._pairs) - 1):
             return own
         return self._agreement.ask_after()
 
     def asked(self) -> None:
-        """The script asks for a batch with which it makes steps, and is where others could begin."""
+        """Handle a request for a training batch, which is the point at which a replacement joins."""
         if not self._able:
             return
         self._asks += 1
-        comes = [it.asks(self._asks) for it in self._pairs]
+        comes = [recovery.asks(self._asks) for recovery in self._pairs]
         if any(comes):
             self._modules.take()
             self._shares.take()
@@ -174,23 +174,23 @@ class RingRecovery:
                 self._divided_anew()
 
     def stepped(self, pair: RingOptimizer) -> None:
-        """A step has ended, one of a newcomer perhaps that the others made before."""
+        """Handle the end of a step, which may have been replayed."""
         self._asks = 0
         if self._able:
-            next(it for it in self._pairs if it.pair is pair).stepped()
+            next(recovery for recovery in self._pairs if recovery.pair is pair).stepped()
 
     def recover(self, error: RuntimeError) -> None:
-        """The group of a pair is broken: come back when there is another. Raises the error where that cannot be."""
+        """Return once the broken ring is rebuilt, or raise the error if it cannot be."""
         if not self._able or not failure.broken_ring(error) or failure.too_late(error):
             raise error
-        log.warning("the ring broke: %s; the workers that are left wait for another one", _first_line(error))
+        log.warning("the ring broke: %s; the remaining workers will rebuild it", _first_line(error))
         if not self._make_anew(between_steps=False):
             raise error
 
     def another_has_come(self) -> None:
-        """Every worker is told so after this step: where the script asks for the next batch, all make another ring.
+        """Admit a waiting worker at the next batch request, from the snapshot that is published there.
 
-        Who has come goes on from the place that is told there.
+        The coordinator announces it to all workers after the same step.
         """
         self._has_waiting_worker = True
         self._resume.request_snapshot()
@@ -201,16 +201,16 @@ class RingRecovery:
             return
         self._has_waiting_worker = False
         shares = self._shares_told()
-        why: str | None = "the data cannot be divided anew, as where a script fetches batches ahead"
+        why: str | None = "the data cannot be resharded, for example because the script prefetches batches"
         if shares is not None and shares.divides:
             why = self.obstacle()
         if why is not None:
             self._kept_out += 1
             if self._kept_out == KEPT_OUT:
-                log.warning("another worker has come, and is not let in: %s", why)
+                log.warning("a worker is waiting to join, but cannot be admitted: %s", why)
             return
         self._kept_out = 0
-        self._reporter.tell_place()  # who has come goes on from it
+        self._reporter.tell_place()  # The new worker starts from it.
         self._make_anew(between_steps=True)
         if self._shares.take_effect(self._pairs[0].pair.reducers[0].passes):
             self._divided_anew()
@@ -221,12 +221,13 @@ class RingRecovery:
         self._resume.request_snapshot()
 
     def has_divided_anew(self) -> bool:
-        """Whether the data was divided anew since this was asked last."""
-        found, self._has_divided_anew = self._has_divided_anew, False
+        """Return True if the data was resharded since the last call."""
+        found = self._has_divided_anew
+        self._has_divided_anew = False
         return found
 
     def _make_anew(self, between_steps: bool, joins: bool = False) -> bool:
-        """Come back when there is another ring; False where that cannot be. Who `joins` has nothing of its own yet."""
+        """Form a new ring, and return False if that is impossible. A worker that `joins` has no state yet."""
         position: Position | None = None
         spent = 0.0
         for _ in range(MOST_MEETINGS):
@@ -234,7 +235,7 @@ class RingRecovery:
             self._drain()
             if position is None and not joins:
                 if obstacle := self.obstacle():
-                    log.warning("another worker cannot take the lost one's place alone: %s", obstacle)
+                    log.warning("the lost worker cannot be replaced alone: %s", obstacle)
                     return False
                 position = self._position(between_steps)
             self._end_groups()
@@ -245,28 +246,29 @@ class RingRecovery:
             spent += time.perf_counter() - began
             if broken is None:
                 log.warning(
-                    "the ring goes on, as generation %d: it took %.3f s beside the wait for all to be here",
-                    self._maker.generation, spent,
-                )  # fmt: skip
+                    "the ring was rebuilt as generation %d in %.3f s, not counting the wait for all workers",
+                    self._maker.generation,
+                    spent,
+                )
                 return True
-            log.warning("the ring broke again while it was made: %s", _first_line(broken))
+            log.warning("the ring broke again during the rebuild: %s", _first_line(broken))
             if position is not None and position.shares is not None and (found := agreement.redivision()):
                 position = replace(position, shares=self._shares.perhaps(position.shares, found))
         return False
 
     def obstacle(self) -> str | None:
-        """Why what this worker does could not be repeated, if so."""
+        """Return the reason why this worker's work could not be repeated in a new ring, or None."""
         if not self._able:
             return f"backend {self._backend}"
         if process_groups.default_group_was_used():
             return "the script, or SyncBatchNorm, has used torch.distributed itself"
         if process_groups.group_count() > 1 + len(self._groups):
             return "the script has process groups of its own"
-        return next((why for it in self._pairs if (why := it.obstacle())), None)
+        return next((why for recovery in self._pairs if (why := recovery.obstacle())), None)
 
     def _position(self, between_steps: bool) -> Position:
-        """How far this worker is."""
-        pairs = [it.pair for it in self._pairs]
+        """Return this worker's progress."""
+        pairs = [recovery.pair for recovery in self._pairs]
         return Position(
             [pair.number for pair in pairs],
             [pair.reducers[0].passes for pair in pairs],
@@ -280,31 +282,33 @@ class RingRecovery:
         )
 
     def _shares_told(self) -> Shares | None:
-        """Of several pairs each may be in another step, and data that is divided stays so."""
+        """Return this worker's progress in the data. Several optimizers may be at different steps, and prevent
+        resharding.
+        """
         if not self._goes_on_without:
             return None
         shares = self._shares.told(self._pairs[0].pair.reducers[0].passes)
         return shares if len(self._pairs) == 1 else replace(shares, divides=False)
 
     def _share(self) -> None:
-        """Only the gradients of workers with batches of their own make the mean."""
-        for it in self._pairs:
-            it.pair.reducers[0].mean_of(self._shares.contributors, self._launch.ordinal)
+        """Average only over the workers that have batches of their own."""
+        for recovery in self._pairs:
+            recovery.pair.reducers[0].mean_of(self._shares.contributors, self._launch.ordinal)
 
     def _obstacle_with_newcomer(self) -> str | None:
-        """Why another could not begin where this worker's script asked for its batch, if so."""
+        """Return the reason why a replacement could not start at this worker's last batch request, or None."""
         if self._modules.changed():
-            return "a module given to paceline.state() was changed after the batch was asked for"
-        return next((why for it in self._pairs if (why := it.obstacle_with_newcomer())), None)
+            return "a module given to paceline.state() was changed after the batch was requested"
+        return next((why for recovery in self._pairs if (why := recovery.obstacle_with_newcomer())), None)
 
     def _end_connections(self) -> None:
         self.socket_queues.shut_down()
 
     def _drain(self) -> None:
         self._end_connections()
-        for it in self._pairs:
-            it.pair.reducers[0].drain()
-            it.pair.buffers.drain()
+        for recovery in self._pairs:
+            recovery.pair.reducers[0].drain()
+            recovery.pair.buffers.drain()
 
     def _end_groups(self) -> None:
         for group in self._groups:
@@ -313,25 +317,27 @@ class RingRecovery:
             dist.destroy_process_group()
 
     def _meet_as_newcomer(self) -> Agreement:
-        """Meet those that have the weights: once more, where the ring broke before this worker had them."""
+        """Meet the workers that have the weights."""
         self._agreement = self._agree(None)
         if redivision := self._agreement.redivision():
             self._shares.joins(redivision)
         return self._agreement
 
     def _agree(self, position: Position | None) -> Agreement:
-        """Meet the others. Raises PeerLost where they cannot go on together."""
+        """Meet the other workers at the coordinator. Raises PeerLost if they cannot continue together."""
         before = ALONE if self.joins and self._agreement is None else self._maker.generation
-        told = None if position is None else position.to_json()
-        self._maker.generation, members = self._store.regroup(before, told)
-        agreement = Agreement({w: None if it is None else Position.from_json(it) for w, it in members.items()})
+        own = None if position is None else position.to_json()
+        self._maker.generation, members = self._store.regroup(before, own)
+        agreement = Agreement(
+            {w: None if member is None else Position.from_json(member) for w, member in members.items()}
+        )
         if obstacle := agreement.obstacle():
-            raise PeerLost(f"a worker was lost, and another cannot take its place alone: {obstacle}")
+            raise PeerLost(f"a worker was lost and cannot be replaced alone: {obstacle}")
         self._maker.members = sorted(members)
         return agreement
 
     def _go_on(self, agreement: Agreement) -> Exception | None:
-        """Over another group, in which all are given what they lack; gives an error of one that broke again."""
+        """Create the new groups and exchange what each worker lacks. Return the error if the ring breaks again."""
         try:
             self.socket_queues.replace(self._maker.make_default())
             for number in range(len(self._groups)):
@@ -347,9 +353,9 @@ class RingRecovery:
         if redivision := agreement.redivision():
             self._shares.agreed(redivision)
             self._share()
-        for it in self._pairs:
-            it.pair.reducers[0].send_again()
-            it.pair.buffers.send_again()
+        for recovery in self._pairs:
+            recovery.pair.reducers[0].send_again()
+            recovery.pair.buffers.send_again()
         return None
 
     def _make_another(self, number: int) -> None:
@@ -358,47 +364,49 @@ class RingRecovery:
         self.socket_queues.add(connections)
 
     def _give(self, number: int, agreement: Agreement) -> None:
-        """Send and receive what this pair's workers lack.
+        """Send and receive what the workers lack of one optimizer group.
 
-        Raises PeerLost when what comes is not of this pair, or this worker is ahead of those that it joins.
+        Raises PeerLost if the data does not fit the group, or if this worker is ahead of those that it joins.
         """
-        it, own = self._pairs[number], self._launch.ordinal
-        passes, exchanges = it.pair.shared
-        it.compare_settings(agreement.updates(number))
+        recovery = self._pairs[number]
+        own = self._launch.ordinal
+        passes, exchanges = recovery.pair.shared
+        recovery.compare_settings(agreement.updates(number))
         if agreement.has_come(own):
-            it.pair.reached = agreement.updates(number)
-            if it.pair.number > it.pair.reached or passes > agreement.passes(number):
+            recovery.pair.reached = agreement.updates(number)
+            if recovery.pair.number > recovery.pair.reached or passes > agreement.passes(number):
                 raise PeerLost(
-                    f"the place that is kept of worker-{own}, after step {it.pair.number}, is ahead of the others, "
-                    f"which are at step {it.pair.reached}"
+                    f"cannot rejoin: worker-{own}'s snapshot (step {recovery.pair.number}) is ahead of the ring (step "
+                    f"{recovery.pair.reached})"
                 )
-        sent, found = dict[What, bytes](), dict[What, Any]()
+        sent = dict[What, bytes]()
+        found = dict[What, Any]()
         for gift in agreement.gifts(number):
             if gift.source == own:
                 data = sent[gift.what] = sent.get(gift.what) or state_values.encode(
-                    self._content(it, gift.what, agreement)
+                    self._content(recovery, gift.what, agreement)
                 )
-                it.group.send(data, self._maker.members.index(gift.receiver))
+                recovery.group.send(data, self._maker.members.index(gift.receiver))
             elif gift.receiver == own:
-                found[gift.what] = state_values.decode(it.group.receive(self._maker.members.index(gift.source)))
-        it.pair.reducers[0].go_on(passes, agreement.passes(number), found.get(What.MEANS))
-        it.pair.buffers.go_on(exchanges, agreement.exchanges(number), found.get(What.BUFFERS))
+                found[gift.what] = state_values.decode(recovery.group.receive(self._maker.members.index(gift.source)))
+        recovery.pair.reducers[0].go_on(passes, agreement.passes(number), found.get(What.MEANS))
+        recovery.pair.buffers.go_on(exchanges, agreement.exchanges(number), found.get(What.BUFFERS))
         if What.MODEL in found:
-            it.give(found[What.MODEL])
+            recovery.give(found[What.MODEL])
             self._modules.give(found[What.MODEL]["modules"])
             self._shares.give(found[What.MODEL]["data"])
 
-    def _content(self, it: PairRecovery, what: What, agreement: Agreement) -> Any:
+    def _content(self, recovery: PairRecovery, what: What, agreement: Agreement) -> Any:
         if what is What.MEANS:
-            return it.pair.reducers[0].means()
+            return recovery.pair.reducers[0].means()
         if what is What.BUFFERS:
-            return it.pair.buffers.packed()
+            return recovery.pair.buffers.packed()
         others = {"modules": self._modules.content(agreement.common()), "data": self._shares.at_ask()}
-        return it.content(self._asks) | others
+        return recovery.content(self._asks) | others
 
 
 def _breaks(error: RuntimeError | RingMadeAnew) -> bool:
-    """Whether a group broke while it was made, so that another is to be made."""
+    """Return True if the error means that a group broke while it was being created."""
     return isinstance(error, RingMadeAnew) or failure.broken_ring(error)
 
 

@@ -1,7 +1,7 @@
-"""Modules that a script gave to paceline.state(): averages of weights, mostly, which follow them on every worker alike.
+"""Recover the modules passed to paceline.state(), which are mostly weight averages and equal on all workers.
 
-A newcomer, which repeats steps without their updates, would average other weights: it takes the others' averages. Where
-the workers' modules differ, each is taken for a worker's own, and stays as that makes it.
+A replacement replays steps without their updates, and would average other weights, so it receives the others' modules.
+A module that differs between the workers is treated as each worker's own, and left alone.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from paceline.checkpoint import state_values
 
 
 class RegisteredModules:
-    """Those of one worker, by their names; `find` gives them."""
+    """One worker's registered modules, which `find` returns by name."""
 
     def __init__(self, find: Callable[[], Mapping[str, torch.nn.Module]]) -> None:
         self._find = find
@@ -23,34 +23,35 @@ class RegisteredModules:
         self._given: Mapping[str, Any] = {}
 
     def asks(self) -> None:
-        """The script asks for a batch."""
+        """Take the modules' state at a batch request as the baseline."""
         for name, module in self._find().items():
-            held = self._noted.get(name)
-            if held is None:
+            watcher = self._noted.get(name)
+            if watcher is None:
                 self._noted[name] = TensorWatcher.quick([*module.parameters(), *module.buffers()])
             else:
-                held.reset()
+                watcher.reset()
 
     def changed(self) -> bool:
-        """Whether one has changed since."""
+        """Return True if a module has changed since the last batch request."""
         return any(watcher.has_changed() for watcher in self._noted.values())
 
     def digests(self) -> dict[str, str]:
-        """A SHA-256 of the state of each."""
+        """Return the SHA-256 of each module's state."""
         states = {name: state_values.encode(module.state_dict()) for name, module in self._find().items()}
         return {name: hashlib.sha256(data).hexdigest() for name, data in states.items()}
 
     def content(self, names: Collection[str]) -> dict[str, Any]:
-        """The states of these."""
+        """Return the states of the named modules."""
         return {name: module.state_dict() for name, module in self._find().items() if name in names}
 
     def give(self, states: Mapping[str, Any]) -> None:
-        """Hold the others' states."""
+        """Keep the states that another worker sent."""
         self._given = states
 
     def take(self) -> None:
-        """Take over what was given, if the script has such a module."""
-        given, self._given = self._given, {}
+        """Load those states into the modules that this script has."""
+        given = self._given
+        self._given = {}
         for name, module in self._find().items():
             if name in given:
                 module.load_state_dict(given[name])

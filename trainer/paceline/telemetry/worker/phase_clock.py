@@ -1,4 +1,4 @@
-"""Where a step's wall time goes. Every moment belongs to exactly one phase, so that the phases add up to the whole."""
+"""Divide a step's wall time into phases. Every moment belongs to exactly one, so they add up to the whole."""
 
 import time
 from collections.abc import Sequence
@@ -6,18 +6,18 @@ from typing import NamedTuple
 
 
 class Step(NamedTuple):
-    """A step that has ended: its phases in order, each with its beginning (time.perf_counter), and its end."""
+    """A finished step: each phase with its start (time.perf_counter), in order, and the step's end."""
 
     marks: Sequence[tuple[str, float]]
     end: float
 
     @property
     def wall(self) -> float:
-        """Seconds since the step before ended."""
+        """Return the seconds since the previous step ended."""
         return self.end - self.marks[0][1]
 
     def phases(self) -> dict[str, float]:
-        """Seconds in each phase; they add up to `wall`."""
+        """Return the seconds in each phase."""
         out: dict[str, float] = {}
         for (phase, begin), (_, end) in zip(self.marks, [*self.marks[1:], ("", self.end)], strict=True):
             out[phase] = out.get(phase, 0.0) + end - begin
@@ -25,23 +25,24 @@ class Step(NamedTuple):
 
 
 class PhaseClock:
-    """Charges time to the phase that is current. `other` is the script's own work between Paceline's marks."""
+    """A clock that charges time to the current phase. `other` is the script's own work."""
 
     def __init__(self) -> None:
-        self.phase, self._since = "other", time.perf_counter()
+        self.phase = "other"
+        self._since = time.perf_counter()
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
         self.last_forward: float | None = None  # When a model was last called with gradients enabled.
 
     def enter(self, phase: str, at: float | None = None) -> None:
-        """Begin a phase, now or at an earlier moment (of time.perf_counter) that lies within the current one."""
+        """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()
         self._since = now if at is None else min(now, max(at, self._since))
         self.phase = phase
         self._marks.append((phase, self._since))
 
     def end_step(self) -> Step:
-        """End the step; the next begins at once."""
+        """End the step, and start the next."""
         self.enter("other")
         step = Step(self._marks[:-1], self._since)
         self._marks = [("other", self._since)]

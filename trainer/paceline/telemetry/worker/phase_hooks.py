@@ -1,4 +1,4 @@
-"""Measures the phases of a step from the outside: hooks on the model, marks by the loader and by optimizer.step()."""
+"""Time the forward and backward phases of a step with hooks on the model."""
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,7 +14,7 @@ from paceline_core.launch import Slowed
 
 
 class Observer:
-    """Marks forward and backward on the clock, and on the GPU's own where the model is on one."""
+    """The hooks that mark forward and backward on the phase clock, and on the GPU's clock if there is one."""
 
     def __init__(
         self,
@@ -24,14 +24,15 @@ class Observer:
         injected_delay: InjectedDelay,
         backward_begins: Callable[[], None] | None = None,
     ) -> None:
-        self.clock, self._injected_delay = clock, injected_delay
+        self.clock = clock
+        self._injected_delay = injected_delay
         self.device = DeviceClock.of(parameters[0].device)
         self._trained = sum(p.requires_grad for p in parameters)
         self._ready = 0
         self.watch(model, backward_begins)
 
     def watch(self, model: torch.nn.Module, backward_begins: Callable[[], None] | None = None) -> None:
-        """Mark the phases of this model, and tell when a backward pass begins at its output."""
+        """Time this model too, and call `backward_begins` when a backward pass reaches its output."""
 
         def backward(_: Any) -> None:
             self.clock.enter("backward")
@@ -45,7 +46,7 @@ class Observer:
         observe(model, self._forward, forward_done)
 
     def step_ended(self) -> None:
-        """Begin anew."""
+        """Reset for the next step."""
         self.clock.last_gradient = None
         self._ready = 0
 
@@ -56,14 +57,14 @@ class Observer:
         self.step_ended()
 
     def gradient_ready(self, _: torch.Tensor) -> None:
-        """A gradient is ready; the last one of a step ends its backward phase."""
+        """Record that a gradient is ready. The last one of a step ends its backward phase."""
         self.clock.last_gradient = time.perf_counter()
         self._ready += 1
         if self._ready == self._trained:
             self.device.mark("ready")
 
     def backward_ended(self) -> None:
-        """End the backward phase at the moment when the last gradient was ready; what came after is the script's."""
+        """End the backward phase as of the last gradient. The time since then is the script's own."""
         if self.clock.phase == "backward" and self.clock.last_gradient is not None:
             self.clock.enter("other", at=self.clock.last_gradient)
 
@@ -83,13 +84,13 @@ class Observer:
         if tensor is None or not tensor.requires_grad:
             self.clock.enter("other")
         elif tensor.grad_fn is not None:
-            tensor.grad_fn.register_prehook(backward)  # costs less than the tensor's own hook
+            tensor.grad_fn.register_prehook(backward)  # This is cheaper than a hook on the tensor.
         else:
             tensor.register_hook(backward)
 
 
 def _tensors(value: Any) -> Iterator[torch.Tensor]:
-    """The tensors in a model's output that backward can begin from."""
+    """Yield the tensors in a model's output that require gradients."""
     if isinstance(value, torch.Tensor):
         if value.requires_grad:
             yield value

@@ -1,4 +1,4 @@
-"""What a script reports, checked in its own thread: what is no number is left out there, with one warning."""
+"""Validate the values that a script reports. Anything but a number is dropped, with one warning."""
 
 import logging
 import threading
@@ -7,16 +7,18 @@ from typing import Any
 
 import torch
 
-MOST_NAMES, NAME_LENGTH = 100, 100  # different names in a run; characters of one
-SHOWN = 3  # names in a warning
+# The number of distinct names in a run, and the length of each.
+MOST_NAMES = 100
+NAME_LENGTH = 100
+SHOWN = 3  # Names per warning.
 MOST_WARNINGS = 10
-PLAIN = {torch.float32, torch.float64, torch.int64}  # what nearly every script reports
-TOO_MANY = f"is one name too many: {MOST_NAMES} can be shown"
+PLAIN = {torch.float32, torch.float64, torch.int64}  # The dtypes that nearly every script reports.
+TOO_MANY = f"exceeds the limit of {MOST_NAMES} names"
 log = logging.getLogger("paceline")
 
 
 class ReportedValues:
-    """Remembers the names that were reported, and those that it has warned of. Safe to call from any thread."""
+    """The names that were reported or warned about. The methods are thread-safe."""
 
     def __init__(self) -> None:
         self._known: set[str] = set()
@@ -25,10 +27,7 @@ class ReportedValues:
         self._lock = threading.Lock()
 
     def checked(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """The values that can be shown: numbers, and on a device copies, which are read later and not waited for here.
-
-        A copy, because a script may go on to change what it reported.
-        """
+        """Return the valid values as numbers, or as copies on their device, which are read later to avoid a wait."""
         found: dict[str, Any] = {}
         wrong: dict[str, str] = {}
         with self._lock:
@@ -62,7 +61,7 @@ class ReportedValues:
 
 
 def _number(value: Any) -> tuple[Any, str]:
-    """A number, or a tensor on a device with one; and what is wrong with it."""
+    """Return the value as a number or a one-element tensor on a device, and the problem with it, if any."""
     if isinstance(value, torch.Tensor):
         return _from_tensor(value)
     kind = type(value).__qualname__
@@ -71,9 +70,9 @@ def _number(value: Any) -> tuple[Any, str]:
     if getattr(value, "size", 1) != 1:
         return None, f"is a {kind} of {value.size} elements"
     try:
-        item = value.item() if hasattr(value, "item") else value  # of an array of numpy
+        item = value.item() if hasattr(value, "item") else value  # A NumPy array.
         return float(item), ""
-    except Exception as error:  # of whatever kind of object: reporting is not what a training may fail of
+    except Exception as error:  # It may be any object, and reporting must never fail the training.
         return None, f"is a {kind} ({error})"
 
 
@@ -88,6 +87,6 @@ def _from_tensor(value: torch.Tensor) -> tuple[Any, str]:
 
 
 def _warn(wrong: Mapping[str, str]) -> None:
-    told = ", ".join(f"{name[:NAME_LENGTH]!r} {problem}" for name, problem in list(wrong.items())[:SHOWN])
+    problems = ", ".join(f"{name[:NAME_LENGTH]!r} {problem}" for name, problem in list(wrong.items())[:SHOWN])
     more = f", and {len(wrong) - SHOWN} more" if len(wrong) > SHOWN else ""
-    log.warning("paceline.report() takes numbers and tensors with one element; left out: %s%s", told, more)
+    log.warning("paceline.report() takes numbers and tensors with one element; ignored: %s%s", problems, more)

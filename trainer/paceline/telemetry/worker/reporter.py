@@ -1,4 +1,4 @@
-"""Tells shard 0 (or the coordinator) about this worker's steps, off the critical path."""
+"""Send this worker's steps and snapshots to shard 0 or the coordinator, off the critical path."""
 
 import logging
 import threading
@@ -26,22 +26,24 @@ from paceline_core.spec import Level
 
 T = TypeVar("T")
 PERIOD_SECONDS = {Level.DETAILED: 0.5, Level.STANDARD: 2.0, Level.AGGREGATED: 5.0}
-CLOCK_SECONDS, CLOCK_TRIES = 30.0, 5  # between two comparisons of clocks; exchanges in each
-CONNECTED_SECONDS = 1.0  # between two looks whether the connection is there
-MOST_ROWS = 5000  # in one frame
-MOST_UNTOLD = 20_000  # rows, and reports that have some, while there is no connection: some 30 MB
-REST_SECONDS = 2.0  # for the last rows of a worker that fails
+# The interval between clock comparisons, and the round trips in each.
+CLOCK_SECONDS = 30.0
+CLOCK_TRIES = 5
+CONNECTED_SECONDS = 1.0  # The interval between checks of the connection.
+MOST_ROWS = 5000  # Per frame.
+MOST_UNTOLD = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
+REST_SECONDS = 2.0  # The time for a failing worker to send its last rows.
 MORE_STEPS = (
-    "this script goes on where the training was, and makes more than the %d steps that paceline.distribute() was told: "
-    "if it counts its steps itself, it began at 0 again; count with what paceline.state() is given, as a scheduler"
+    "the resumed script makes more than the %d steps that were passed to paceline.distribute(); if it counts its own "
+    "steps, start the count at paceline.completed_steps()"
 )
 log = logging.getLogger("paceline")
 
 
 class Reporter:
-    """Collects rows and reported values; a thread records them and sends them on, a few times a second.
+    """A queue of step rows and reported values, and a thread that records and sends them periodically.
 
-    A value may be a tensor on a GPU: it is read in that thread, and not waited for in the training loop.
+    A value may be a tensor on a GPU. It is read in that thread, so the training loop does not wait for it.
     """
 
     def __init__(
@@ -52,42 +54,45 @@ class Reporter:
         step_metrics: StepMetrics,
         compared: Callable[[float], None],
     ) -> None:
-        self._launch, self._signature, self._total = launch, signature, total_steps
-        self._step_metrics, self._compared = step_metrics, compared
+        self._launch = launch
+        self._signature = signature
+        self._total = total_steps
+        self._step_metrics = step_metrics
+        self._compared = compared
         self._period = PERIOD_SECONDS[metric_series.level(launch.spec)]
-        self._training, self._journal = bytes.fromhex(launch.training_id), journal(launch)
-        self._lock, self._stop = threading.Lock(), threading.Event()
+        self._training = bytes.fromhex(launch.training_id)
+        self._journal = journal(launch)
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
         self._rows: list[StepRow] = []
         self._values: dict[str, Any] = {}
         self._checked = ReportedValues()
-        self._not_finite: list[str] = []  # names of tensors
-        self._odd_gradients: list[tuple[int, int, str]] = []  # pairs, their steps, and names of parameters
+        self._not_finite: list[str] = []  # Tensor names.
+        self._odd_gradients: list[tuple[int, int, str]] = []  # Group, step and parameter name.
         self._weights: list[Callable[[], Mapping[str, Any]]] = []
-        self._untold = deque[tuple[int, dict[str, Any]]]()  # reports, with their numbers
-        self._states: list[tuple[Header, bytes]] = []  # for checkpoints
-        self._place: tuple[Header, bytes] | None = None  # the newest, not told yet
-        self._placing = threading.Lock()  # while one is told
-        self._went_on = 0  # a step that is not told yet
+        self._untold = deque[tuple[int, dict[str, Any]]]()  # Unsent reports, with their numbers.
+        self._states: list[tuple[Header, bytes]] = []  # Snapshots for checkpoints.
+        self._place: tuple[Header, bytes] | None = None  # The newest unsent snapshot for a replacement.
+        self._placing = threading.Lock()  # Held while that is sent.
+        self._went_on = 0  # The restored step, until it is reported.
         self._has_gone_on = False
-        self.repeats = False  # what was reported before, by another process in this worker's place
-        self._wake, self._talking = (
-            threading.Event(),
-            threading.Lock(),
-        )  # the latter: over the connection, one at a time
-        self._loss: Any = None  # reported before the step that it belongs to had ended
+        self.repeats = False  # During a replay, reported values are dropped.
+        self._wake = threading.Event()
+        self._talking = threading.Lock()
+        self._loss: Any = None  # A loss that was reported before its step ended.
         self._fails = False
-        self._knows_loss = False  # whether the script reports it
-        self._compare_at, self._said, self._number = 0.0, "", 0
-        self._port: ProcessPort | None = (
-            None  # for others to see whether this process has ended, where they soon need to
-        )
-        patience = launch.start_limit
-        self._channel: Channel | None = persist(lambda: self._connect(patience), self._launch.timeouts.retry)
+        self._knows_loss = False  # The script reports its loss.
+        self._compare_at = 0.0
+        self._said = ""
+        self._number = 0
+        self._port: ProcessPort | None = None
+        connect_timeout = launch.start_limit
+        self._channel: Channel | None = persist(lambda: self._connect(connect_timeout), self._launch.timeouts.retry)
         self._thread = threading.Thread(target=self._run, name="reporter", daemon=True)
         self._thread.start()
 
     def row(self, row: StepRow) -> None:
-        """A step has ended."""
+        """Queue a finished step."""
         if self._has_gone_on and self._total and row.number == self._total + 1:
             log.warning(MORE_STEPS, self._total)
         with self._lock:
@@ -96,10 +101,7 @@ class Reporter:
             self._loss = None
 
     def report(self, values: dict[str, Any]) -> None:
-        """The script reports values, of which numbers count.
-
-        `loss` belongs to the step just ended, or else to the one that comes.
-        """
+        """Queue the valid reported values. `loss` belongs to the step that just ended, or else to the next."""
         values = self._checked.checked(values)
         if self.repeats:
             return
@@ -112,32 +114,32 @@ class Reporter:
                     self._loss = values["loss"]
             self._values.update(values)
 
-    def weights(self, told: Callable[[], Mapping[str, Any]]) -> None:
-        """The weights' checksums after a step; `told` reads them, which may take until the device has them."""
+    def weights(self, read: Callable[[], Mapping[str, Any]]) -> None:
+        """Queue a function that reads the weights' checksums, which may wait for the device."""
         with self._lock:
-            self._weights.append(told)
+            self._weights.append(read)
 
     def weights_not_finite(self, name: str) -> None:
-        """A tensor of the weights is not finite at the end."""
+        """Report a tensor of the final weights that is not finite."""
         with self._lock:
             self._not_finite.append(name)
 
     def gradient_not_finite(self, pair: int, step: int, name: str) -> None:
-        """This worker's own gradient of a parameter is not finite."""
+        """Report a local gradient that is not finite."""
         with self._lock:
             self._odd_gradients.append((pair, step, name))
 
     def went_on(self, step: int) -> None:
-        """This worker goes on from a checkpoint, in which it has made so many steps."""
+        """Report the step from which this worker resumes."""
         self._has_gone_on = True
         with self._lock:
             self._went_on = step
         self._wake.set()
 
     def send_state(self, checkpoint: int, state: bytes | str) -> None:
-        """Send this worker's state for a checkpoint, or why there is none, soon.
+        """Queue the snapshot for a checkpoint, or the reason why there is none.
 
-        Another is only begun when the one before is over.
+        It replaces any unsent one, because a checkpoint starts only after the previous one is over.
         """
         flags, data = (REFUSED, state.encode()) if isinstance(state, str) else (0, state)
         with self._lock:
@@ -146,9 +148,9 @@ class Reporter:
         self._wake.set()
 
     def keep_place(self, step: int, optimizers: int, state: bytes, supersedes: bool = False) -> None:
-        """Tell, soon, where this worker is after so many updates of so many optimizers: another could go on there.
+        """Queue a snapshot for a replacement, taken after `step` updates of `optimizers` optimizers.
 
-        If it `supersedes` the places before, not from those any more.
+        With `supersedes`, older snapshots become unusable.
         """
         with self._lock:
             supersedes = supersedes or (self._place is not None and self._place[0].flags == SUPERSEDES)
@@ -158,35 +160,35 @@ class Reporter:
         self._wake.set()
 
     def tell_place(self) -> None:
-        """Tell now, and return when it is heard."""
+        """Send that snapshot now, and wait for the acknowledgement."""
         self._try(self._send_place)
 
     def fetch_state(self) -> tuple[bytes, bool]:
-        """The state that this worker goes on from; b"" when there is none. Raises PeerLost.
+        """Return the snapshot to resume from (empty if there is none), and whether it is a lost worker's.
 
-        And whether it is the place of another process, which the others wait for, and not a checkpoint's.
+        Raises PeerLost.
         """
         return persist(self._try_to_fetch, self._launch.timeouts.retry)
 
     def tell_rest(self) -> None:
-        """This worker fails: send what is left, for a short time at most, and stop."""
+        """Send what is queued, within a short time, and stop, because this worker is failing."""
         self._fails = True
         self._stop.set()
         self._wake.set()
         self._thread.join(timeout=REST_SECONDS)
 
     def leave(self) -> None:
-        """Send what is left, and tell that this worker is done."""
+        """Send what is queued, and report that this worker is done."""
         self._stop.set()
         self._wake.set()
-        self._thread.join()  # its waits have limits
+        self._thread.join()  # All its waits have timeouts.
         self._tell_everything()
         self._try(lambda: self._tell(FrameKind.LEAVE, self._number + 1, {"done": is_whole_replica()}))
         if self._channel:
             self._channel.close()
 
     def _tell(self, kind: FrameKind, number: int, value: dict[str, Any]) -> None:
-        """Send a frame that is answered, over a new connection if the old one broke."""
+        """Send a frame and wait for the acknowledgement, reconnecting if necessary."""
         header = replace(self._header(kind), step=number)
         persist(lambda: self._try_to_tell(header, value), self._launch.timeouts.retry)
 
@@ -198,7 +200,7 @@ class Reporter:
         self._over_channel(tell)
 
     def _over_channel(self, exchange: Callable[[Channel], T]) -> T:
-        """Send and receive over the connection, which is made anew where it broke."""
+        """Run an exchange on the connection, and reconnect first if it is broken."""
         with self._talking:
             try:
                 if self._channel is None:
@@ -210,20 +212,27 @@ class Reporter:
                 self._channel = None
                 raise
 
-    def _connect(self, patience: float) -> Channel:
+    def _connect(self, connect_timeout: float) -> Channel:
         channel = endpoint.connect(
-            self._launch.servers[0], self._training, self._launch.first_server, self._launch.tls,
-            patience, self._launch.start_limit, self._launch.spec.coordinator_returns,
-        )  # fmt: skip
-        asked: dict[str, Any] = {"role": "worker", "channel": "report", "signature": self._signature.to_json()}
+            self._launch.servers[0],
+            self._training,
+            self._launch.first_server,
+            self._launch.tls,
+            connect_timeout,
+            self._launch.start_limit,
+            self._launch.spec.coordinator_returns,
+        )
+        introduction: dict[str, Any] = {"role": "worker", "channel": "report", "signature": self._signature.to_json()}
         if self._launch.spec.knobs.notices_ends:
-            with suppress(OSError):  # then others wait a while before they take this worker for lost
+            with suppress(OSError):  # Without the port, others only take longer to notice that this worker is lost.
                 self._port = self._port or ProcessPort(channel.connection.getsockname()[0])
-                asked["port"] = self._port.number
-        channel.introduce(self._header(FrameKind.HELLO), {**asked, "total_steps": self._total}, self._journal.parts)
+                introduction["port"] = self._port.number
+        channel.introduce(
+            self._header(FrameKind.HELLO), {**introduction, "total_steps": self._total}, self._journal.parts
+        )
         channel.patience(self._launch.step_limit)
         if self._launch.replaced:
-            channel.notice_soon()  # as the other end does
+            channel.notice_soon()  # The other end does the same.
         return channel
 
     def _run(self) -> None:
@@ -247,55 +256,61 @@ class Reporter:
             return bool(self._states or self._went_on)
 
     def _try(self, *telling: Callable[[], None]) -> None:
-        """What cannot be told waits for the next time, with a warning: the training goes on."""
+        """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
         try:
             for each in telling:
                 each()
         except Exception as error:
             if str(error) != self._said:
                 self._said = str(error)
-                log.warning("%s is not told of all steps: %r", self._launch.first_server, error)
+                log.warning("some steps could not be reported to %s: %r", self._launch.first_server, error)
 
     def _tell_everything(self) -> None:
         self._try(lambda: self._flush(everything=True))
         self._try(self._send_states)
 
     def _flush(self, everything: bool = False) -> None:
-        """Record and send the rows, but keep the last for its loss to come, and those the device has not finished."""
+        """Record and send the rows, except one that awaits its loss and those that the device has not finished."""
         with self._lock:
             count = len(self._rows) - (not everything and self._loss_will_come())
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle(everything)), count)
-            rows, self._rows = self._rows[:ready], self._rows[ready:]
-            values, self._values = self._values, {}
-            weights, self._weights = self._weights, []
-            not_finite, self._not_finite = self._not_finite, []
-            odd, self._odd_gradients = self._odd_gradients, []
-            went_on, self._went_on = self._went_on, 0
-        told = self._step_metrics.steps(rows)
+            rows = self._rows[:ready]
+            self._rows = self._rows[ready:]
+            values = self._values
+            self._values = {}
+            weights = self._weights
+            self._weights = []
+            not_finite = self._not_finite
+            self._not_finite = []
+            gradients = self._odd_gradients
+            self._odd_gradients = []
+            went_on = self._went_on
+            self._went_on = 0
+        encoded = self._step_metrics.steps(rows)
         reported = self._step_metrics.reported(values)
         if went_on:
             self._add_report({"rows": [], "reported": {}, "went_on": went_on})
-        if told or reported or weights or not_finite or odd:
-            while len(told) > MOST_ROWS:
-                self._add_report({"rows": told[:MOST_ROWS], "reported": {}})
-                told = told[MOST_ROWS:]
-            said = {"rows": told, "reported": reported, "not_finite": not_finite, "gradients": odd}
+        if encoded or reported or weights or not_finite or gradients:
+            while len(encoded) > MOST_ROWS:
+                self._add_report({"rows": encoded[:MOST_ROWS], "reported": {}})
+                encoded = encoded[MOST_ROWS:]
+            report = {"rows": encoded, "reported": reported, "not_finite": not_finite, "gradients": gradients}
             sums = [read() for read in weights]
             self._journal.reported(reported)
             for each in sums:
                 self._journal.weights(each)
-            self._add_report(said | {"weights": sums})
+            self._add_report(report | {"weights": sums})
         self._tell_reports()
 
     def _add_report(self, value: dict[str, Any]) -> None:
-        """Number a report, which counts once however often it is sent."""
+        """Number a report, so that it counts once even if it is sent again."""
         self._number += 1
         self._untold.append((self._number, value))
 
     def _tell_reports(self) -> None:
-        """While nobody can be reached they are kept, of too many the newest.
+        """Send the reports. While the server is unreachable, keep the newest ones.
 
-        One for which connections are closed keeps no other waiting.
+        A report that the server refuses is dropped, so that it does not block the others.
         """
         while self._untold:
             number, value = self._untold.popleft()
@@ -303,7 +318,9 @@ class Reporter:
                 self._tell(FrameKind.REPORT, number, value)
             except Unreachable:
                 self._untold.appendleft((number, value))
-                while len(self._untold) > 1 and sum(1 + len(told["rows"]) for _, told in self._untold) > MOST_UNTOLD:
+                while (
+                    len(self._untold) > 1 and sum(1 + len(report["rows"]) for _, report in self._untold) > MOST_UNTOLD
+                ):
                     self._untold.popleft()
                 raise
 
@@ -311,12 +328,13 @@ class Reporter:
         while states := self._states:
             self._send(*states[0])
             with self._lock:
-                self._states = [it for it in self._states if it is not states[0]]
+                self._states = [entry for entry in self._states if entry is not states[0]]
 
     def _send_place(self) -> None:
         with self._placing:
             with self._lock:
-                place, self._place = self._place, None
+                place = self._place
+                self._place = None
             if place is not None:
                 self._send(*place)
 
@@ -339,25 +357,27 @@ class Reporter:
         return self._over_channel(fetch)
 
     def _loss_will_come(self) -> bool:
-        """Whether the last row may get its loss yet. Others that wait may be ended any time, and should be known."""
+        """Return True if the last row may still get its loss. Other rows are sent promptly, in case this worker is
+        killed.
+        """
         if not self._rows or self._rows[-1].loss is not None:
             return False
         return self._knows_loss or time.perf_counter() - self._rows[-1].step.end < self._period
 
     def _compare_clocks(self) -> None:
-        """How far the receiver's clock is ahead of this one: of several exchanges the quickest, as NTP does."""
+        """Measure the server's clock offset from the fastest of several round trips, as NTP does."""
         if self._channel is None or time.monotonic() < self._compare_at:
             return
         self._compare_at = time.monotonic() + CLOCK_SECONDS
         try:
             found = self._over_channel(lambda channel: [self._exchange_times(channel) for _ in range(CLOCK_TRIES)])
         except (PacelineError, EOFError):
-            return  # the connection is made anew with the next report
+            return  # The next report reconnects.
         self._compared(min(found)[1])
 
     def _stay_connected(self) -> None:
-        """Connect anew when the connection broke, also in a long step: a worker without connections counts as lost."""
-        with self._talking, suppress(PacelineError):  # the next report tells, if there is one
+        """Reconnect even during a long step, because a worker without connections counts as lost."""
+        with self._talking, suppress(PacelineError):  # The next report warns about a failure.
             if self._channel is not None and self._channel.is_broken():
                 self._channel.close()
                 self._channel = None
@@ -365,15 +385,15 @@ class Reporter:
                 self._channel = self._connect(self._launch.return_limit)
 
     def _exchange_times(self, channel: Channel) -> tuple[float, float]:
-        """Seconds that one exchange took, and the difference of the clocks that it shows."""
-        asked = time.time()
+        """Return the duration of one round trip, and the clock offset that it shows."""
+        sent = time.time()
         channel.send_json(self._header(FrameKind.CLOCK), {})
         try:
-            told = float(channel.control(FrameKind.VALUE)["time"])
+            server_time = float(channel.control(FrameKind.VALUE)["time"])
         except (KeyError, TypeError, ValueError) as error:
             raise ProtocolError("bad_payload", f"not a time: {error}") from error
         answered = time.time()
-        return answered - asked, told - (asked + answered) / 2
+        return answered - sent, server_time - (sent + answered) / 2
 
     def _header(self, kind: FrameKind) -> Header:
         return Header(kind, self._training, self._launch.ordinal, self._launch.incarnation)

@@ -1,4 +1,4 @@
-"""What the reporter's thread writes down of each step: metrics, and the row that is sent to server 0."""
+"""Turn each step into metrics and a report row, in the reporter's thread."""
 
 import math
 import time
@@ -15,10 +15,10 @@ from paceline_core.metric_series import Metric
 
 
 class LastStep(NamedTuple):
-    """What came of a step.
+    """The outcome of a step.
 
-    `version` counts the updates that the model now holds; `staleness` is the delay of this worker's gradient, in
-    updates; `accepted` is False when it was rejected, for `reason`.
+    `version` is the number of updates that the model now holds, and `staleness` the delay of this worker's gradient in
+    updates. `accepted` is False if the gradient was rejected, for `reason`.
     """
 
     version: int
@@ -29,23 +29,23 @@ class LastStep(NamedTuple):
 
 @dataclass(slots=True)
 class StepRow:
-    """A step that has ended: made while the training waits. `settle`, in another thread, works out the rest."""
+    """A finished step. The training thread creates it, and the reporter's thread completes it with `settle`."""
 
     number: int
     step: Step
     last: LastStep
-    latency: float  # seconds
-    traffic: tuple[int, int]  # payload bytes sent and received so far
+    latency: float  # Seconds.
+    traffic: tuple[int, int]  # Payload bytes sent and received so far.
     device: DeviceClock
     marks: Marks
-    sending: float = 0.0  # share of the wait in which this worker was still sending
-    norm: Any = None  # of the gradients, if it was sampled in this step
+    sending: float = 0.0  # The share of the wait during which this worker was still sending.
+    norm: Any = None  # The gradient norm, if it was sampled in this step.
     loss: Any = None
-    ended: float = field(init=False)  # Unix time
-    phases: dict[str, float] = field(init=False)  # in seconds, with the device's own times
+    ended: float = field(init=False)  # Unix time.
+    phases: dict[str, float] = field(init=False)  # Seconds, corrected with the device's own times.
 
     def settle(self, now: bool = False) -> bool:
-        """Work out the phases; False while the device has not finished them, unless it has to be `now`."""
+        """Compute the phases. Return False if the device has not finished the step, unless `now` is set."""
         times = self.device.read(self.marks) if self.marks else None
         if times is None and "ready" in self.marks and not now:
             return False
@@ -60,38 +60,42 @@ class StepRow:
 
 
 class StepMetrics:
-    """Counts steps into the worker's metrics."""
+    """The recorder of a worker's step metrics."""
 
     def __init__(self, instruments: Instruments, device: DeviceClock, gradient_bytes: int) -> None:
-        self._metrics, self._device, self._gradient_bytes = instruments, device, gradient_bytes
+        self._metrics = instruments
+        self._device = device
+        self._gradient_bytes = gradient_bytes
         self._traffic = (0, 0)
 
     def steps(self, rows: Sequence[StepRow]) -> list[dict[str, Any]]:
-        """Count settled steps, each metric once for all of them; gives them as they are sent."""
+        """Record settled steps, and return their report rows."""
         if rows:
             self._count(rows)
         return [_told(row) for row in rows]
 
     def _count(self, rows: Sequence[StepRow]) -> None:
-        it, phases, moved = self._metrics, Counter[str](), [0, 0]
+        instruments = self._metrics
+        phases = Counter[str]()
+        moved = [0, 0]
         for row in rows:
-            it.observe(metrics.LATENCY, row.latency)
+            instruments.observe(metrics.LATENCY, row.latency)
             phases.update(row.phases)
             moved = [m + max(0, new - old) for m, new, old in zip(moved, row.traffic, self._traffic, strict=True)]
             self._traffic = row.traffic
             if row.norm is not None:
                 self._number("gradient", metrics.NORM, float(row.norm))
-        for phase, seconds in metrics.phases_at(it.level, phases).items():
-            it.add(metrics.PHASE, seconds, phase)
+        for phase, seconds in metrics.phases_at(instruments.level, phases).items():
+            instruments.add(metrics.PHASE, seconds, phase)
         for direction, amount in zip(("sent", "received"), moved, strict=True):
-            it.add(metrics.BYTES, amount, direction)
-        it.add(metrics.STEPS, len(rows))
-        it.add(metrics.RAW_BYTES, self._gradient_bytes * len(rows))
-        it.set(metrics.STEP, rows[-1].number)
-        it.set(metrics.LAST_STEP, rows[-1].ended)
+            instruments.add(metrics.BYTES, amount, direction)
+        instruments.add(metrics.STEPS, len(rows))
+        instruments.add(metrics.RAW_BYTES, self._gradient_bytes * len(rows))
+        instruments.set(metrics.STEP, rows[-1].number)
+        instruments.set(metrics.LAST_STEP, rows[-1].ended)
 
     def reported(self, values: Mapping[str, Any]) -> dict[str, float]:
-        """Values that the script reported, as numbers."""
+        """Record the values that the script reported, and return them as numbers."""
         numbers = {name: float(value) for name, value in values.items()}
         if "loss" in numbers:
             self._number("loss", metrics.LOSS, numbers["loss"])
@@ -107,7 +111,7 @@ class StepMetrics:
 
 
 def _told(row: StepRow) -> dict[str, Any]:
-    """A step as it is sent."""
+    """Return a step's report row."""
     return {
         "step": row.number,
         "version": row.last.version,

@@ -1,4 +1,4 @@
-"""With what a worker measures itself: one set for the process, made before the script's first call."""
+"""The instruments with which a worker process measures itself."""
 
 import platform
 import time
@@ -17,7 +17,7 @@ from paceline_core.launch import Launch
 
 @dataclass(frozen=True)
 class WorkerTelemetry:
-    """The metrics, the clock of phases, the trace, and the delay that makes a straggler."""
+    """One worker's metrics, phase clock, trace and injected delay."""
 
     metrics: Instruments
     clock: PhaseClock
@@ -26,7 +26,7 @@ class WorkerTelemetry:
 
     @classmethod
     def of(cls, launch: Launch) -> "WorkerTelemetry":
-        """Those of the worker that `launch` describes."""
+        """Create the instruments for the worker that `launch` describes."""
         return cls(
             metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
             PhaseClock(),
@@ -35,12 +35,12 @@ class WorkerTelemetry:
         )
 
     def describe(self, device: torch.device, backend: str, node: str) -> None:
-        """Tell where this worker runs."""
+        """Export where this worker runs."""
         name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
         labels = (name, backend, torch.__version__, metrics.installed("paceline"), node or platform.node())
         self.metrics.set(metrics.INFO, 1, *labels)
 
     def clocks_compared(self, offset: float) -> None:
-        """The receiver's clock is so many seconds ahead of this one."""
+        """Record how many seconds the server's clock is ahead of this one."""
         self.trace.offset = offset
         self.metrics.set(metrics.CLOCK_OFFSET, offset)

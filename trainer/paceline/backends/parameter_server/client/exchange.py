@@ -1,4 +1,4 @@
-"""One optimizer's exchange with the parameter servers: join once, then gradients for parameters at each step."""
+"""One optimizer's exchange with the parameter servers: join once, then push gradients and pull parameters."""
 
 import logging
 import time
@@ -30,14 +30,14 @@ from paceline_core.errors import UsageError
 from paceline_core.finiteness import NONFINITE
 from paceline_core.launch import Launch
 
-SHOWN = 3  # names of changed parameters
+SHOWN = 3  # The number of changed parameters that a warning names.
 Encode = Callable[[Bucket], list[memoryview]]
 log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
 class ModelAndOptimizer:
-    """A model and its optimizer, as one call of paceline.distribute() brought them; calls are counted from 0."""
+    """The model and optimizer of one call of paceline.distribute(). Calls are numbered from 0."""
 
     number: int
     model: torch.nn.Module
@@ -47,7 +47,7 @@ class ModelAndOptimizer:
 
 @dataclass(frozen=True)
 class BegunPush:
-    """One step's, on its way: its commits, what the script had changed before it, and when it began to be sent."""
+    """A push in flight: its commits, the script's changes that it carries, and when sending began."""
 
     commits: Sequence[Commit]
     changed: Changed
@@ -55,21 +55,20 @@ class BegunPush:
 
     @property
     def answer(self) -> PushAnswer | None:
-        """The first connection's, once all have theirs; None before."""
-        told = [commit.answer for commit in self.commits]
-        return told[0].result() if all(it.done() and it.exception() is None for it in told) else None
+        """Return the first connection's answer once all have been answered, and None until then."""
+        futures = [commit.answer for commit in self.commits]
+        return futures[0].result() if all(future.done() and future.exception() is None for future in futures) else None
 
     def wanted(self) -> int:
-        """Wait for what comes of it; gives how many local steps the next is to bring, or 0."""
+        """Wait for the answers, and return the number of local steps that they request next, or 0."""
         return max(answer.local for answer in answers(self.commits))
 
 
 class Exchange:
-    """The exchange of one pair of a model and an optimizer; `others` are parameters that pairs before it train.
+    """The exchange of one optimizer group. `others` are the parameters that earlier groups train.
 
-    `is_watched`: what the script makes of the parameters between two steps is carried out for all. `encode` makes the
-    bytes of a bucket of gradients, where they travel otherwise than they are. `called` gives the version at which the
-    servers have said last that a gradient of this worker comes too late.
+    With `is_watched`, the script's changes to parameters between steps are applied for all workers. `encode` compresses
+    a bucket of gradients. `called` returns the version at which the servers last warned that this worker is late.
     """
 
     def __init__(
@@ -83,9 +82,15 @@ class Exchange:
         encode: Encode | None = None,
         called: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.launch, self.pair, self._observer, self._encode = launch, pair, observer, encode
-        self._called, self._greatest_delay = called, launch.spec.knobs.greatest_delay
-        self._metrics, self._clock, self._injected_delay = telemetry.metrics, telemetry.clock, telemetry.injected_delay
+        self.launch = launch
+        self.pair = pair
+        self._observer = observer
+        self._encode = encode
+        self._called = called
+        self._greatest_delay = launch.spec.knobs.greatest_delay
+        self._metrics = telemetry.metrics
+        self._clock = telemetry.clock
+        self._injected_delay = telemetry.injected_delay
         gradients = launch.spec.gradients
         self._plan = pair.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
         self.parameters = trained_parameters(pair.optimizer)
@@ -93,23 +98,30 @@ class Exchange:
         self._connections = self._connect()
         self.untrained = UntrainedChanges(pair.model, pair.signature)
         self.untrained.leave_out(others)
-        self.version, self._lowest = 0, 0
-        self.local_steps = 0  # that the next push is to bring, where the servers say so
-        self.reached = 0  # the last step that counted of another process in this worker's place
-        self.number = 0  # of the optimizer's last step
-        self.shared = 0, 0  # for the servers sum gradients and spread buffers
-        self._is_in_place = False  # of another process, whose script had made steps
-        self._is_early = False  # the steps that the script makes now were made before it had come there
-        self.repeats = 0  # steps to come that another process in this worker's place has made
-        self._first = True  # no step of this process has been sent
-        self.save_asked = 0  # by the last answer: the checkpoint for which this worker is to send its state
-        self.save_last = False  # and after which it is to make no further step
+        self.version = 0
+        self._lowest = 0
+        self.local_steps = 0  # The number that the servers request for the next push, if any.
+        self.reached = 0  # The lost worker's last applied step.
+        self.number = 0  # The number of the optimizer's last step.
+        self.shared = 0, 0  # The servers reduce gradients and distribute buffers.
+        self._is_in_place = False  # This process continues from a lost worker's snapshot.
+        self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
+        self.repeats = 0  # The steps that remain to be replayed.
+        self._first = True  # This process has not sent a step yet.
+        self.save_asked = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
+        self.save_last = False  # The training ends with that checkpoint.
         self._ignored = False
         self.gradients = GradientBuckets(
-            self.parameters, pair.signature, self._plan, self._send_bucket, observer.gradient_ready,
-            gradients.overlap, gradients.on_non_finite.checks_gradients, self._is_late,
+            self.parameters,
+            pair.signature,
+            self._plan,
+            self._send_bucket,
+            observer.gradient_ready,
+            gradients.overlap,
+            gradients.on_non_finite.checks_gradients,
+            self._is_late,
             is_merged=launch.world_size > 1 and launch.spec.knobs.quorum != 1,
-        )  # fmt: skip
+        )
         self._held = RemoteState(dict)
         if not optimizers.has_state(pair.optimizer):
             pair.optimizer.state = self._held
@@ -119,83 +131,84 @@ class Exchange:
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
-        """The script's."""
+        """Return the script's optimizer."""
         return self.pair.optimizer
 
-    def step(self, said: Mapping[str, Any] | None = None, changed: Changed | None = None) -> LastStep:
+    def step(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> LastStep:
         """Push this step's gradients, and return when the model holds the parameters for the next forward pass.
 
-        `said`: what the servers are told beside them; `changed`: what the script has changed, where that is known.
+        `fields` are added to the commit. `changed` are the script's changes to parameters, if the caller knows them.
         """
-        return self._repeat() if self.leaves_out else self.take(self.push(said, changed))
+        return self._repeat() if self.leaves_out else self.take(self.push(fields, changed))
 
-    def push(self, said: Mapping[str, Any] | None = None, changed: Changed | None = None) -> BegunPush:
-        """The same, without waiting for what comes of it: the gradients' memory is not to be touched before `take`."""
+    def push(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> BegunPush:
+        """Start a push. The gradients' memory must stay untouched until `take` returns."""
         changed = self._watcher.changes() if changed is None else changed
-        untrained, scaled = self.untrained.changed(), scaling(self.pair.optimizer)
-        unscaled = "found_inf" in scaled and "unscale" not in scaled  # by the script, with GradScaler.unscale_
+        untrained = self.untrained.changed()
+        scaled = scaling(self.pair.optimizer)
+        unscaled = "found_inf" in scaled and "unscale" not in scaled  # The script called GradScaler.unscale_.
         absent, not_finite, late = self.gradients.finish(unscaled)
-        payload = self._payload(absent) | scaled | dict(said or {})
+        payload = self._payload(absent) | scaled | dict(fields or {})
         if late:
             payload["late"] = True
         if not_finite is not None and not scaled.get("found_inf"):
             payload["not_finite"] = not_finite
-        mine = self._lowest == self.launch.ordinal
+        is_lowest = self._lowest == self.launch.ordinal
         if self.begins_anew and self._first:
-            mine = False
+            is_lowest = False
             if changed.all or self._state_loaded:
                 payload["absent"] = self._begun_anew(payload["absent"], changed)
                 changed = Changed([], [])
-        payload |= self._push_changed(changed) | ({} if mine or not untrained else {"touched": untrained})
+        payload |= self._push_changed(changed) | ({} if is_lowest or not untrained else {"touched": untrained})
         began = time.perf_counter()
-        told = self.untrained.pack(untrained) if mine else {}
-        if not self._is_watched:  # the script may go on before it is sent
-            told = {number: memoryview(bytes(data)) for number, data in told.items()}
+        packed = self.untrained.pack(untrained) if is_lowest else {}
+        if not self._is_watched:  # Copy them, because the script may continue before they are sent.
+            packed = {number: memoryview(bytes(data)) for number, data in packed.items()}
             self.untrained.told()
-        return BegunPush(self._send_commits(self._header(FrameKind.COMMIT), payload, told), changed, began)
+        return BegunPush(self._send_commits(self._header(FrameKind.COMMIT), payload, packed), changed, began)
 
     def take(self, push: BegunPush) -> LastStep:
-        """Wait for what comes of a push, and take over the parameters."""
+        """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
         if found[0].reason == NONFINITE:
             report_overflow(self.pair.optimizer)
         self._say_if_ignored(found[0], push.changed)
         self._install(found)
-        self.number, self._first = self.number + 1, False
+        self.number = self.number + 1
+        self._first = False
         self.save_asked, self.save_last = max((answer.save, answer.last) for answer in found)
         return LastStep(found[0].version, found[0].delay, found[0].accepted, found[0].reason)
 
     @property
     def leaves_out(self) -> bool:
-        """Whether the step to come was made before, by another process in this worker's place."""
+        """Return True if the next step was already made by the lost worker."""
         return self._is_early or self.repeats > 0
 
     def takes_place(self, number: int, reached: int = 0, is_early: bool = False) -> None:
-        """This worker goes on where another was after step `number`; the steps since have been made without it.
+        """Replace a lost worker from its snapshot after step `number`, and replay the steps since.
 
-        `reached`: the last of them, where a checkpoint says so; else the servers do. With `is_early` the steps up to
-        take_anew() are left out too, and not counted.
+        `reached` is the last step to replay if a checkpoint gives it; otherwise the servers do. With `is_early`, the
+        steps before `take_anew` are skipped too, and not counted.
         """
-        self.number, self.repeats = number, max(0, (reached or self.reached) - number)
-        self._is_in_place, self._is_early = number > 0, is_early and number > 0
+        self.number = number
+        self.repeats = max(0, (reached or self.reached) - number)
+        self._is_in_place = number > 0
+        self._is_early = is_early and number > 0
         self.gradients.repeats = self.leaves_out
 
     def take_anew(self) -> None:
-        """Take parameters and buffers as they are on the servers, whatever the script has made of them here."""
+        """Fetch parameters and buffers from the servers, discarding the script's local changes."""
         self._is_early = False
         self.gradients.repeats = self.leaves_out
         self._drop_state()
         found = self._commit(self._header(FrameKind.JOIN, step=self.number), {}, {})
         self._install(found, joining=True)
-        self._watcher.compare_whole(found[0].watched)  # as the others do, who have seen these change
+        self._watcher.compare_whole(found[0].watched)  # Like the other workers, which have seen these change.
         self._watcher.reset()
 
     def fetch_optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]] | None:
-        """The servers' state of each parameter; None while the optimizer itself holds one that was loaded.
-
-        Raises PeerLost.
-        """
+        """Return the servers' optimizer state, or None while the optimizer holds a state that the script loaded."""
         if self._state_loaded:
             return None
         slices: dict[int, list[tuple[int, dict[str, Any]]]] = {}
@@ -209,22 +222,20 @@ class Exchange:
         return {self.parameters[i]: optimizer_state.joined(self.parameters[i], parts) for i, parts in slices.items()}
 
     def given_state(self) -> dict[int, dict[str, Any]] | None:
-        """Of each parameter the state that the script has given the optimizer since its last step; None: none."""
+        """Return the optimizer state that the script has loaded since the last step, by parameter, or None."""
         if not self._state_loaded:
             return None
         state = self.pair.optimizer.state
-        return {number: state[it] for number, it in enumerate(self.parameters) if state.get(it)}
+        return {number: state[parameter] for number, parameter in enumerate(self.parameters) if state.get(parameter)}
 
     def leave(self, changed: Changed | None = None) -> None:
-        """Leave; what the script changed after its last step (best weights, loaded again) is carried out."""
-        if self.leaves_out:  # the script ended before it was where others wait for it: nothing here is newer
+        """Send what the script changed after its last step, such as reloading the best weights, and disconnect."""
+        if self.leaves_out:  # The script ended during the replay, so it has nothing newer than the servers.
             self._close()
             return
-        changed, untrained = (
-            self._still_fitting(changed or self._watcher.changes()),
-            self.untrained.changed_at_the_end(),
-        )
-        if not self.launch.spec.knobs.waits_for_all:  # this worker's parameters are not the newest
+        changed = self._still_fitting(changed or self._watcher.changes())
+        untrained = self.untrained.changed_at_the_end()
+        if not self.launch.spec.knobs.waits_for_all:  # This worker's parameters may be stale.
             changed = Changed(changed.certain, [])
         if self._lowest != self.launch.ordinal:
             self._say_what_is_not_saved(changed)
@@ -235,7 +246,7 @@ class Exchange:
 
     @property
     def traffic(self) -> tuple[int, int]:
-        """Payload bytes sent and received since the start, or since a connection was made anew."""
+        """Return the payload bytes sent and received since the start or the last reconnect."""
         return sum(c.bytes_sent for c in self._connections), sum(c.bytes_received for c in self._connections)
 
     def _close(self) -> None:
@@ -248,7 +259,8 @@ class Exchange:
         def retried() -> None:
             self._metrics.add(metrics.RETRIES, 1, "reset")
 
-        pair, delay = self.pair, self._injected_delay
+        pair = self.pair
+        delay = self._injected_delay
         return [
             ShardConnection(self.launch, pair.number, pair.signature, shard, number, self._targets, retried, delay)
             for shard in self._plan
@@ -262,15 +274,15 @@ class Exchange:
 
     @property
     def begins_anew(self) -> bool:
-        """Whether this process is in another's place, and its script begins at its beginning."""
+        """Return True in a replacement whose script starts from the beginning."""
         return self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all and not self._is_in_place
 
     def _is_late(self) -> bool:
-        """Whether the gradient of the step to come can only be rejected as stale."""
+        """Return True if the next gradient would certainly be rejected as stale."""
         return self._greatest_delay is not None and self._called() > self.version + self._greatest_delay
 
     def _repeat(self) -> LastStep:
-        """Leave out a step that was made before: what it changed in the script's own objects was to be made again."""
+        """Skip the update of a replayed step. The step runs only for its effects on the script's own objects."""
         if not self._is_early:
             self.number += 1
             self.repeats -= 1
@@ -279,7 +291,8 @@ class Exchange:
         return LastStep(self.version - self.repeats, 0, True, "")
 
     def _payload(self, absent: list[int]) -> dict[str, Any]:
-        optimizer, settings = self.pair.optimizer, self.pair.signature.settings
+        optimizer = self.pair.optimizer
+        settings = self.pair.signature.settings
         now = trained_parameters(optimizer)
         if len(now) != len(self.parameters) or any(map(is_not, now, self.parameters)):
             raise UsageError(ADDED_LATE)
@@ -288,15 +301,16 @@ class Exchange:
         return {"absent": absent, "settings": optimizers.settings(optimizer)}
 
     def _push_changed(self, changed: Changed) -> dict[str, Any]:
-        """Send what the script made of parameters and of the optimizer's state; gives what the COMMIT says of it."""
-        said: dict[str, Any] = {"state": True} if self._state_loaded else {}
+        """Send the script's changes to parameters, and return the commit's fields that describe all its changes."""
+        fields: dict[str, Any] = {"state": True} if self._state_loaded else {}
         if not changed.all:
-            return said
-        if odd := sorted({*changed.all} - {*self._still_fitting(changed).all}):
-            info, now = self.pair.signature.parameters[odd[0]], self.parameters[odd[0]]
+            return fields
+        if converted := sorted({*changed.all} - {*self._still_fitting(changed).all}):
+            info = self.pair.signature.parameters[converted[0]]
+            now = self.parameters[converted[0]]
             raise UsageError(
-                f"{info.name} was {info.dtype} in paceline.distribute() and is {now.dtype} now: convert the model "
-                "before that, or a copy of it"
+                f"{info.name} was {info.dtype} in paceline.distribute() and is {now.dtype} now; convert the model "
+                "before that call, or convert a copy"
             )
         self._targets.refresh()
         self._targets.load()
@@ -304,38 +318,33 @@ class Exchange:
             for bucket in shard.buckets:
                 if any(cut.parameter in changed.all for cut in bucket.slices):
                     self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, self._targets.pieces(bucket))
-        return said | {"changed": changed.all, "certain": changed.certain}
+        return fields | {"changed": changed.all, "certain": changed.certain}
 
     def _still_fitting(self, changed: Changed) -> Changed:
-        """Without parameters that the script has converted, as by half() to export the model: the servers' stay."""
+        """Leave out the parameters that the script has converted, for example with half() before an export."""
         infos = self.pair.signature.parameters
         return Changed(*([n for n in each if fits(self.parameters[n], infos[n])] for each in changed))
 
     def _begun_anew(self, absent: list[int], changed: Changed) -> list[int]:
-        """This worker took a lost one's place, and its script has begun anew: what it loads is not for all.
-
-        A gradient that was computed from what it loaded is none: gives the parameters without one.
-        """
-        log.warning("the training is at version %d: what the script loaded is not taken over", self.version)
+        """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
+        log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
         self._drop_state()
         return list(range(len(self.parameters))) if changed.all else absent
 
     @property
     def _state_loaded(self) -> bool:
-        """Whether the script has given the optimizer a state. Raises UsageError where it wrote into the servers'."""
+        """Return True if the script has loaded an optimizer state. Raises UsageError if it edited the placeholder."""
         state = self.pair.optimizer.state
-        if state is self._held and any(state.values()):  # who reads makes an empty one
+        if state is self._held and any(state.values()):  # Reading a defaultdict adds empty entries.
             raise UsageError(
-                "the script wrote into optimizer.state, which the servers hold: use optimizer.state_dict(), change "
-                "what it gives, and optimizer.load_state_dict()"
+                "the script wrote into optimizer.state, which the servers hold; change the result of "
+                "optimizer.state_dict() and pass it to optimizer.load_state_dict()"
             )
         return state is not self._held or self._held.cleared
 
     def _say_what_is_not_saved(self, changed: Changed) -> None:
         if changed.certain:
-            log.warning(
-                "what this worker changed after its last step is not saved: worker-%d's parameters are", self._lowest
-            )
+            log.warning("this worker's changes after its last step are not saved; only worker-%d's are", self._lowest)
 
     def _send_bucket(self, shard: int, bucket: int, pieces: list[memoryview]) -> None:
         if self._encode is not None:
@@ -363,7 +372,7 @@ class Exchange:
         return commits
 
     def _state(self, connection: ShardConnection) -> bytes:
-        """The state that the script has loaded, as far as it belongs to one shard."""
+        """Return one shard's part of the optimizer state that the script has loaded."""
         state = self.pair.optimizer.state
 
         def cut(piece: Slice) -> tuple[Slice, dict[str, Any]]:
@@ -373,7 +382,7 @@ class Exchange:
         return optimizer_state.pack(cut(piece) for bucket in connection.shard.buckets for piece in bucket.slices)
 
     def _charge(self, started: float, found: Sequence[PushAnswer]) -> None:
-        """Divide the exchange: sending until the last connection had sent, waiting until each had its answer."""
+        """Split the exchange into phases: sending until the last connection has sent, then waiting for all answers."""
         sent = max(a.sent for a in found)
         self._clock.enter("send", at=started)
         self._clock.enter("wait", at=sent)
@@ -385,16 +394,19 @@ class Exchange:
             self._ignored = True
             names = ", ".join(self.pair.signature.parameters[i].name for i in changed.certain[:SHOWN])
             log.warning(
-                "this worker changed %s between two steps: where updates do not wait for all workers, what worker-%d "
-                "changes counts, and nobody else's", names, answer.lowest,
-            )  # fmt: skip
+                "this worker changed %s between two steps, but when updates do not wait for all workers, only "
+                "worker-%d's changes are applied",
+                names,
+                answer.lowest,
+            )
 
     def _install(self, found: Sequence[PushAnswer], joining: bool = False) -> None:
         for answer in found:
             if answer.untrained is not None:
                 self.untrained.install(answer.untrained)
         self._targets.finish()
-        self.version, self._lowest = found[0].version, found[0].lowest
+        self.version = found[0].version
+        self._lowest = found[0].lowest
         self.reached = max(self.reached, found[0].reached)
         self.local_steps = max(answer.local for answer in found)
         if not joining:
@@ -403,11 +415,16 @@ class Exchange:
 
     def _drop_state(self) -> None:
         if self._state_loaded:
-            self._held = self.pair.optimizer.state = RemoteState(dict)  # the servers hold it now
+            self._held = self.pair.optimizer.state = RemoteState(dict)  # The servers hold it now.
 
     def _header(self, kind: FrameKind, bucket: int = 0, step: int | None = None) -> Header:
         number = self.number + 1 if step is None else step
         return Header(
-            kind, bytes.fromhex(self.launch.training_id), self.launch.ordinal, self.launch.incarnation, number,
-            self.version, bucket,
-        )  # fmt: skip
+            kind,
+            bytes.fromhex(self.launch.training_id),
+            self.launch.ordinal,
+            self.launch.incarnation,
+            number,
+            self.version,
+            bucket,
+        )

@@ -1,9 +1,9 @@
-"""Watches gradients become ready, and has whole buckets sent while backward still runs.
+"""Send each bucket of gradients as soon as it is complete, while the backward pass still runs.
 
-A bucket that was sent early is a guess: clipping, unscaling or a further backward pass may change its gradients before
-the step. Each gradient's identity, its version counter and a hash of its memory are kept with it and compared at the
-step: not every writer raises the counter (GradScaler's kernel does not, nor who writes through `.grad.data`). Where one
-gradient has changed, all are sent again before the push is committed, and from then on buckets wait for the step.
+An early bucket is speculative: clipping, unscaling or another backward pass may change its gradients before the step.
+Their identity, version counter and a hash of their memory are therefore compared at the step; the counter alone misses
+GradScaler's kernel and writes through `.grad.data`. If one has changed, all buckets are sent again before the commit,
+and later steps send nothing early.
 """
 
 import logging
@@ -23,34 +23,35 @@ from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
-Place = tuple[int, int]  # shard, bucket
+Place = tuple[int, int]  # Shard and bucket.
 Send = Callable[[int, int, list[memoryview]], None]
-Flat = Any  # a gradient in one dimension, in this machine's memory: numpy's array, which Python cuts faster; or torch's
+Flat = Any  # A flat gradient on the CPU: a tensor, or a NumPy array, which is faster to slice.
 ARRAYS = {torch.float32, torch.float64}
-WATCHED_STEPS = 2  # in which gradients are watched even if nothing is sent early, to say what clipping means
+WATCHED_STEPS = 2  # Steps that are checked for clipping, in order to warn about it, even if nothing is sent early.
 log = logging.getLogger("paceline")
 
 
 class Stamp:
-    """Some gradients as they were. Holds them, so that no others can take their identity.
+    """A fingerprint of some gradients. It references them, so that no other tensor can reuse their identity.
 
-    `pieces` are their memory, where that is the processor's; else a few elements are read from the device, and a sum.
+    `pieces` is their memory if that is on the CPU. Otherwise a few elements and a sum are read from the device.
     """
 
     def __init__(self, gradients: Sequence[torch.Tensor | None], pieces: Sequence[memoryview] | None) -> None:
         self._gradients = gradients
         self._versions = versions(gradients)
         self._addresses = _addresses(gradients)
-        self._pieces, self._hashes = pieces, [xxh3_64_intdigest(piece) for piece in pieces or ()]
+        self._pieces = pieces
+        self._hashes = [xxh3_64_intdigest(piece) for piece in pieces or ()]
         self._elements = _some_elements(gradients) if pieces is None else []
 
     def same(self, gradients: Sequence[torch.Tensor | None]) -> bool:
-        """Whether they are these, unchanged."""
+        """Return True if these are the same tensors with the same values."""
         if any(now is not before for before, now in zip(self._gradients, gradients, strict=True)):
             return False
         if versions(gradients) != self._versions:
             return False
-        if _addresses(gradients) != self._addresses:  # `.grad.data` was set: the tensor is the same
+        if _addresses(gradients) != self._addresses:  # The script has assigned `.grad.data`.
             return False
         if self._pieces is not None:
             return [xxh3_64_intdigest(piece) for piece in self._pieces] == self._hashes
@@ -58,9 +59,9 @@ class Stamp:
 
 
 class Finished(NamedTuple):
-    """A step's gradients: numbers of the parameters without one, and of the first whose gradient is not finite.
+    """The indices of a step's parameters without a gradient, and of the first with a non-finite one.
 
-    With `late` the servers would reject them, and not all were sent.
+    If the step is `late`, the servers would reject it, and not all buckets were sent.
     """
 
     absent: list[int]
@@ -69,7 +70,7 @@ class Finished(NamedTuple):
 
 
 class GradientBuckets:
-    """The gradients of this worker, cut into the buckets of the plan."""
+    """This worker's gradients, divided into the plan's buckets."""
 
     def __init__(
         self,
@@ -83,54 +84,57 @@ class GradientBuckets:
         is_late: Callable[[], bool],
         is_merged: bool,
     ) -> None:
-        self._checks = checks  # whether they are finite
-        self._is_late = is_late  # whether the servers have said that this step's gradients come too late
-        self._parameters, self._signature, self._send, self._on_ready = parameters, signature, send, on_ready
+        self._checks = checks  # Check that gradients are finite.
+        self._is_late = is_late  # Returns True if the servers have announced that this step will be too stale.
+        self._parameters = parameters
+        self._signature = signature
+        self._send = send
+        self._on_ready = on_ready
         self._buckets = {(s.ordinal, b.index): b for s in plan for b in s.buckets}
-        self._members = {place: sorted({c.parameter for c in b.slices}) for place, b in self._buckets.items()}
+        self._members = {key: sorted({c.parameter for c in b.slices}) for key, b in self._buckets.items()}
         self._places: list[list[Place]] = [[] for _ in parameters]
-        for place, members in self._members.items():
+        for key, members in self._members.items():
             for index in members:
-                self._places[index].append(place)
+                self._places[index].append(key)
         largest = max((b.nbytes for b in self._buckets.values()), default=0)
         self._zeros = memoryview(bytes(largest))
-        self.overlap, self.paused = overlap, False
-        self.repeats = False  # a step that was made before: nothing of it is sent
-        self._steps, self._said = 0, not is_merged  # with others' gradients: else clipping means what it always does
+        self.overlap = overlap
+        self.paused = False
+        self.repeats = False  # The step is replayed, so nothing is sent.
+        # Clipping needs a warning only if gradients are averaged with those of other workers.
+        self._steps = 0
+        self._said = not is_merged
         self._reset()
         for index, parameter in enumerate(parameters):
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(self._hook(index))
 
     def finish(self, rewritten: bool = False) -> Finished:
-        """Send what is not there yet as it now is.
-
-        `rewritten`: somebody is known to have changed them, as GradScaler.unscale_, even if nothing shows it.
-        """
-        self._flat.clear()  # copies made early may be of gradients that have changed
-        changed = any(not stamp.same(self._of(place)) for place, stamp in self._stamps.items())
-        if changed and any(not it.same(self._of(place)) for place, it in {**self._stamps, **self._later}.items()):
+        """Send the buckets that are unsent or have changed. With `rewritten`, all are known to have changed."""
+        self._flat.clear()  # Early copies may be outdated.
+        changed = any(not stamp.same(self._of(key)) for key, stamp in self._stamps.items())
+        if changed and any(not stamp.same(self._of(key)) for key, stamp in {**self._stamps, **self._later}.items()):
             self._say_what_clipping_means()
         if changed := changed or rewritten:
             self.overlap = False
-        missing = [place for place in self._buckets if changed or place not in self._sent]
+        missing = [key for key in self._buckets if changed or key not in self._sent]
         late = bool(missing) and self._is_late()
-        for place in missing:
-            slices = self._slices(self._buckets[place])
-            self._examine(place, slices)
+        for key in missing:
+            slices = self._slices(self._buckets[key])
+            self._examine(key, slices)
             if not late:
-                self._send(*place, self._pieces(self._buckets[place], slices))
-        odd = min((parameter for parameter in self._not_finite.values() if parameter is not None), default=None)
+                self._send(*key, self._pieces(self._buckets[key], slices))
+        not_finite = min((parameter for parameter in self._not_finite.values() if parameter is not None), default=None)
         self._steps += 1
         self._reset()
-        return Finished([i for i, parameter in enumerate(self._parameters) if parameter.grad is None], odd, late)
+        return Finished([i for i, parameter in enumerate(self._parameters) if parameter.grad is None], not_finite, late)
 
     def _reset(self) -> None:
         self._stamps: dict[Place, Stamp] = {}
-        self._later: dict[Place, Stamp] = {}  # of those that a further backward pass has changed, as it left them
+        self._later: dict[Place, Stamp] = {}  # Taken after another backward pass has changed a bucket.
         self._sent: set[Place] = set()
-        self._not_finite: dict[Place, int | None] = {}  # of what was sent last: the first such parameter
-        self._left = {place: len(members) for place, members in self._members.items()}
+        self._not_finite: dict[Place, int | None] = {}  # Per bucket, the first parameter with a non-finite gradient.
+        self._left = {key: len(members) for key, members in self._members.items()}
         self._flat: dict[int, torch.Tensor] = {}
 
     def _hook(self, index: int) -> Callable[[torch.Tensor], None]:
@@ -139,64 +143,65 @@ class GradientBuckets:
             if self.paused or self.repeats or not (self.overlap or self._steps < WATCHED_STEPS):
                 return
             self._flat.pop(index, None)
-            for place in self._places[index]:
-                self._left[place] -= 1
-                if self._left[place] == 0:
-                    self._complete(place)
-                elif self._left[place] < 0:
-                    self._later[place] = Stamp(self._of(place), None)
+            for key in self._places[index]:
+                self._left[key] -= 1
+                if self._left[key] == 0:
+                    self._complete(key)
+                elif self._left[key] < 0:
+                    self._later[key] = Stamp(self._of(key), None)
 
         return ready
 
-    def _complete(self, place: Place) -> None:
+    def _complete(self, key: Place) -> None:
         if self._is_late():
             return
-        gradients, bucket = self._of(place), self._buckets[place]
+        gradients = self._of(key)
+        bucket = self._buckets[key]
         slices = self._slices(bucket)
         pieces = self._pieces(bucket, slices)
-        own = self._flat.keys().isdisjoint(self._members[place])  # the pieces are the gradients' memory, and no copy
-        self._stamps[place] = Stamp(gradients, pieces if own else None)
+        own = self._flat.keys().isdisjoint(self._members[key])  # The pieces are the gradients' own memory.
+        self._stamps[key] = Stamp(gradients, pieces if own else None)
         if self.overlap:
-            self._sent.add(place)
-            self._examine(place, slices)
-            self._send(*place, pieces)
+            self._sent.add(key)
+            self._examine(key, slices)
+            self._send(*key, pieces)
 
-    def _examine(self, place: Place, slices: list[Flat | None]) -> None:
-        """Look whether they are finite, before they are sent: a thread that sends would keep this one from running."""
+    def _examine(self, key: Place, slices: list[Flat | None]) -> None:
+        """Check that a bucket is finite. This is done before sending, which would compete for the GIL."""
         if self._checks:
-            odd = first_not_finite(slices)
-            self._not_finite[place] = None if odd is None else self._buckets[place].slices[odd].parameter
+            not_finite = first_not_finite(slices)
+            self._not_finite[key] = None if not_finite is None else self._buckets[key].slices[not_finite].parameter
 
-    def _of(self, place: Place) -> list[torch.Tensor | None]:
-        return [self._parameters[index].grad for index in self._members[place]]
+    def _of(self, key: Place) -> list[torch.Tensor | None]:
+        return [self._parameters[index].grad for index in self._members[key]]
 
     def _say_what_clipping_means(self) -> None:
         if self._said:
             return
         self._said = True
         log.warning(
-            "gradients were changed between backward() and step(): on a parameter server clipping is done by each "
-            "worker to its own gradient, before the mean is taken; to clip the mean, as one process does, set "
-            "gradients.maxNorm in the file instead (docs/scripts.md)"
+            "gradients were changed between backward() and step(): with parameter servers, each worker clips its own "
+            "gradient before averaging; to clip the mean, as a single process would, set gradients.maxNorm in the "
+            "manifest instead (docs/scripts.md)"
         )
 
     def _slices(self, bucket: Bucket) -> list[Flat | None]:
-        """The bucket's gradients, flat and in this machine's memory."""
+        """Return the bucket's gradient slices, flat and on the CPU."""
         flats = [(self._flattened(cut.parameter), cut) for cut in bucket.slices]
         return [None if flat is None else flat[cut.start : cut.stop] for flat, cut in flats]
 
     def _pieces(self, bucket: Bucket, slices: list[Flat | None]) -> list[memoryview]:
-        """The bucket's bytes, straight from the gradients' memory, with zeros between and for what is absent."""
+        """Return the bucket's bytes without copying, with zeros for padding and for missing gradients."""
         out: list[memoryview] = []
         end = 0
-        for cut, held in zip(bucket.slices, slices, strict=True):
+        for cut, values in zip(bucket.slices, slices, strict=True):
             if cut.offset > end:
                 out.append(self._zeros[: cut.offset - end])
             size = (cut.stop - cut.start) * self._parameters[cut.parameter].element_size()
-            if isinstance(held, numpy.ndarray):
-                out.append(memory_of(held))
+            if isinstance(values, numpy.ndarray):
+                out.append(memory_of(values))
             else:
-                out.append(self._zeros[:size] if held is None else memory(held))
+                out.append(self._zeros[:size] if values is None else memory(values))
             end = cut.offset + size
         if bucket.nbytes > end:
             out.append(self._zeros[: bucket.nbytes - end])
@@ -210,13 +215,13 @@ class GradientBuckets:
         if gradient.layout is not torch.strided:
             name = self._signature.parameters[index].name
             raise UsageError(
-                f"the gradient of {name} is sparse: on a parameter server only dense ones can be sent; leave out "
-                f"sparse=True, or use topology {WITHOUT_SERVERS}"
+                f"the gradient of {name} is sparse, but parameter servers accept only dense ones; remove sparse=True, "
+                f"or use topology {WITHOUT_SERVERS}"
             )
         if gradient.is_cpu and gradient.is_contiguous() and gradient.dtype is parameter.dtype:
             own = gradient.detach()
             return own.numpy().reshape(-1) if own.dtype in ARRAYS else own.view(-1)
-        if index not in self._flat:  # another device or layout: one copy for all its slices
+        if index not in self._flat:  # It has another device or layout, so copy it once for all its slices.
             self._flat[index] = gradient.detach().to("cpu", parameter.dtype).contiguous().view(-1)
         return self._flat[index]
 
@@ -226,7 +231,7 @@ def _addresses(gradients: Sequence[torch.Tensor | None]) -> list[int]:
 
 
 def _some_elements(gradients: Sequence[torch.Tensor | None]) -> list[torch.Tensor]:
-    """A few elements of the gradients, and the sum of all as whole numbers; one tensor for each device."""
+    """Return a few elements of each gradient and the sum of its bits, as one tensor per device."""
     by_device: dict[torch.device, list[torch.Tensor]] = {}
     for gradient in gradients:
         if gradient is not None and gradient.layout is torch.strided:

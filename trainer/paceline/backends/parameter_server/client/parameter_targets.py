@@ -1,4 +1,4 @@
-"""Where fresh parameters go: into the parameters' own memory, or beside it when that is not contiguous CPU memory."""
+"""The memory that receives parameters: their own if it is contiguous and on the CPU, and otherwise a staging copy."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ from paceline_core.buckets import Bucket
 
 
 class Targets:
-    """The flat memory of each parameter on the CPU."""
+    """A flat CPU tensor for each parameter."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
@@ -17,14 +17,16 @@ class Targets:
         self._addresses = [p.data_ptr() for p in parameters]
 
     def refresh(self) -> None:
-        """Notice parameters whose memory was replaced, as by model.to()."""
+        """Follow parameters whose memory was replaced, for example by model.to()."""
         for index, parameter in enumerate(self._parameters):
             if parameter.data_ptr() != self._addresses[index]:
-                self._flat[index], self._addresses[index] = _flat(parameter), parameter.data_ptr()
+                self._flat[index] = _flat(parameter)
+                self._addresses[index] = parameter.data_ptr()
 
     def pieces(self, bucket: Bucket) -> list[memoryview]:
-        """The bucket's bytes as they are now in the parameters, padding included."""
-        out, end = [], 0
+        """Return the bucket's current bytes, including padding."""
+        out = []
+        end = 0
         for cut in bucket.slices:
             piece = memory(self._flat[cut.parameter][cut.start : cut.stop])
             out += [memoryview(bytes(cut.offset - end)), piece]
@@ -32,7 +34,7 @@ class Targets:
         return [*out, memoryview(bytes(bucket.nbytes - end))]
 
     def direct(self, bucket: Bucket) -> memoryview | None:
-        """The memory to receive the bucket into, when it is a single piece."""
+        """Return the memory to receive a bucket into, or None if it is not a single piece."""
         if len(bucket.slices) != 1:
             return None
         cut = bucket.slices[0]
@@ -47,13 +49,13 @@ class Targets:
             target.copy_(received[cut.offset : end].view(target.dtype))
 
     def load(self) -> None:
-        """Bring the CPU's copies up to date, before they are sent."""
+        """Update the staging copies before they are sent."""
         for flat, parameter in zip(self._flat, self._parameters, strict=True):
             if not _direct(parameter):
                 flat.copy_(parameter.detach().reshape(-1))
 
     def finish(self) -> None:
-        """Everything is here: update the parameters that lie elsewhere, and tell autograd that all have changed."""
+        """Copy the staging copies to their parameters, and tell autograd that all parameters have changed."""
         with torch.no_grad():
             for flat, parameter in zip(self._flat, self._parameters, strict=True):
                 if not _direct(parameter):

@@ -1,4 +1,4 @@
-"""One connection to one shard, with a thread that sends buckets, commits, and receives fresh parameters."""
+"""One connection to one shard, with a thread that sends buckets, commits them and receives the new parameters."""
 
 import math
 import queue
@@ -26,41 +26,41 @@ from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.launch import Launch, Slowed
 
-BLAME_SECONDS = 1.0  # after a connection's failure, for another to be told whose fault it is
-MARGIN_SECONDS = 15.0  # the server's limit passes first, because its error names who was waited for
-ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # the last: an answer comes later
+BLAME_SECONDS = 1.0  # After one connection fails, how long another may take to learn the cause.
+MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
+ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # WAITING is a keepalive.
 
 
 @dataclass
 class PushAnswer:
-    """What came back on a connection, and when (time.perf_counter)."""
+    """The server's answer on one connection. Times are from time.perf_counter."""
 
     accepted: bool
     version: int
     delay: int
     reason: str
-    untrained: dict[int, bytes] | None  # frozen parameters and buffers that changed, where they are carried
-    sent: float  # everything had left this machine
-    begun: float  # the answer's header was here
-    done: float = 0.0  # the last byte was here
-    lowest: int = 0  # of the workers that take part
-    ignored: bool = False  # what this worker's script changed was not carried out
-    state: bytes = b""  # of the optimizer
-    save: int = 0  # the checkpoint for which this worker is to send its state
-    last: bool = False  # and after which it is to make no further step
-    reached: int = 0  # the last step that counted of the worker in whose place this one joins
-    local: int = 0  # steps of its own that the worker is to bring next, in a run that follows another
-    watched: frozenset[int] = frozenset()  # parameters that scripts have changed between steps, for one that joins
+    untrained: dict[int, bytes] | None  # Changed frozen parameters and buffers, on the connection that carries them.
+    sent: float  # When the push had left this machine.
+    begun: float  # When the answer's header arrived.
+    done: float = 0.0  # When its last byte arrived.
+    lowest: int = 0  # The lowest active rank.
+    ignored: bool = False  # The script's changes to parameters were not applied.
+    state: bytes = b""  # The optimizer state, if it was requested.
+    save: int = 0  # The checkpoint for which this worker must send its snapshot, or 0.
+    last: bool = False  # The training ends with that checkpoint.
+    reached: int = 0  # For a replacement, the lost worker's last applied step.
+    local: int = 0  # When replaying a recorded run, the number of local steps in the next round.
+    watched: frozenset[int] = frozenset()  # On joining, the parameters that scripts have changed between steps.
 
 
 @dataclass
 class Commit:
-    """Ends a push (or a join): what to send after the buckets, and where the answer goes."""
+    """The end of a push or join: what is sent after the buckets, and the future for the answer."""
 
     header: Header
     payload: dict[str, Any]
     untrained: dict[int, memoryview] = field(default_factory=dict)
-    state: bytes = b""  # of the optimizer, if the script has loaded one
+    state: bytes = b""  # The optimizer state, if the script has loaded one.
     answer: "Future[PushAnswer]" = field(default_factory=Future)
 
 
@@ -68,7 +68,7 @@ Job = tuple[Header, list[memoryview]] | Commit | None
 
 
 class ShardConnection:
-    """Connection `number` to `shard`: it carries the buckets whose index fits the number."""
+    """Connection `number` of n to a shard, which carries every n-th bucket."""
 
     def __init__(
         self,
@@ -81,24 +81,25 @@ class ShardConnection:
         retried: Callable[[], None],
         injected_delay: InjectedDelay,
     ) -> None:
-        self.launch, self.shard, self.number = launch, shard, number
+        self.launch = launch
+        self.shard = shard
+        self.number = number
         self.buckets = range(number, len(shard.buckets), launch.spec.gradients.connections)
         self.carries_untrained = shard.ordinal == 0 and number == 0
         self.carries_state = number == 0
-        self._pair, self._signature, self._targets, self._retried, self._injected_delay = (
-            pair,
-            signature,
-            targets,
-            retried,
-            injected_delay,
-        )
+        self._pair = pair
+        self._signature = signature
+        self._targets = targets
+        self._retried = retried
+        self._injected_delay = injected_delay
         self._training = bytes.fromhex(launch.training_id)
-        self._peer, self._own = f"ps-{shard.ordinal}", OwnProcess()
+        self._peer = f"ps-{shard.ordinal}"
+        self._own = OwnProcess()
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
-        # of the current push, to send again
+        # The current push, kept to be sent again after a reconnect.
         self._pushed: dict[tuple[FrameKind, int], tuple[Header, list[memoryview]]] = {}
         self._channel: Channel | None = None
-        self._since = math.inf  # when it was open
+        self._since = math.inf  # When the connection was opened.
         self._initialised = True
         self.bytes_sent = self.bytes_received = 0
         largest = max((shard.buckets[i].nbytes for i in self.buckets), default=0)
@@ -108,16 +109,16 @@ class ShardConnection:
 
     def push(self, header: Header, pieces: list[memoryview]) -> None:
         """Queue one bucket of gradients, or of parameters that the script has changed."""
-        self._own.demand("backward() of the model that is trained")
+        self._own.demand("backward() of a distributed model")
         self._jobs.put((header, pieces))
 
     def commit(self, commit: Commit) -> None:
-        """Queue the end of a push; its `done` is set when the answer is there, or an error."""
-        self._own.demand("step() of the optimizer")
+        """Queue the end of a push. Its `answer` receives the result or the error."""
+        self._own.demand("step() of a distributed optimizer")
         self._jobs.put(commit)
 
     def close(self) -> None:
-        """End the connection and the thread."""
+        """Close the connection and stop the thread."""
         self._jobs.put(None)
         self._thread.join(timeout=5)
 
@@ -130,7 +131,7 @@ class ShardConnection:
             else:
                 try:
                     self._send_early(*job)
-                except Exception as error:  # whoever waits for the commit is told
+                except Exception as error:  # It is raised at the commit.
                     problem = problem or error
         if self._channel:
             self._channel.close()
@@ -144,7 +145,7 @@ class ShardConnection:
             )
         except Exception as error:
             self._pushed.clear()
-            commit.answer.set_exception(error)  # it is raised again in the training's own thread
+            commit.answer.set_exception(error)  # It is raised in the training thread.
         else:
             self._pushed.clear()
             commit.answer.set_result(answer)
@@ -156,7 +157,7 @@ class ShardConnection:
         try:
             self._channel.send(header, pieces)
         except PeerLost:
-            self._drop()  # the commit connects again and repeats the whole push
+            self._drop()  # The commit reconnects and repeats the whole push.
 
     def _exchange(self, commit: Commit) -> PushAnswer:
         try:
@@ -174,13 +175,13 @@ class ShardConnection:
         joining = commit.header.kind is FrameKind.JOIN
         limit = self.launch.start_limit if joining else self.launch.step_limit
         address = self.launch.servers[self.shard.ordinal]
-        patience = limit if joining else self.launch.timeouts.reconnect
+        connect_timeout = limit if joining else self.launch.timeouts.reconnect
         channel = endpoint.connect(
-            address, self._training, self._peer, self.launch.tls, patience, limit.plus(MARGIN_SECONDS)
+            address, self._training, self._peer, self.launch.tls, connect_timeout, limit.plus(MARGIN_SECONDS)
         )
         hello = replace(commit.header, kind=FrameKind.HELLO)
-        asked = {"role": "worker", "channel": "lane", "lane": self.number, "pair": self._pair}
-        ready = channel.introduce(hello, asked | {"signature": self._signature.to_json()})
+        introduction = {"role": "worker", "channel": "lane", "lane": self.number, "pair": self._pair}
+        ready = channel.introduce(hello, introduction | {"signature": self._signature.to_json()})
         self._initialised = bool(ready.get("initialised"))
         return channel
 
@@ -209,27 +210,37 @@ class ShardConnection:
         begun = time.perf_counter()
         value = channel.json(header)
         answer = PushAnswer(
-            header.kind is FrameKind.APPLIED, header.version, int(value.get("delay", 0)), str(value.get("reason", "")),
-            self._untrained(channel) if self.carries_untrained else None, sent, begun,
-            lowest=int(value.get("lowest", 0)), ignored=bool(value.get("ignored")), save=int(value.get("save", 0)),
-            last=bool(value.get("last")), reached=int(value.get("reached", 0)),
-            local=int(value.get("local", 0)), watched=frozenset(int(n) for n in value.get("watched", ())),
-        )  # fmt: skip
+            header.kind is FrameKind.APPLIED,
+            header.version,
+            int(value.get("delay", 0)),
+            str(value.get("reason", "")),
+            self._untrained(channel) if self.carries_untrained else None,
+            sent,
+            begun,
+            lowest=int(value.get("lowest", 0)),
+            ignored=bool(value.get("ignored")),
+            save=int(value.get("save", 0)),
+            last=bool(value.get("last")),
+            reached=int(value.get("reached", 0)),
+            local=int(value.get("local", 0)),
+            watched=frozenset(int(n) for n in value.get("watched", ())),
+        )
         for index in self.buckets:
             self._receive(channel, self.shard.buckets[index])
         answer.done = time.perf_counter()
-        self.bytes_sent, self.bytes_received = channel.sent, channel.received
+        self.bytes_sent = channel.sent
+        self.bytes_received = channel.received
         self._slow_down(channel)
         return answer
 
     def _slow_down(self, channel: Channel) -> None:
-        """Make the next push take as much longer as was asked for."""
+        """Throttle the next push by the injected delay."""
         seconds = self._injected_delay.seconds()
         if self._injected_delay.part is Slowed.SEND and seconds > 0:
             channel.pace(sum(self.shard.buckets[i].nbytes for i in self.buckets) / seconds)
 
     def _short_answer(self, channel: Channel, commit: Commit, sent: float) -> PushAnswer:
-        """The answer to what changes no version: a question for the optimizer's state, or the last changes."""
+        """Read the answer to a request that creates no version: for the optimizer state, or with the final changes."""
         if commit.header.kind is FrameKind.ASK_STATE:
             state = bytes(self._payload(channel, FrameKind.STATE, optimizer_state.limit(self.shard.buckets)))
         else:
@@ -268,19 +279,19 @@ class ShardConnection:
 
 
 def answers(commits: Sequence[Commit]) -> list[PushAnswer]:
-    """Wait for the answers of one push. Raises the first error as soon as there is one.
+    """Wait for the answers to one push, and raise as soon as a connection fails.
 
-    The other connections then wait for what the failed one should have brought. One of them may be told in the same
-    moment who is to blame; that error comes first.
+    The others would wait forever for the failed connection's buckets. If one of them learns the cause at about the same
+    time, its error is raised instead.
     """
-    asked = [commit.answer for commit in commits]
-    if len(asked) == 1:
-        return [asked[0].result()]
-    done, waiting = wait(asked, return_when=FIRST_EXCEPTION)
+    futures = [commit.answer for commit in commits]
+    if len(futures) == 1:
+        return [futures[0].result()]
+    done, waiting = wait(futures, return_when=FIRST_EXCEPTION)
     if any(each.exception() for each in done):
         done |= wait(waiting, BLAME_SECONDS, FIRST_EXCEPTION).done
-    errors = [error for each in asked if each in done and (error := each.exception()) is not None]
+    errors = [error for each in futures if each in done and (error := each.exception()) is not None]
     if errors:
-        told = [e for e in errors if isinstance(e, PacelineError) and e.from_peer]
-        raise (told or errors)[0]
-    return [each.result() for each in asked]
+        from_servers = [e for e in errors if isinstance(e, PacelineError) and e.from_peer]
+        raise (from_servers or errors)[0]
+    return [each.result() for each in futures]

@@ -1,6 +1,6 @@
-"""Frozen parameters and buffers of a worker's model: sent when they changed, taken from the lowest worker.
+"""Keep frozen parameters and buffers equal on all workers: the lowest rank sends them when they change.
 
-They belong to their names, not to objects: a buffer that `forward` assigns anew is another tensor in each step.
+They are tracked by name, because a forward pass may assign a new tensor to a buffer in each step.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -14,37 +14,39 @@ from paceline.model.signature import Signature, TensorInfo
 from paceline.model.tensor_bytes import memory
 from paceline_core.errors import UsageError
 
-SMALL_BYTES = 64 * 1024  # a buffer that is cheaper to send than to watch
-Place = tuple[dict[str, Any], str]  # the module's own table, and the key in it
+SMALL_BYTES = 64 * 1024  # A buffer up to this size is cheaper to send than to watch.
+Place = tuple[dict[str, Any], str]  # The module's dict, and the key in it.
 
 
 class UntrainedChanges:
-    """The tensors that a signature lists as frozen and as buffers, by their numbers there."""
+    """The frozen parameters and buffers of one model, by their indices in its signature."""
 
     def __init__(self, model: torch.nn.Module, signature: Signature) -> None:
-        self._infos, self._frozen = signature.untrained, len(signature.frozen)
+        self._infos = signature.untrained
+        self._frozen = len(signature.frozen)
         self._places = [place_of(uncompiled(model), info.name) for info in self._infos]
-        self._moving: set[int] = set()  # small buffers that changed once: taken as changed in each step
+        self._moving: set[int] = set()  # Small buffers that have changed once, and are sent in each step from then on.
         self._left_out: set[int] = set()
-        self._unsent: set[int] | None = None  # changed since what had changed was told; None: the script has waited
+        # Changes made during an overlapped exchange; None if exchanges do not overlap.
+        self._unsent: set[int] | None = None
         self._watcher = TensorWatcher(self._compared)
 
     def current(self) -> list[torch.Tensor | None]:
-        """The tensors that stand under the names now."""
+        """Return the current tensors."""
         return [table.get(key) for table, key in self._places]
 
     def leave_out(self, trained: Collection[torch.Tensor]) -> None:
-        """Another optimizer trains these."""
-        mine = enumerate(self.current())
-        self._left_out |= {number for number, tensor in mine if tensor is not None and tensor in trained}
+        """Stop tracking the parameters that another optimizer trains."""
+        indexed = enumerate(self.current())
+        self._left_out |= {number for number, tensor in indexed if tensor is not None and tensor in trained}
         self._watcher.reset()
 
     def everything(self) -> dict[int, memoryview]:
-        """The bytes of all."""
+        """Return the bytes of all tensors."""
         return self.pack(range(len(self._places)))
 
     def changed(self) -> list[int]:
-        """The numbers of those that have changed since the last exchange."""
+        """Return the indices of the tensors that have changed since the last exchange."""
         if not self._places:
             return []
         found = self._watcher.changes().all
@@ -52,17 +54,17 @@ class UntrainedChanges:
         return sorted(self._moving.union(found, self._unsent or ()))
 
     def changed_at_the_end(self) -> list[int]:
-        """The same, but for those that have become something else, as by half(): what is common keeps its kind."""
+        """Return `changed()` without the tensors that the script has converted, for example with half()."""
         tensors = self.current()
-        return [n for n in self.changed() if (it := tensors[n]) is None or fits(it, self._infos[n])]
+        return [n for n in self.changed() if (tensor := tensors[n]) is None or fits(tensor, self._infos[n])]
 
     def told(self) -> None:
-        """What has changed so far is on its way, and the script goes on."""
+        """Record that the changes so far were sent, while the script continues."""
         self._unsent = set()
         self._watcher.reset()
 
     def install(self, given: Mapping[int, bytes]) -> None:
-        """Set them to what another worker has, and remember all as they are now."""
+        """Set tensors to another worker's values, and make the result the baseline."""
         if not self._places:
             return
         if self._unsent is not None:
@@ -70,7 +72,8 @@ class UntrainedChanges:
         tensors = self.current()
         with torch.no_grad():
             for number, data in given.items():
-                tensor, info = tensors[number], self._infos[number]
+                tensor = tensors[number]
+                info = self._infos[number]
                 if tensor is not None and number not in self._left_out and data:
                     new = torch.frombuffer(bytearray(data), dtype=getattr(torch, info.dtype))
                     tensor.copy_(new.view(info.shape))
@@ -83,29 +86,31 @@ class UntrainedChanges:
         return tensors
 
     def pack(self, numbers: Iterable[int]) -> dict[int, memoryview]:
-        """The bytes of these. Raises UsageError for one that has another shape or dtype now."""
-        tensors, found = self.current(), {}
+        """Return the bytes of these tensors. Raises UsageError if one has changed its shape or dtype."""
+        tensors = self.current()
+        found = {}
         for number in numbers:
-            tensor, info = tensors[number], self._infos[number]
+            tensor = tensors[number]
+            info = self._infos[number]
             if tensor is None:
                 continue
             if not fits(tensor, info):
                 raise UsageError(
-                    f"{info.name} had shape {list(info.shape)} and dtype {info.dtype} in paceline.distribute(), and "
-                    f"has {list(tensor.shape)} and {tensor.dtype} now: what is common to all workers keeps its shape; "
-                    "hold it in an ordinary attribute instead of a buffer"
+                    f"{info.name} had shape {list(info.shape)} and dtype {info.dtype} in paceline.distribute(), but "
+                    f"now has {list(tensor.shape)} and {tensor.dtype}; a shared tensor must keep its shape, so store "
+                    "it in an ordinary attribute instead of a buffer"
                 )
             found[number] = memory(tensor.detach().cpu().contiguous())
         return found
 
 
 def fits(tensor: torch.Tensor, info: TensorInfo) -> bool:
-    """Whether a tensor still has the shape and dtype that it had in paceline.distribute()."""
+    """Return True if a tensor still has the shape and dtype that it had in paceline.distribute()."""
     return tuple(tensor.shape) == info.shape and str(tensor.dtype) == f"torch.{info.dtype}"
 
 
 def place_of(model: torch.nn.Module, name: str) -> Place:
-    """Where the parameter or buffer of this name is."""
+    """Return where the named parameter or buffer is stored."""
     path, _, key = name.rpartition(".")
     module = model.get_submodule(path)
     return table_of(module, key), key
