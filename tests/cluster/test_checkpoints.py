@@ -364,7 +364,7 @@ def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     status = trainings.wait(NAME)
     assert (status["phase"], status["attempt"], status["restarts"]) == ("Succeeded", 0, 0), status
     log = trainings.kubectl("logs", f"{NAME}-worker-1")
-    assert "worker-1 goes on where it was lost" in log
+    assert "worker-1 rejoined at step" in log
 
 
 def trains(trainings: Trainings, attempt: int) -> dict[str, Any] | None:

@@ -99,7 +99,7 @@ optimizer = torch.optim.SGD(model[2].parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 optimizer.add_param_group({"params": model[0].parameters()})
 train(model, optimizer)
-""", refused=refused("give the optimizer all parameters before", *SERVERS)),
+""", refused=refused("give it all parameters before that call", *SERVERS)),
     scheduled("StepLR", "SGD(model.parameters(), lr=0.1)", "StepLR(optimizer, 2, 0.5)"),
     scheduled("StepLR, made after `distribute`", "SGD(model.parameters(), lr=0.1)", "StepLR(optimizer, 2, 0.5)", False),
     scheduled("OneCycleLR, which moves the momentum too", "SGD(model.parameters(), lr=0.1, momentum=0.9)",

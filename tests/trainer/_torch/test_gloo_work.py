@@ -52,7 +52,7 @@ def of_two(script: str, *arguments: str) -> list[str]:
 def test_a_wait_ends_with_the_connections_and_not_before(tmp_path: object) -> None:
     assert of_two(WAITS, f"{tmp_path}/store") == [
         "[2.0, 2.0, 2.0]",
-        "gloo: Connection closed by peer, while an operation waited on",
+        "gloo: Connection closed by peer, while an operation was waiting",
     ]
 
 
@@ -91,7 +91,7 @@ else:
 def test_what_one_gives_another_may_take_long(tmp_path: object, late: int) -> None:
     assert of_two(GIVES, f"{tmp_path}/store", str(late)) == [
         "30000000",
-        "gloo: Connection closed by peer, while an operation waited on",
+        "gloo: Connection closed by peer, while an operation was waiting",
     ]
 
 

@@ -45,7 +45,7 @@ def test_it_may_be_loaded_after_the_model_was_distributed() -> None:
     loaded.go_on(begun(0))
     with loaded.restoring():
         optimizer.load_state_dict(an_optimizer(5).state_dict())
-    with pytest.raises(UsageError, match="one of its own"):
+    with pytest.raises(UsageError, match="a checkpoint of its own"):
         optimizer.load_state_dict(an_optimizer(5).state_dict())
     loaded.begins()
     optimizer.load_state_dict(an_optimizer(7).state_dict())

@@ -203,7 +203,7 @@ def test_the_beginning_of_the_order_is_what_all_have_handed_out() -> None:
         assert place.given == 0
     ended = DataPosition(3, None, {}, 4, 12)
     assert ended.of_others(7) is ended
-    with pytest.raises(UsageError, match="divides the samples itself"):
+    with pytest.raises(UsageError, match="shards the data itself"):
         DataPosition(0, 2, {}, None, 0).of_others(2)
 
 
@@ -223,7 +223,7 @@ def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
     assert ended.of_uneven([(0, None), (0, None)]) == ended
     begun = ended.of_uneven([(0, None), (1, 1)])
     assert (begun.epoch, begun.given, [*begun.uneven]) == (0, None, [1])
-    with pytest.raises(UsageError, match="divides the samples itself"):
+    with pytest.raises(UsageError, match="shards the data itself"):
         DataPosition(0, 2, {}, None).of_uneven([(0, 2), (0, 1)])
 
 

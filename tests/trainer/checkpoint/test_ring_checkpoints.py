@@ -247,7 +247,7 @@ def test_a_model_that_is_distributed_later_begins_where_a_checkpoint_does_not_ha
             assert difference(weights(resumed, file), weights(whole, file)) == 0.0
     refused = run(PHASES.replace("EARLY", "1"), "--resume", str(path), strategy=strategy)
     assert refused.code == 1
-    assert "has 1 optimizers; the script distributes more" in refused.output
+    assert "has 1 optimizers, but the script distributes more" in refused.output
 
 
 OTHER_WAY = TWO.replace("for pair in pairs:", "for pair in reversed(pairs):")
@@ -321,7 +321,7 @@ CHANGED = "optimizer.add_param_group({'params': [torch.nn.Parameter(torch.zeros(
 @pytest.mark.parametrize(
     ("script", "code", "words"),
     [
-        (DDP.replace("CHANGE", "pass"), 1, "saves and goes on by itself"),
+        (DDP.replace("CHANGE", "pass"), 1, "must save and resume by itself"),
         (LIMITED.replace("for step", f"{CHANGED}\nfor step"), 0, "has changed since paceline.distribute(): 3 parameters"),
         (LIMITED.replace("Adam(model.parameters())", "Adam([{'params': model.parameters(), 'why': print}])"), 1, "['why']"),
         (LIMITED.replace("torch.optim.Adam", "torch.optim.LBFGS").replace("optimizer.step()", "optimizer.step(lambda: model(torch.ones(8, 40)).square().mean())"), 0, "neither a tensor nor a number"),
@@ -339,4 +339,4 @@ def test_a_ring_does_not_go_on_where_each_worker_made_other_steps(run: Run) -> N
     assert whole.code == 0, whole.output
     refused = run(LIMITED, "--resume", str(whole.folder), **RING, **asked)
     assert refused.code == 1
-    assert "AllReduce goes on where every worker took part in all" in refused.output
+    assert "AllReduce can resume only if every worker took part in all" in refused.output

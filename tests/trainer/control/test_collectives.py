@@ -380,7 +380,10 @@ def test_a_value_that_is_none_is_a_protocol_error(text: str) -> None:
 
 def test_workers_whose_values_differ_in_kind_are_named(common: Common) -> None:
     found = errors(common, lambda e: mean({"b": 1} if e.rank == 1 else {"a": 1}, e))
-    assert found == ["UsageError: worker-1 gave a dict of b to paceline.mean(), and worker-0 a dict of a"] * WORKERS
+    assert (
+        found
+        == ["UsageError: worker-1 passed a dict of b to paceline.mean(), but worker-0 passed a dict of a"] * WORKERS
+    )
 
 
 def run_of(losses: Callable[[int, int], float | None], steps: int = 3 * STEPS, workers: int = 2) -> list[bool]:

@@ -466,7 +466,7 @@ def test_custom_samplers_draw_alike_on_all_workers(sampler: type[Sampler[int]]) 
 def test_a_sampler_that_cannot_draw_alike_is_refused() -> None:
     with pytest.raises(
         UsageError,
-        match="worker-1 draws another order than worker-0 of TensorDataset of 40 by Hidden of 40, in epoch 0",
+        match="worker-1 and worker-0 draw different orders of TensorDataset of 40 by Hidden of 40 in epoch 0",
     ):
         parts_of(lambda: DataLoader(numbers(40), 4, sampler=Hidden()))
 
@@ -476,7 +476,7 @@ def test_another_data_set_than_worker_0s_is_refused() -> None:
     a.shard(DataLoader(numbers(13), 4))
     with pytest.raises(
         UsageError,
-        match=r"worker-1 gave paceline.shard\(\) TensorDataset of 12 by SequentialSampler of 12 where worker-0 gave it TensorDataset of 13",
+        match=r"worker-1 passed TensorDataset of 12 by SequentialSampler of 12 to paceline.shard\(\), but worker-0 passed TensorDataset of 13",
     ):
         list(b.shard(DataLoader(numbers(12), 4)))
 
@@ -487,9 +487,7 @@ def test_a_random_split_that_differs_between_workers_is_refused() -> None:
     a.shard(DataLoader(parts[0], 4))
     assert len(list(b.shard(DataLoader(parts[1], 4)))) == 4
     b = Worker(1, 2, a.sets._store._said)  # type: ignore[attr-defined]
-    with pytest.raises(
-        UsageError, match=r"Subset of 30 \(\w{8}\) .*a random_split with a generator that is seeded alike"
-    ):
+    with pytest.raises(UsageError, match=r"Subset of 30 \(\w{8}\) .*give random_split a generator with a fixed seed"):
         list(b.shard(DataLoader(parts[2], 4)))
 
 
@@ -554,7 +552,7 @@ def test_every_sample_once_over_all_workers_whoever_looks(data: st.DataObject) -
         it = numbers(count)
         w.loader = DataLoader(it, size, sampler=sampler(it), drop_last=drop)  # type: ignore[attr-defined]
         if drop and len(w.loader) and not share_length(count, world, drop) // size:  # type: ignore[attr-defined]
-            with pytest.raises(UsageError, match="less than one batch, which drop_last=True leaves out"):
+            with pytest.raises(UsageError, match="less than one batch, which drop_last=True discards"):
                 w.shard(w.loader)  # type: ignore[attr-defined]
             return
         w.batches = w.shard(w.loader)  # type: ignore[attr-defined]
@@ -691,7 +689,7 @@ def test_other_iterables_of_batches() -> None:
 def test_a_stream_that_is_divided_already_is_told(caplog: pytest.LogCaptureFixture) -> None:
     for w in workers(2):
         w.epoch(w.shard(Batches(6, unlike=100 * w.rank)))
-    assert [m for m in caplog.messages if "begins with another batch on worker-1 than on worker-0" in m]
+    assert [m for m in caplog.messages if "starts with different batches on worker-1 and worker-0" in m]
 
 
 def test_an_iterator_is_read_once_or_refused() -> None:
@@ -733,7 +731,7 @@ def test_a_loop_that_never_stops_ends_with_the_training(
     with pytest.raises(SystemExit) as ended:
         a.epoch(batches)
     assert ended.value.code == 0
-    assert "let the script's loop end when paceline.finished() is true" in caplog.text
+    assert "end the script's loop when paceline.finished() is True" in caplog.text
 
 
 def test_an_object_may_begin_anew_and_give_itself() -> None:
@@ -751,7 +749,7 @@ def test_an_object_may_begin_anew_and_give_itself() -> None:
 
 
 def test_fewer_batches_than_workers_are_refused() -> None:
-    with pytest.raises(UsageError, match="fewer batches than there are workers, 3"):
+    with pytest.raises(UsageError, match="fewer batches than there are workers .3"):
         [w.epoch(w.shard(Batches(2))) for w in workers(3)]
 
 
@@ -766,7 +764,7 @@ def test_a_stream_that_is_at_its_end_for_ever_is_told_so() -> None:
     held = [(w, DataLoader(Lines(), 1)) for w in workers(2)]
     assert [len(w.epoch(w.shard(lines))) for w, lines in held] == [3, 3]
     for w, lines in held:
-        with pytest.raises(UsageError, match="let its __iter__ begin anew"):
+        with pytest.raises(UsageError, match="make its __iter__ start from the beginning"):
             w.epoch(w.shard(lines))
 
 
@@ -793,7 +791,7 @@ def test_who_counts_the_batches_of_an_epoch_that_goes_on_is_told_what_to_do() ->
 
 def test_what_gives_no_batches_is_refused_by_name() -> None:
     (a,) = workers(1)
-    with pytest.raises(UsageError, match="takes a DataLoader: make one of the TensorDataset"):
+    with pytest.raises(UsageError, match="takes a DataLoader; create one for the TensorDataset"):
         a.shard(numbers(4))
     with pytest.raises(UsageError, match="takes a DataLoader or an iterable of batches, not int"):
         a.shard(5)
@@ -806,7 +804,7 @@ def test_data_pipes_are_refused_by_name() -> None:
         warnings.simplefilter("ignore")
         from torch.utils.data.datapipes.iter import IterableWrapper
 
-        with pytest.raises(UsageError, match="cannot divide a torch data pipe"):
+        with pytest.raises(UsageError, match="cannot shard a torch data pipe"):
             workers(1)[0].shard(DataLoader(IterableWrapper(range(4)), 2))
 
 
@@ -839,7 +837,7 @@ def test_a_distributed_sampler_for_another_place_is_refused(batch: bool) -> None
         else DataLoader(numbers(40), 4, sampler=sampler)
     )
     with pytest.raises(
-        UsageError, match=r"DistributedSampler is for rank 0 of 4, and this is worker 1 of 2: give it paceline.rank\(\)"
+        UsageError, match=r"DistributedSampler is for rank 0 of 4, but this is worker 1 of 2; pass it paceline.rank\(\)"
     ):
         b.shard(it)
 

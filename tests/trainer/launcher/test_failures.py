@@ -44,7 +44,7 @@ def with_line(mark: str, line: str) -> str:
         (with_line("STEP", "if paceline.rank() == 1 and step == 3: raise ValueError('only me')"), "worker-1: ValueError: only me"),
         (with_line("STEP", "if paceline.rank() == 1 and step == 3: import os; os.kill(os.getpid(), 9)"), "worker-1: was ended by signal SIGKILL"),
         ("import time; print('hello'); time.sleep(1)", "ended without ever calling paceline.distribute()"),
-        (with_line("AFTER", "paceline.distribute(model, optimizer)"), "UsageError: paceline.distribute() was called before"),
+        (with_line("AFTER", "paceline.distribute(model, optimizer)"), "UsageError: paceline.distribute() was already called"),
         (with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Linear(5, 2); optimizer = torch.optim.SGD(model.parameters(), lr=0.01)"),
          "ModelMismatch: worker-1 trains another model than worker-0: parameters: weight [2, 5] float32 instead of weight [2, 4] float32"),
         (with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Sequential(model)"),

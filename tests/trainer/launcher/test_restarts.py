@@ -219,7 +219,7 @@ def test_with_checkpoints_it_goes_on_where_it_was(tmp_path: Path, victim: int) -
     for kills in (1, 2):
         made = steps_of(tmp_path, victim)
         killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= made + 7)  # noqa: B023
-        eventually(lambda: (tmp_path / "output").read_text().count("goes on where it was lost") == kills)  # noqa: B023
+        eventually(lambda: (tmp_path / "output").read_text().count("rejoined at step") == kills)  # noqa: B023
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert [it["alone"] for it in outcome.result["restarts"]] == [True, True]
@@ -293,7 +293,7 @@ def test_a_script_that_ends_before_it_came_to_its_place_has_not_succeeded(tmp_pa
     stops = SCRIPT.replace("range(3)", "range(1)")
     outcome = ended(started(second, saving(strategy), stops, ["--resume", str(first / "run")]), second)
     assert (outcome.code, outcome.result["result"]) == (1, "Failed"), outcome.output
-    assert "the script ended before it came to the place in its data" in outcome.result["error"]["message"]
+    assert "the script ended before it reached the checkpoint's data position" in outcome.result["error"]["message"]
     assert outcome.result["restarts"] == [], "it would end so again"
 
 
@@ -320,7 +320,9 @@ def test_a_script_that_uses_the_last_loss_after_its_loop_goes_on_too(
         killed_when(runner, lost, lambda: steps_of(folder, 1) >= 18)  # in the second epoch
     outcome = ended(runner, folder)
     assert outcome.code == 0, outcome.output
-    assert "NameError: name 'loss' is not defined: the script went through epochs" in outcome.output
+    assert (
+        "NameError: name 'loss' is not defined: the script failed in an epoch that the resume skips" in outcome.output
+    )
     if strategy != "Asynchronous":
         assert outcome.result["weights_sha256"] == expected.result["weights_sha256"], outcome.output
 

@@ -97,7 +97,7 @@ def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: 
     runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
         kill(tmp_path, runner, victim, 8 + 25 * number)
-        eventually(lambda: "goes on where it was lost" in output(tmp_path).partition(f"worker-{victim}: the")[2])  # noqa: B023
+        eventually(lambda: "rejoined at step" in output(tmp_path).partition(f"worker-{victim}: the")[2])  # noqa: B023
     (tmp_path / "seen-enough").touch()
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output

@@ -57,7 +57,7 @@ def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the
         for other in {0, 1, 2} - {worker}:  # each step once: nothing was begun anew
             assert seen(folder, other) == seen(expected.folder.parent, other)
         assert dict.fromkeys(seen(folder, worker)) == dict.fromkeys(seen(expected.folder.parent, worker))
-        assert re.search(rf"worker-{worker} goes on where it was lost: after step \d+", outcome.output)
+        assert re.search(rf"worker-{worker} rejoined at step \d+", outcome.output)
 
 
 @pytest.mark.slow

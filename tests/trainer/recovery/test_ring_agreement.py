@@ -74,7 +74,7 @@ def test_data_stays_divided_where_it_cannot_be_or_need_not_be() -> None:
     replaced = Agreement({0: cannot, 1: None, 2: cannot})
     assert (replaced.redivision(), replaced.obstacle()) == (None, None), "who comes goes on where the lost one was"
     without = replace(cannot, shares=Shares(False, [0, 2], 0, False, []))
-    assert "cannot be divided anew" in (Agreement({0: without, 1: None, 2: without}).obstacle() or "")
+    assert "cannot be resharded" in (Agreement({0: without, 1: None, 2: without}).obstacle() or "")
     assert Agreement({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).redivision() is None
 
 
@@ -83,8 +83,8 @@ def test_data_stays_divided_where_it_cannot_be_or_need_not_be() -> None:
     [
         ({0: None, 1: None}, "no worker is left"),
         ({0: replace(WELL, obstacle="it is so"), 1: None}, "it is so"),
-        ({0: WELL, 1: replace(WELL, updates=[4, 4])}, "equally often"),
-        ({0: replace(WELL, holds=[False]), 1: None}, "nobody has the mean gradients"),
+        ({0: WELL, 1: replace(WELL, updates=[4, 4])}, "different numbers of calls"),
+        ({0: replace(WELL, holds=[False]), 1: None}, "no worker still has the mean gradients"),
         ({0: WELL, 1: replace(WELL, passes=[6]), 2: None}, "more than a step behind"),
         ({0: WELL, 1: replace(WELL, updates=[6]), 2: None}, "more than a step behind"),
     ],

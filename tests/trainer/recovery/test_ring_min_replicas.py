@@ -61,7 +61,7 @@ def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> O
         eventually(lambda: len(lines(folder, victim)) >= known + 6)  # noqa: B023
         kill(runner.pid, f"worker-{victim}")
         if late < 60:
-            eventually(lambda: output(folder).count("goes on where it was lost") == number)  # noqa: B023
+            eventually(lambda: output(folder).count("rejoined at step") == number)  # noqa: B023
         else:
             eventually(lambda: "go on without it" in output(folder))
     soon_enough(folder)
@@ -167,7 +167,7 @@ def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp
     first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
     cut = SCRIPT.replace(STEPPED, f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n")
     runner = started(tmp_path, asked(), CUT_OFF + cut, LATE="0")
-    eventually(lambda: "goes on where it was lost" in output(tmp_path))
+    eventually(lambda: "rejoined at step" in output(tmp_path))
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
@@ -208,7 +208,7 @@ from paceline.recovery.ring import process_group
 died, newcomer = os.environ["SEEN"] + "-died", os.environ["PACELINE_INCARNATION"] != "0"
 if newcomer and os.path.exists(died): time.sleep(1000)
 kind, name = os.environ["WHILE"].split(".")
-kind = getattr(ring_group, kind)
+kind = getattr(process_group, kind)
 def dies(self, *given, does=getattr(kind, name), **named):
     if newcomer:
         open(died, "w").close()

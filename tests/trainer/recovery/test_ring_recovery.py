@@ -100,7 +100,7 @@ def test_a_ring_whose_connections_break_goes_on_without_a_restart(tmp_path: Path
     outcome = run(tmp_path / "run", DIES=f"1 {place} 5,0 {place} 9,1 {place} 9", CUTS="yes")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == []
-    assert "the ring goes on, as generation" in outcome.output
+    assert "the ring was rebuilt as generation" in outcome.output
 
 
 def test_when_nobody_is_left_all_go_on_from_the_checkpoint(tmp_path: Path, sha: str) -> None:
@@ -152,7 +152,7 @@ from paceline.recovery.ring import process_group
 seen, ordinal = os.environ["SEEN"], os.environ["PACELINE_ORDINAL"]
 open(f"{seen}-pid-{ordinal}", "w").write(str(os.getpid()))
 kind, name = os.environ["WHILE"].split(".")
-kind = getattr(ring_group, kind)
+kind = getattr(process_group, kind)
 def joins(self, *given, does=getattr(kind, name), **named):
     if ordinal == "1" and os.environ["PACELINE_INCARNATION"] != "0" and not os.path.exists(seen + "-other"):
         open(seen + "-other", "w").close()

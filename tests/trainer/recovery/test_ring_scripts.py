@@ -262,7 +262,7 @@ def test_a_step_before_the_loop_is_made_once_more_and_that_is_said(tmp_path: Pat
     early = "optimizer.zero_grad(); model(torch.ones(4, 6)).square().mean().backward(); optimizer.step()\n"
     outcome = outcome_of(tmp_path / "killed", script(STEP, ADAM + early), mode, VICTIM="1", DIES="backward 6")
     assert not outcome.result["restarts"][-1]["alone"]
-    assert "is made once more" in outcome.output
+    assert "the resumed run repeats that step" in outcome.output
     assert outcome.result["version"] == 1 + 12 + 1
 
 

@@ -65,7 +65,7 @@ def test_what_is_no_number_is_left_out_with_one_warning(case: str, caplog: pytes
     for _ in range(3):
         assert values.checked({"loss": 0.5, "other": value}) == {"loss": 0.5}
     [line] = [r.getMessage() for r in caplog.records]
-    assert f"left out: 'other' {said}" in line or ("left out: 'other' is" in line and said in line)
+    assert f"ignored: 'other' {said}" in line or ("ignored: 'other' is" in line and said in line)
 
 
 @pytest.mark.parametrize("name", ["", "a\nb", "\x1b[31m", "\udcff", "x" * 1000])
@@ -148,9 +148,7 @@ for number in range(10):
 def test_a_training_goes_on(run: Run, strategy: str) -> None:
     outcome = run(SCRIPT, strategy=strategy)
     assert outcome.code == 0, outcome.output
-    assert (
-        outcome.output.count("left out: 'name' is a str, 'outputs' is a tensor of 7 elements, 'nothing' is None") == 2
-    )
+    assert outcome.output.count("ignored: 'name' is a str, 'outputs' is a tensor of 7 elements, 'nothing' is None") == 2
     # on a busy machine a worker's first gradient may be too late
     assert [w["applied"] + w["rejected"] for w in outcome.result["workers"]] == [10, 10]
     assert all(w["loss"] is not None for w in outcome.result["workers"])

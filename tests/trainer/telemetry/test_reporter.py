@@ -58,6 +58,6 @@ def test_a_script_that_counts_its_steps_anew_is_told(
     told = []
     for steps in (range(went_on, 4), range(4, 6)):
         trainee.steps(steps)
-        told.append(caplog.text.count("counts its steps itself"))
+        told.append(caplog.text.count("counts its own steps"))
     trainee.weights()
     assert told == [0, bool(went_on)]

@@ -89,4 +89,4 @@ list(paceline.shard(DataLoader(Asks(), 2, num_workers=1)))
 def test_the_processes_of_a_data_loader_cannot_ask_the_others(run: Run) -> None:
     outcome = run(INSIDE)
     assert outcome.code == 1
-    assert "all_gather(), mean() and shard() are for the script's own process" in outcome.output
+    assert "all_gather(), mean() and shard() must be called in the script's own process" in outcome.output

@@ -82,7 +82,7 @@ def test_what_a_forked_process_does_is_not_the_worker_s_doing(run: Run, strategy
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("all steps made") == 2, outcome.output
     assert outcome.output.count("codes [0, 0, 0, 1, 1, 1, 1, 1]") == 2, outcome.output
-    assert "was called in one forked from it" in outcome.output
+    assert "was called in a forked process" in outcome.output
     assert [w["step"] for w in outcome.result["workers"]] == [12, 12]
     assert [w["loss"] for w in outcome.result["workers"]] == [None, None]
 

@@ -22,7 +22,7 @@ SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); t
 EXACT = names(lambda it: it.knobs.waits_for_all)
 OTHERS = names(lambda it: not it.knobs.waits_for_all)
 SAVED = re.compile(r"saved: step (\d+); to go on: paceline run \S+ --resume (\S+)")
-TOLD = "was told to end (SIGTERM)"
+TOLD = "received SIGTERM"
 
 
 def saving(strategy: str, checkpoint: dict[str, Any] | None = None, **spec: Any) -> dict[str, Any]:
@@ -212,17 +212,17 @@ def test_a_second_signal_ends_a_worker_that_waits_for_the_others(tmp_path: Path,
     eventually(lambda: TOLD in (tmp_path / "output").read_text())
     for _ in range(3):  # at first it is taken for the same: whoever ends all processes of a machine sends it too
         os.kill(pid, signal.SIGTERM)
-    assert "told again" not in (tmp_path / "output").read_text()
+    assert "after a second SIGTERM" not in (tmp_path / "output").read_text()
 
     def told_again() -> bool:
         if runner.poll() is None and (at := members(runner).get("worker-0")) is not None:
             os.kill(at, signal.SIGTERM)
-        return "told again" in (tmp_path / "output").read_text()
+        return "after a second SIGTERM" in (tmp_path / "output").read_text()
 
     eventually(told_again)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 1, outcome.output
-    assert "worker-0 ends at once: it was told again" in outcome.output
+    assert "worker-0 exits at once after a second SIGTERM" in outcome.output
     assert outcome.result["error"]["message"] == "was ended by signal SIGTERM"
 
 
@@ -240,7 +240,7 @@ def test_nobody_waits_longer_than_the_time_of_grace(tmp_path: Path, strategy: st
     assert time.monotonic() - began >= 1.6, "the workers use their grace period"
     tell(runner, "runner") if runner.poll() is None else None
     outcome = ended(runner, tmp_path)
-    assert "ends without a checkpoint: none was whole within 1.6 s" in outcome.output
+    assert "exits without a checkpoint: none was complete within 1.6 s" in outcome.output
 
 
 @pytest.mark.slow
@@ -253,7 +253,7 @@ def test_nothing_is_waited_for_when_there_is_nothing_to_save(tmp_path: Path) -> 
     tell(runner, "runner")
     outcome = ended(runner, tmp_path)
     assert outcome.code == 130, outcome.output
-    assert outcome.output.count("ends: nothing to save") == 2
+    assert outcome.output.count("exits: nothing to save") == 2
 
 
 OWN = """

@@ -42,7 +42,9 @@ def test_what_keeps_a_worker_alive_is_named_and_waited_for(run: Run) -> None:
     after = "\n".join(text.replace("SECONDS", "2") for text in (THREAD, PROCESS))
     outcome = run(SOON + script(3, 0) + "\n" + after + "\n", workers=1)
     assert outcome.code == 0, outcome.output
-    said = r"script of worker-0 has come to its end, but Python waits for its thread 'uploader', process 'saver' \(\d+\): let"
+    said = (
+        r"script of worker-0 has ended, but Python is waiting for its thread 'uploader', process 'saver' \(\d+\); stop"
+    )
     assert re.search(said, outcome.output), outcome.output
 
 

@@ -155,7 +155,7 @@ def test_a_script_may_change_the_weights_after_its_last_step(run: Run, change: s
 def test_an_optimizer_is_distributed_once(run: Run) -> None:
     outcome = run(script(end="paceline.distribute(*pairs[0])"), strategy="AllReduce", workers=2)
     assert outcome.code == 1, outcome.output
-    assert "was called before with this optimizer" in outcome.output
+    assert "was already called with this optimizer" in outcome.output
 
 
 @pytest.mark.slow

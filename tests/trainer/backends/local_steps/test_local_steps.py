@@ -204,7 +204,12 @@ def test_steps_that_are_not_finite_are_left_out_and_their_worker_goes_on(run: Ru
     assert [w["rejected_by_reason"] for w in outcome.result["workers"]] == [{}, {"nonfinite": 1}, {}]
     assert outcome.result["version"] == 6
     assert outcome.result["workers"][1]["loss"] < 10
-    assert outcome.output.count("this worker's parameters were not finite: it goes on from the others'") == 1
+    assert (
+        outcome.output.count(
+            "this worker's parameters were not finite, so it continues from those of the other workers"
+        )
+        == 1
+    )
 
 
 def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
@@ -302,7 +307,7 @@ def test_a_second_optimizer_is_refused_with_what_to_do(run: Run) -> None:
     two = SETS.replace("LAST", "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))")
     outcome = run(two, parameterServer=local())
     assert outcome.code == 1
-    assert "in LocalSteps a script trains with one optimizer" in outcome.result["error"]["message"]
+    assert "LocalSteps supports only one optimizer" in outcome.result["error"]["message"]
 
 
 def test_a_step_that_raised_does_not_end_the_exchanges() -> None:

@@ -208,7 +208,7 @@ def test_a_group_added_late_is_refused(tmp_path: Path) -> None:
         worker.distribute(model, optimizer)
         optimizer.add_param_group({"params": late.parameters()})
 
-    with pytest.raises(UsageError, match=r"give the optimizer all parameters before"):
+    with pytest.raises(UsageError, match=r"give it all parameters before that call"):
         together(script, tmp_path, workers=1)
 
 

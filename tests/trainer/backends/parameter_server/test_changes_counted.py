@@ -135,7 +135,7 @@ def test_a_parameter_put_in_anothers_place_is_refused(tmp_path: Path) -> None:
         optimizer.param_groups[0]["params"] = list(model.parameters())
         step(model, optimizer)
 
-    with pytest.raises(UsageError, match="the optimizer was given other parameters"):
+    with pytest.raises(UsageError, match="the optimizer's parameters changed"):
         together(script, tmp_path, 1)
 
 
@@ -167,7 +167,7 @@ def test_writing_into_the_servers_state_is_refused(tmp_path: Path) -> None:
         optimizer.state[model[0].weight] = {"step": torch.tensor(5.0)}
         step(model, optimizer)
 
-    with pytest.raises(UsageError, match=r"use optimizer\.state_dict\(\), change what it gives"):
+    with pytest.raises(UsageError, match=r"change the result of optimizer\.state_dict\(\)"):
         together(script, tmp_path, 1)
 
 

@@ -140,7 +140,7 @@ def test_servers_that_are_lost_one_after_another(tmp_path: Path, undisturbed: Ou
 def test_a_worker_that_was_replaced_and_then_a_server(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, asked(), SLOW.replace("0.02", "0.1"))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 4)
-    eventually(lambda: runner.poll() is not None or "goes on where it was lost" in (tmp_path / "output").read_text())
+    eventually(lambda: runner.poll() is not None or "rejoined at step" in (tmp_path / "output").read_text())
     before = steps_of(tmp_path)
     killed_when(runner, "ps-1", lambda: steps_of(tmp_path) >= before + 3)
     outcome = ended(runner, tmp_path)

@@ -161,4 +161,4 @@ def test_frozen_parameters_that_travel_are_told(caplog: pytest.LogCaptureFixture
     model = nn.Sequential(nn.Linear(1000, 1000), nn.Linear(1000, 10))
     model[0].requires_grad_(not frozen)
     distributed(model, torch.optim.AdamW(model.parameters()), lambda *_: None)
-    assert ("4 of the 4 MB of parameters that the optimizer has are frozen" in caplog.text) == frozen
+    assert ("4 of the 4 MB of the optimizer's parameters are frozen" in caplog.text) == frozen

@@ -69,7 +69,7 @@ def test_what_clipping_means_is_said_where_a_mean_is_taken(
         optimizer.step()
 
     together(script, tmp_path, workers, strategy=strategy)
-    assert ("before the mean is taken" in caplog.text) is is_said
+    assert ("before averaging" in caplog.text) is is_said
 
 
 def test_a_learning_rate_may_be_numpys_and_a_state_may_be_looked_at(tmp_path: Path) -> None:
