@@ -749,7 +749,7 @@ def test_an_object_may_begin_anew_and_give_itself() -> None:
 
 
 def test_fewer_batches_than_workers_are_refused() -> None:
-    with pytest.raises(UsageError, match="fewer batches than there are workers .3"):
+    with pytest.raises(UsageError, match=r"fewer batches than there are workers \(3\)"):
         [w.epoch(w.shard(Batches(2))) for w in workers(3)]
 
 

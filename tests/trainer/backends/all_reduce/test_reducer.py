@@ -497,7 +497,9 @@ def test_where_a_worker_was_replaced_another_learning_rate_is_found_before_the_u
     def work(worker: Worker) -> tuple[int, str] | None:
         model, optimizer = make()
         pair = worker.distribute(model, optimizer)
-        PairRecovery(pair, worker.group).compare_settings(0)
+        recovery = PairRecovery(pair, worker.group)
+        recovery.compare_settings(0)
+        worker.group.settings_checksum = recovery.settings_checksum
         for number in range(STEPS):
             optimizer.param_groups[0]["lr"] = rates[worker.rank](number)
             optimizer.zero_grad()
@@ -545,7 +547,9 @@ def test_so_is_another_scale_of_a_gradient_scaler(tmp_path: Path) -> None:
         model, optimizer = make()
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3 + worker.rank)
         pair = worker.distribute(model, optimizer)
-        PairRecovery(pair, worker.group).compare_settings(0)
+        recovery = PairRecovery(pair, worker.group)
+        recovery.compare_settings(0)
+        worker.group.settings_checksum = recovery.settings_checksum
         for number in range(3 + 1):  # with the last the scales differ
             scaler.scale(model.loss(data(worker.rank, number))).backward()
             scaler.step(optimizer)
