@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from paceline_core import restart_policy
 from paceline_core.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.observe import Pod
@@ -63,14 +64,15 @@ class Observed:
         """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
             return self.spec.coordinator_returns and not self.servers_end
-        if role is not Role.WORKER or not self.spec.replaces_alone or self.servers_end:
-            return False
-        if not self.spec.knobs.replaced_where_it_was:
-            return True
-        if self.spec.knobs.held_by_workers:
-            others = (p for p in self.current if p.is_worker and p.ordinal != ordinal and not p.stopped)
-            if not any(p.phase == "Running" for p in others):
-                return False
+        others = (p for p in self.current if p.is_worker and p.ordinal != ordinal and not p.stopped)
+        return role is Role.WORKER and restart_policy.replaces_worker_alone(
+            self.spec,
+            servers_continue=not self.servers_end,
+            peer_runs=lambda: any(p.phase == "Running" for p in others),
+            has_snapshot=lambda: self._has_snapshot(ordinal),
+        )
+
+    def _has_snapshot(self, ordinal: int) -> bool:
         # Not polled yet, as after an operator restart. If the replacement cannot resume, the training itself fails.
         if self.replaceable is None:
             return self.state.joined

@@ -1,11 +1,13 @@
 """The failure policy: which failure is recorded, and whether it restarts or ends the training. Pure.
 
+The rules shared with `paceline run` are in paceline_core/restart_policy.py.
 A victim is a pod that failed only because another one did.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline_core import restart_policy
 from paceline_core.launch import Role
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
@@ -155,7 +157,8 @@ def _record(observed: Observed, failures: Sequence[Failure], permanent: bool) ->
     """Record the failures, root cause first. End the training if it is `permanent` or exceeds the backoff limit."""
     state = observed.state.failed(failures, observed.pods)
     limit = observed.spec.run_policy.backoff_limit
-    last = next((f for f in failures if f.counted), None) if state.restarts > limit else None
+    exceeded = restart_policy.exceeds_limit(observed.spec, state.restarts)
+    last = next((f for f in failures if f.counted), None) if exceeded else None
     if permanent:
         last = failures[0]
         explanation = "A restart would fail in the same way"

@@ -3,24 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from paceline_core import restart_policy
 from paceline_core.launch import Role
+from paceline_core.restart_policy import ABORTED, BATCH_NEEDED, DECLARED_LOST, QUARANTINED
 from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
-# Paceline errors that recur in every attempt. StoreRefused is not one, because credentials may become valid again.
-PERMANENT = (
-    "ModelMismatch",
-    "UsageError",
-    "LaunchError",
-    "WeightsDiffer",
-    "NotFinite",
-)
-QUARANTINED = "WorkerQuarantined"  # Paceline error: only this worker was at fault.
-BATCH_NEEDED = "BatchNeeded"  # Paceline error: the script needs a batch even in the epochs that a resume skips.
-PLACE_TAKEN = "PlaceTaken"  # Paceline error: the others have continued without this worker.
 STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
-ABORTED = 134  # SIGABRT, with which NCCL ends a worker when another is lost.
 # Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
     "OutOfMemory": "oom",
@@ -82,17 +72,19 @@ def _exited(pod: Pod, end: End) -> FailureCause:
     if "kind" in end.details:
         kind = str(end.details["kind"])
         message = " ".join(str(end.details.get("message", "")).split())[:SHOWN]
+        counted = restart_policy.is_counted(kind, count_disruptions=False)
         if kind in (QUARANTINED, BATCH_NEEDED):
             detail = message if kind == QUARANTINED else f"{pod.replica}: {message}"
-            return FailureCause(kind, detail, counted=kind == QUARANTINED)
-        if kind == PLACE_TAKEN:
+            return FailureCause(kind, detail, counted)
+        if kind == DECLARED_LOST:
             why = "it was disconnected for so long that the other workers continued without it"
-            return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted=False)
+            return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted)
         return FailureCause(
             "ScriptFailed",
             f"{pod.replica} failed: {kind}: {message}",
+            counted,
             victim=bool(end.details.get("victim")),
-            permanent=kind in PERMANENT,
+            permanent=restart_policy.is_permanent(kind, retry_errors=True),
             self_reported=kind != STOPPED,
         )
     return FailureCause("ExitCode", f"{pod.replica} ended with exit code {end.code}", victim=end.code == ABORTED)

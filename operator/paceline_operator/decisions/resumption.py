@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from paceline_core import restart_policy
 from paceline_core.checkpoint_policy import Resume
 from paceline_core.launch import Role
 from paceline_core.spec import TrainingSpec
@@ -27,7 +28,7 @@ def resumes(observed: Observed) -> bool:
 
 def needs_dry_run(observed: Observed) -> bool:
     """Return True if the script has shown that it needs a batch in every epoch, even those that a resume skips."""
-    return pod_failures.kind(pod_failures.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})
+    return pod_failures.kind(restart_policy.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})
 
 
 def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointReport | None:

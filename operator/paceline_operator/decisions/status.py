@@ -5,9 +5,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from paceline_core import metric_series
+from paceline_core import metric_series, restart_policy
 from paceline_core.attribution import Cause
-from paceline_operator.decisions import checkpoint_condition, goodput, pod_failures, resumption
+from paceline_operator.decisions import checkpoint_condition, goodput, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
@@ -158,7 +158,7 @@ def _previous_condition(name: str, state: PersistedState, before: Object) -> Fac
 
 def _quarantined(state: PersistedState) -> Fact:
     """Return the Quarantined condition, which names the latest quarantined worker while its failure is on record."""
-    newest = next((f for f in reversed(state.failures) if f.reason == pod_failures.QUARANTINED), None)
+    newest = next((f for f in reversed(state.failures) if f.reason == restart_policy.QUARANTINED), None)
     return NOBODY_QUARANTINED if newest is None else (True, newest.reason, f"{text(newest.time)}: {newest.message}")
 
 

@@ -1,6 +1,7 @@
 """The failure file: whatever happened, it fits into what Kubernetes keeps, and still says whose fault it was."""
 
 import json
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -147,3 +148,12 @@ def test_who_aborts_is_taken_for_anothers_victim(tmp_path: Path) -> None:
     replica.process.wait(60)
     replica.drain(60)
     assert replica.failure()["victim"]
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGRTMIN"), reason="this system has no real-time signals")
+def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path: Path) -> None:
+    number = signal.SIGRTMIN + 1
+    command = ["/bin/sh", "-c", f"kill -{number} $$"]
+    replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)
+    replica.process.wait()
+    assert replica.failure()["message"] == f"was killed by signal {number}"

@@ -5,7 +5,7 @@ from typing import Any
 
 from paceline.launcher.replica import Replica
 from paceline.launcher.restarts import killed
-from paceline_core.errors import BatchNeeded
+from paceline_core import restart_policy
 
 
 def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
@@ -17,14 +17,14 @@ def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
     replica, failure = next(((r, f) for r, f in failures if not f["victim"]), failures[0])
     kind = failure["kind"]
     message = failure["message"] if not kind else f"{kind}: {failure['message']}"
-    is_transient = killed(replica) or bool(failure["victim"])  # A script's own error would recur after a restart.
+    is_transient = killed(replica) or bool(failure["victim"])
     return {
         "replica": replica.name,
         "message": message,
         "traceback": failure["traceback"],
         "victims": [r.name for r in replicas if r is not replica and r.code() != 0],
         "kind": kind,
-        "restart": is_transient or kind == BatchNeeded.__name__,
+        "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=False),
     }
 
 

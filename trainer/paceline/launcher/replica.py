@@ -18,6 +18,7 @@ from paceline.launcher.output.output_lines import UNENDED_SECONDS, OutputLines
 from paceline.launcher.stopped_processes import behind_shells
 from paceline.telemetry import failure
 from paceline.terminal import standard_streams
+from paceline_core import restart_policy
 from paceline_core.errors import SpecError
 
 TAIL_LINES = 15
@@ -115,7 +116,7 @@ class Replica:
             # With any other exit code, the exception was caught or came from a child process.
             raised = has_traceback and (code == 1 or code > SIGNALLED)
             last = output.rpartition("\n")[2] if raised else ""
-            aborted = self.code() in (-signal.SIGABRT, SIGNALLED + signal.SIGABRT)  # NCCL aborts on a lost peer.
+            aborted = self.code() in (-signal.SIGABRT, restart_policy.ABORTED)
             record = {"kind": "", "message": last or self._how_it_ended(), "traceback": output, "victim": aborted}
         hint = shadowed_modules.hint(record["message"], self._start.folder, self._start.command)
         return {**record, "message": record["message"] + (f"; {hint}" if hint else "")}
@@ -134,8 +135,10 @@ class Replica:
             code = -signal.SIGTERM
         if code >= 0:
             return f"exited with code {code}"
-        text = f"was ended by signal {signal.Signals(-code).name}"
-        return text + (" (out of memory?)" if -code == signal.SIGKILL else "")
+        names = {known.value: known.name for known in signal.Signals}  # Most real-time signals have no name.
+        return f"was killed by signal {names.get(-code, -code)}" + (
+            " (out of memory?)" if -code == signal.SIGKILL else ""
+        )
 
     def _last_output(self) -> str:
         """Return the last traceback in the log, or else the last lines."""

@@ -1,7 +1,7 @@
-"""The restart policy of a local run: replace a killed process, or restart all of them from the newest checkpoint.
+"""Apply paceline_core/restart_policy.py to a local run, and record its restarts.
 
 An error in the script fails the run, because it would recur. A kill by a signal or a lost peer may be transient. A
-worker that was quarantined, or declared lost while still alive, is replaced individually or else fails the run.
+worker that was quarantined, or declared lost while still alive, is replaced alone or else fails the run.
 """
 
 import os
@@ -11,7 +11,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -27,9 +27,9 @@ from paceline.launcher.preflight import Request
 from paceline.launcher.replica import SIGNALLED, Replica
 from paceline.telemetry.sources.run_folders import MANIFEST
 from paceline.terminal.text import own_command
-from paceline_core.errors import BatchNeeded, PacelineError, PlaceTaken, WorkerQuarantined
+from paceline_core import restart_policy
+from paceline_core.errors import PacelineError
 from paceline_core.goodput import Loss
-from paceline_core.knobs import Knobs
 
 LOGS = "logs"
 # The wording of torch's error.
@@ -52,6 +52,12 @@ class RunHistory:
 
     def __init__(self, request: Request) -> None:
         self.request = request
+        self._spec = request.training.spec
+        self._can_resume = self._spec.checkpoint is not None and request.replay is None
+        # True if a killed worker is replaced without restarting the others.
+        self._replaces_alone = (
+            self._spec.replaces_alone and self._spec.run_policy.backoff_limit > 0 and request.replay is None
+        )
         self.began = time.monotonic()
         self.restarts = list[Restart]()
         self.started = datetime.now(UTC)
@@ -60,30 +66,13 @@ class RunHistory:
         # Read the step now, because that checkpoint may later be deleted or truncated.
         self._begins_at = request.resumed_step or 0
         self._attempt = 1
-        self._needed_batches = 0  # Restarts caused by BatchNeeded.
+        self._counted = 0  # Restarts that count against the limit.
         # (total, productive, lost by reason) seconds of each earlier attempt.
         self._spent: list[tuple[float, float, dict[str, float]]] = []
 
     def _may_restart(self, kind: str = "") -> bool:
-        """Return True if another restart is allowed after a failure of this kind.
-
-        BatchNeeded does not count against the limit: each process restarts once and gets dry-run batches from then on.
-        """
-        return kind == BatchNeeded.__name__ or len(self.restarts) - self._needed_batches < self.limit
-
-    @property
-    def limit(self) -> int:
-        """Return the maximum number of restarts."""
-        return self.request.training.spec.run_policy.backoff_limit
-
-    @property
-    def replaces_alone(self) -> bool:
-        """Return True if a killed worker is replaced without restarting the others."""
-        return self.request.training.spec.replaces_alone and self.limit > 0 and self.request.replay is None
-
-    @property
-    def _knobs(self) -> Knobs:
-        return self.request.training.spec.knobs
+        """Return True if another restart is allowed after a failure of this kind."""
+        return not _is_counted(kind) or not restart_policy.exceeds_limit(self._spec, self._counted + 1)
 
     def seconds(self) -> float:
         """Return the time since the start of the run."""
@@ -91,14 +80,12 @@ class RunHistory:
 
     def may_lose(self, replica: Replica) -> bool:
         """Return True if the run could continue, or resume from a checkpoint, if this process exited now."""
-        spec = self.request.training.spec
-        saves = spec.checkpoint is not None and self.request.replay is None
-        alone = self.replaces_alone if replica.is_worker else spec.coordinator_returns
-        return self._may_restart() and (saves or alone)
+        alone = self._replaces_alone if replica.is_worker else self._spec.coordinator_returns
+        return self._may_restart() and (self._can_resume or alone)
 
     def together(self, replica: Replica, replicas: Sequence[Replica]) -> list[Replica]:
         """Return the processes that are lost and replaced as a unit with `replica`: its learner, or only itself."""
-        size = self._knobs.learner
+        size = self._spec.knobs.learner
         if not replica.is_worker:
             return [replica]
         members = [other for other in replicas if other.is_worker and other.ordinal // size == replica.ordinal // size]
@@ -110,20 +97,31 @@ class RunHistory:
     ) -> bool:
         """Return True if `replica` should be replaced while the others continue or wait for the replacement."""
         ended = [other for other in self.together(replica, replicas) if other.code()]
-        alone = self.replaces_alone and replica.is_worker and replica in ended and all(map(self._is_lost, ended))
+        alone = self._replaces_alone and replica.is_worker and replica in ended and all(map(self._is_lost, ended))
         if not alone or not self._may_restart(replica.failure()["kind"]):
             return False
-        if not self._knobs.replaced_where_it_was:
-            servers_terminating = (ask_status() or {}).get("servers_end", False)
-            return not servers_terminating and all(other.is_worker or other.code() is None for other in replicas)
-        if self._knobs.held_by_workers and not any(other.is_worker and other.code() is None for other in replicas):
-            return False
-        workers = (ask_status() or {}).get("workers", ())
-        return any(worker["worker"] == replica.ordinal and worker.get("kept_step") is not None for worker in workers)
+
+        def servers_continue() -> bool:
+            terminating = (ask_status() or {}).get("servers_end", False)
+            return not terminating and all(other.is_worker or other.code() is None for other in replicas)
+
+        def has_snapshot() -> bool:
+            workers = (ask_status() or {}).get("workers", ())
+            return any(
+                worker["worker"] == replica.ordinal and worker.get("kept_step") is not None for worker in workers
+            )
+
+        return restart_policy.replaces_worker_alone(
+            self._spec,
+            # If a snapshot is needed, a server that has exited reports none.
+            servers_continue=self._spec.knobs.replaced_where_it_was or servers_continue(),
+            peer_runs=lambda: any(other.is_worker and other.code() is None for other in replicas),
+            has_snapshot=has_snapshot,
+        )
 
     def _is_lost(self, replica: Replica) -> bool:
         """Return True if the process needs a replacement. In a multi-process learner, so does a failure's victim."""
-        is_victim = self._knobs.learner > 1 and bool(replica.failure()["victim"])
+        is_victim = self._spec.knobs.learner > 1 and bool(replica.failure()["victim"])
         return is_victim or killed(replica) or is_to_be_replaced(replica)
 
     def has_replaced(self, replica: Replica) -> bool:
@@ -133,8 +131,8 @@ class RunHistory:
     def coordinator_returns(self, replica: Replica, replicas: Sequence[Replica]) -> bool:
         """Return True if `replica` is a lost coordinator that should be restarted while the workers continue."""
         workers = [other for other in replicas if other.is_worker]
-        lost = self.request.training.spec.coordinator_returns and not replica.is_worker and killed(replica)
-        failed = [worker for worker in workers if worker.code() and not (killed(worker) and self.replaces_alone)]
+        lost = self._spec.coordinator_returns and not replica.is_worker and killed(replica)
+        failed = [worker for worker in workers if worker.code() and not (killed(worker) and self._replaces_alone)]
         return lost and not failed and any(worker.code() is None for worker in workers) and self._may_restart()
 
     def account(self, status: Mapping[str, Any] | None) -> float:
@@ -145,28 +143,27 @@ class RunHistory:
 
     def replaced(self, replica: Replica) -> str:
         """Record the replacement of one replica, and return a message that describes it."""
-        kind = replica.failure()["kind"]
-        message = replica.failure()["message"]
-        self._count_batches_needed(kind)
-        self.restarts.append(Restart(replica.name, message, True, None, self.seconds()))
-        others = "go on" if self._knobs.goes_on_without or not replica.is_worker else "wait for it"
-        return f"{self._what()}. It is replaced ({self._count(kind)}); the others {others}"
+        failure = replica.failure()
+        self._enable_dry_run(failure["kind"])
+        count = self._record(Restart(replica.name, failure["message"], True, None, self.seconds()), failure["kind"])
+        others = "continue" if self._spec.knobs.goes_on_without or not replica.is_worker else "wait for it"
+        return f"{replica.name}: {failure['message']}. It is replaced ({count}); the others {others}"
 
-    def _count_batches_needed(self, kind: str) -> None:
-        if kind == BatchNeeded.__name__:
-            self._needed_batches += 1
+    def _record(self, restart: Restart, kind: str) -> str:
+        """Record a restart, and return a phrase that says how it counts against the limit."""
+        self.restarts.append(restart)
+        if not _is_counted(kind):
+            return "not counted as a restart"
+        self._counted += 1
+        return f"restart {self._counted} of {self._spec.run_policy.backoff_limit}"
+
+    def _enable_dry_run(self, kind: str) -> None:
+        if kind == restart_policy.BATCH_NEEDED:
             self.first_request = replace(self.first_request, rehearses=True)
 
-    def goes_on(self, failure: Mapping[str, Any] | None) -> bool:
+    def goes_on(self, failure: Mapping[str, Any]) -> bool:
         """Return True if all processes should be restarted after this failure."""
-        spec = self.request.training.spec
-        return (
-            failure is not None
-            and bool(failure.get("restart"))
-            and spec.checkpoint is not None
-            and self.request.replay is None
-            and self._may_restart(failure["kind"])
-        )
+        return bool(failure.get("restart")) and self._can_resume and self._may_restart(failure["kind"])
 
     def begin_anew(
         self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False
@@ -179,22 +176,22 @@ class RunHistory:
         Raises OSError, StoreUnreachable, StoreRefused, or CheckpointDamaged if there are checkpoints and all are
         corrupt.
         """
-        self._count_batches_needed(failure["kind"])
+        self._enable_dry_run(failure["kind"])
         newest = lookup.newest(checkpoints_of(self.request))
         if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
             newest = None
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
         problems = newest[2] if newest else []
         step = self.request.resumed_step
-        self.restarts.append(Restart(str(failure["replica"]), str(failure["message"]), False, step, self.seconds()))
+        count = self._record(
+            Restart(failure["replica"], failure["message"], False, step, self.seconds()), failure["kind"]
+        )
         self._account(status, step or 0)
         patiently(lambda: set_aside(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
         self._attempt += 1
-        action = (
-            "begins anew, for nothing was saved yet" if step is None else f"goes on from the checkpoint of step {step}"
-        )
+        origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
         skipped = "".join(f"; passed over: {problem}" for problem in problems)
-        return f"{self._what()}. Everything {action} ({self._count(failure['kind'])}){skipped}"
+        return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
 
     def goodput(self, last: Mapping[str, Any] | None) -> dict[str, Any] | None:
         """Return the whole run's goodput, from server 0's final report (`last`) and those of earlier attempts."""
@@ -218,7 +215,7 @@ class RunHistory:
 
     def how_to_go_on(self) -> str | None:
         """Return a message with an interrupted run's last saved step and the command that resumes from it."""
-        if self.request.training.spec.checkpoint is None:
+        if self._spec.checkpoint is None:
             return None
         root = checkpoints_of(self.request)
         try:
@@ -229,22 +226,10 @@ class RunHistory:
             return f"what was saved is not known: {error}"
         if not checkpoints:
             return "no checkpoint was saved"
-        run = self.request.folder if self.request.training.spec.checkpoint.to is None else root
+        run = self.request.folder if self._spec.checkpoint.to is None else root
         file = self.request.file if is_plain_file(self.request.file) else self.request.folder / MANIFEST
         arguments = shlex.join(["run", str(file), "--resume", str(run)])
         return f"saved: step {step_of(checkpoints[0].name)}; to go on: {own_command()} {arguments}"
-
-    def told(self) -> list[dict[str, Any]]:
-        """Return the restarts in the format of result.json."""
-        return [asdict(restart) for restart in self.restarts]
-
-    def _what(self) -> str:
-        return f"{self.restarts[-1].replica}: {self.restarts[-1].message}"
-
-    def _count(self, kind: str) -> str:
-        if kind == BatchNeeded.__name__:
-            return "not counted as a restart"
-        return f"restart {len(self.restarts) - self._needed_batches} of {self.limit}"
 
     def _account(self, status: Mapping[str, Any] | None, kept: int) -> None:
         """Record an attempt's goodput. Steps after the checkpoint at step `kept` must be redone, and count as lost."""
@@ -264,6 +249,10 @@ class RunHistory:
         return (full_restarts[-1].step if full_restarts else self._begins_at) or 0
 
 
+def _is_counted(kind: str) -> bool:
+    return restart_policy.is_counted(kind, count_disruptions=True)
+
+
 def killed(replica: Replica) -> bool:
     """Return True if the process or one of its DataLoader workers was killed, other than by the runner's shutdown."""
     code = replica.code() or 0
@@ -274,8 +263,9 @@ def killed(replica: Replica) -> bool:
 
 def is_to_be_replaced(replica: Replica) -> bool:
     """Return True if a worker exited to be replaced: it was quarantined, declared lost, or needs dry-run batches."""
-    kinds = WorkerQuarantined.__name__, PlaceTaken.__name__, BatchNeeded.__name__
-    return bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in kinds
+    return (
+        bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in restart_policy.NEEDS_REPLACEMENT
+    )
 
 
 def checkpoints_of(request: Request) -> CheckpointPlace:

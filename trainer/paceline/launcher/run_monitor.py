@@ -6,6 +6,7 @@ import platform
 import signal
 import threading
 import time
+from dataclasses import asdict
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -74,7 +75,7 @@ class RunMonitor:
                 if self._status is None:  # The poller cannot do this: a request to a starting process takes seconds.
                     self._display.waits()
                 time.sleep(TICK_SECONDS)
-            if any(r.code() is None for r in self._processes.replicas):
+            if not self._have_ended():
                 self._stop()
         finally:
             self._over.set()
@@ -98,9 +99,8 @@ class RunMonitor:
 
     def begin_anew(self) -> bool:
         """Prepare a full restart and return True, or return False if there will be no further attempt."""
-        if self._interrupts.count or not self._history.goes_on(self._failure):
+        if self._interrupts.count or self._failure is None or not self._history.goes_on(self._failure):
             return False
-        assert self._failure is not None, "nothing else is a reason"
         try:
             with slow_work.told("reading the checkpoints", self._display.note):
                 message = self._history.begin_anew(self._failure, self._last_status(), self._interrupts.once)
@@ -126,7 +126,7 @@ class RunMonitor:
         status = self._last_status()
         if status:
             self._show_progress(status)
-        result = self._outcome()
+        result = "Interrupted" if self._interrupts.count else "Failed" if self._failure else "Succeeded"
         weights = None
         if result != "Failed":
             try:
@@ -155,11 +155,6 @@ class RunMonitor:
             self._display.failure(own_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
         self._display.result(summary)
         return int(summary["exit_code"])
-
-    def _outcome(self) -> str:
-        if self._interrupts.count:
-            return "Interrupted"
-        return "Failed" if self._failure else "Succeeded"
 
     def _failed(self) -> bool:
         """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
@@ -208,7 +203,9 @@ class RunMonitor:
 
     def _was_done(self, replica: Replica) -> bool:
         if not replica.is_worker:
-            return self._request.training.spec.ring and self._workers_ended_well()
+            return self._request.training.spec.ring and all(
+                r.code() == 0 for r in self._processes.replicas if r.is_worker
+            )
         status = self._ask_status() or self._last_status() or {"workers": ()}
         return any(worker["worker"] == replica.ordinal and worker.get("done") for worker in status["workers"])
 
@@ -224,9 +221,6 @@ class RunMonitor:
             for worker in workers
         )
         return done and not replica.needs_nothing and replica.code() != 0
-
-    def _workers_ended_well(self) -> bool:
-        return all(replica.code() == 0 for replica in self._processes.replicas if replica.is_worker)
 
     def _end_stopped(self) -> None:
         """Kill processes that stay stopped (SIGSTOP) if the run can recover from that; otherwise warn once."""
@@ -380,7 +374,7 @@ class RunMonitor:
             "strategy": request.training.spec.mode,
             "started": self._history.started.isoformat(timespec="seconds"),
             "duration_seconds": self._history.seconds(),
-            "restarts": self._history.told(),
+            "restarts": [asdict(restart) for restart in self._history.restarts],
             "version": status.get("version", 0),
             "workers": workers,
             "verdict": status.get("overall_verdict"),

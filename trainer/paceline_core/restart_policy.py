@@ -1,0 +1,47 @@
+"""The restart decisions that the operator and `paceline run` share. Where they differ, an argument says so.
+
+A failure's `kind` is the exception class name in its termination message, or "" if the process wrote none.
+"""
+
+from collections.abc import Callable
+
+from paceline_core import errors
+from paceline_core.spec import TrainingSpec
+
+QUARANTINED = errors.WorkerQuarantined.__name__
+BATCH_NEEDED = errors.BatchNeeded.__name__
+DECLARED_LOST = errors.PlaceTaken.__name__
+NEEDS_REPLACEMENT = (QUARANTINED, BATCH_NEEDED, DECLARED_LOST)  # The worker exited in order to be replaced.
+# These recur in every attempt. StoreRefused does not, because credentials may become valid again.
+PERMANENT = ("ModelMismatch", "UsageError", "LaunchError", "WeightsDiffer", "NotFinite")
+ABORTED = 134  # The exit code for SIGABRT, with which NCCL ends a worker when another one is lost.
+
+
+def is_permanent(kind: str, *, retry_errors: bool) -> bool:
+    """Return True if this error rules out a restart. A cluster retries most errors, as a node may be at fault."""
+    return kind in PERMANENT if retry_errors else kind != BATCH_NEEDED
+
+
+def is_counted(kind: str, *, count_disruptions: bool) -> bool:
+    """Return True if this failure counts against the limit. A cluster expects disruptions and does not count them.
+
+    BatchNeeded never counts: each process restarts once and gets dry-run batches from then on.
+    """
+    return kind != BATCH_NEEDED and (count_disruptions or kind != DECLARED_LOST)
+
+
+def exceeds_limit(spec: TrainingSpec, restarts: int) -> bool:
+    """Return True if this many counted restarts are more than the training allows."""
+    return restarts > spec.run_policy.backoff_limit
+
+
+def replaces_worker_alone(
+    spec: TrainingSpec, *, servers_continue: bool, peer_runs: Callable[[], bool], has_snapshot: Callable[[], bool]
+) -> bool:
+    """Return True to replace only the lost worker. The queries can be slow, so they are made only if needed."""
+    if not spec.replaces_alone or not servers_continue:
+        return False
+    knobs = spec.knobs
+    if not knobs.replaced_where_it_was:
+        return True
+    return (not knobs.held_by_workers or peer_runs()) and has_snapshot()
