@@ -33,13 +33,13 @@ NESTED_ALIASES = "a0: &a0 [x]\n" + "".join(f"a{i}: &a{i} [*a{i - 1}]\n" for i in
 
 REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, part of the message
     # its size and its shape
-    "billion laughs": (a_manifest(end=LAUGHS), "with its aliases it holds more than 20,000 values"),
-    "billion merges": (a_manifest(end=MERGES), "with its aliases it holds more than 20,000 values"),
+    "billion laughs": (a_manifest(end=LAUGHS), "its aliases expand to more than 20,000 values"),
+    "billion merges": (a_manifest(end=MERGES), "its aliases expand to more than 20,000 values"),
     "5,000 aliases in a chain": (NESTED_ALIASES, "nested deeper than 64"),
-    "a recursive alias": (a_manifest(end="a: &a [*a]\n"), ":5: an alias in it stands for the whole of it"),
-    "a recursive mapping": (a_manifest(end="a: &a {b: *a}\n"), ":5: an alias in it stands for the whole of it"),
-    "a recursive merge": (a_manifest(end="a: &a {<<: *a}\n"), ":5: an alias in it stands for the whole of it"),
-    "a recursive key": (a_manifest(end="a: &a {? *a : 1}\n"), ":5: an alias in it stands for the whole of it"),
+    "a recursive alias": (a_manifest(end="a: &a [*a]\n"), ":5: an alias refers to its own parent"),
+    "a recursive mapping": (a_manifest(end="a: &a {b: *a}\n"), ":5: an alias refers to its own parent"),
+    "a recursive merge": (a_manifest(end="a: &a {<<: *a}\n"), ":5: an alias refers to its own parent"),
+    "a recursive key": (a_manifest(end="a: &a {? *a : 1}\n"), ":5: an alias refers to its own parent"),
     "100,000 entries": ("".join(f"k{i}: {i}\n" for i in range(100_000)), "is larger than 1 MiB"),
     "90,000 short entries": ("- 1\n" * 90_000, "holds more than 20,000 values"),
     "9,000 unknown fields": (a_manifest(end="".join(f"k{i}: 1\n" for i in range(9000))), "more problems"),
@@ -61,7 +61,7 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     "a key that is a boolean": (a_manifest(end="on: b\n"), ":5: the key `on` is of type bool"),
     "a key that is nothing": (a_manifest(end="~: b\n"), ":5: the key `~` is of type null"),
     "a key that is a date": (a_manifest(end="2024-01-01: b\n"), ":5: the key `2024-01-01` is of type timestamp"),
-    "a key twice": (a_manifest(end="kind: x\n"), ":5: `kind` is there twice"),
+    "a key twice": (a_manifest(end="kind: x\n"), ":5: duplicate key `kind`"),
     "a key with an escape character": (a_manifest(end=f'"{ESCAPE!r}": 1\n'.replace("'", "")), "unknown field"),
     # values
     "a day that is not": (with_annotation("2024-02-31"), ":4: `2024-02-31` cannot be read (day is out of range"),
@@ -69,9 +69,12 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     "a time zone that is not": (with_annotation("2024-01-01T00:00:00+99:00"), ":4: `2024-01-01"),
     "a number of a million digits": (
         a_manifest(spec=f", a: {'9' * 900_000}"),
-        ":4: a number of more than 40 characters",
+        ":4: a number has more than 40 characters",
     ),
-    "a number in base 60": (a_manifest(spec=f", a: {'1' + ':1' * 400_000}"), ":4: a number of more than 40 characters"),
+    "a number in base 60": (
+        a_manifest(spec=f", a: {'1' + ':1' * 400_000}"),
+        ":4: a number has more than 40 characters",
+    ),
     "no digits": (a_manifest(spec=", a: 0b_"), ":4: `0b_` cannot be read"),
     "an object of Python": (a_manifest(end="a: !!python/object/apply:os.system [id]\n"), ":5: the tag"),
     "binary": (a_manifest(end="a: !!binary aGVsbG8=\n"), ":5: the tag"),
@@ -83,10 +86,10 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     "a wrong integer by tag": (a_manifest(end="a: !!int x\n"), ":5: `x` cannot be read"),
     "a mapping called an integer": (a_manifest(end="a: !!int {x: y}\n"), ":5:"),
     "a list called a mapping": (a_manifest(end="a: !!map [x]\n"), ":5:"),
-    "infinity where all is free": (with_annotation(".inf"), ":4: `.inf` is not finite; as a text write it in quotes"),
+    "infinity where all is free": (with_annotation(".inf"), ":4: `.inf` is not finite; quote it if it is a string"),
     # characters
-    "bytes that are not UTF-8": (a_manifest().encode() + b"a: \xff\xfe\n", ":5: is not a text file in UTF-8"),
-    "UTF-16": (a_manifest().encode("utf-16"), "is not a text file in UTF-8"),
+    "bytes that are not UTF-8": (a_manifest().encode() + b"a: \xff\xfe\n", ":5: is not a UTF-8 text file"),
+    "UTF-16": (a_manifest().encode("utf-16"), "is not a UTF-8 text file"),
     "a NUL byte": (a_manifest(end="a: \x00\n"), ":5: not valid YAML: holds the control character U+0000"),
     "an escape character": (a_manifest(end=f"a: {ESCAPE}\n"), ":5: not valid YAML: holds the control character U+001B"),
     "a C1 character": (a_manifest(end="a: \x9b31m\n"), ":5: not valid YAML: holds the control character U+009B"),
@@ -107,7 +110,7 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     "a second document that is none": (a_manifest(end="---\na: [\n"), "not valid YAML"),
     "an alias of nothing": (a_manifest(end="a: *b\n"), ":5: not valid YAML: found undefined alias"),
     "another version of YAML": ("%YAML 9.9\n---\na: 1\n", ":1: not valid YAML"),
-    "a program": (b"\x7fELF\x02\x01\x01" + bytes(range(256)) * 20, "is not a text file in UTF-8"),
+    "a program": (b"\x7fELF\x02\x01\x01" + bytes(range(256)) * 20, "is not a UTF-8 text file"),
     # the specification
     "a GPU count of ²": (with_limits("{nvidia.com/gpu: ²}"), "limit nvidia.com/gpu is '²', and must be a whole number"),
     "a GPU count in Arabic digits": (with_limits("{nvidia.com/gpu: '٣'}"), "must be a whole number"),
@@ -180,7 +183,7 @@ def a_loop(path: Path) -> Path:
 
 
 SPECIAL: dict[str, tuple[Callable[[Path], Path], str]] = {
-    "a pipe that nobody writes to": (a_pipe, "is a pipe that nobody writes to"),
+    "a pipe that nobody writes to": (a_pipe, "is a pipe with no writer"),
     "a folder": (a_folder, "cannot be read: Is a directory"),
     "a link to itself": (a_loop, "cannot be read: Too many levels of symbolic links"),
     "a device without end": (lambda _: Path("/dev/zero"), "is larger than 1 MiB"),

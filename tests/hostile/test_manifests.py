@@ -97,7 +97,7 @@ def test_a_right_manifest_is_left_in_peace(tmp_path: Path) -> None:
 
 def test_a_mark_of_the_byte_order_is_no_character(tmp_path: Path) -> None:
     (tmp_path / "x.yaml").write_bytes(b"\xef\xbb\xbf" + a_manifest(end="kind: x\n").encode())
-    with pytest.raises(SpecError, match=":5: `kind` is there twice"):
+    with pytest.raises(SpecError, match=":5: duplicate key `kind`"):
         manifest.read(tmp_path / "x.yaml")
 
 

@@ -139,7 +139,7 @@ def test_a_problem_does_not_tell_the_value_of_a_variable(tmp_path: Path, capsys:
 def test_the_copy_is_not_run_as_if_it_were_whole(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "m.yaml").write_text(masked(with_container("env: [{name: TOKEN, value: hunter2}]")))
     assert cli.main(["run", str(tmp_path / "m.yaml"), "--run-dir", str(tmp_path / "run")]) == 2
-    assert "env: the value of TOKEN was left out of this copy of a manifest" in capsys.readouterr().err
+    assert "env: the value of TOKEN was redacted from this copy of the manifest" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -150,8 +150,8 @@ def test_the_copy_is_not_run_as_if_it_were_whole(tmp_path: Path, capsys: pytest.
             "did not succeed",
         ),  # so the specification is the same
         ("[{name: TOKEN, value: another}, {name: LR, value: '1'}]", "did not succeed"),
-        ("[{name: TOKEN, value: hunter2}, {name: LR, value: '2'}]", "was made with another specification"),
-        ("[{name: LR, value: '1'}]", "was made with another specification"),
+        ("[{name: TOKEN, value: hunter2}, {name: LR, value: '2'}]", "used a different spec"),
+        ("[{name: LR, value: '1'}]", "used a different spec"),
     ],
 )
 @pytest.mark.parametrize("copied", [masked, str], ids=["masked", "by an older version"])

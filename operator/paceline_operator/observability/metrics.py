@@ -93,16 +93,16 @@ RESTARTS = Metric(
     (*TRAINING, "role", "reason"),
 )
 STEP = Metric("paceline_training_step", G, "Steps completed by every worker.", TRAINING)
-TARGET = Metric("paceline_training_target_steps", G, "Total steps per worker.", TRAINING, only="told by script")
+TARGET = Metric("paceline_training_target_steps", G, "Total steps per worker.", TRAINING, only="reported by script")
 PROGRESS = Metric(
-    "paceline_training_progress_ratio", G, "Fraction of steps completed.", TRAINING, only="told by script"
+    "paceline_training_progress_ratio", G, "Fraction of steps completed.", TRAINING, only="reported by script"
 )
 COMPLETION = Metric(
     "paceline_training_estimated_completion_timestamp_seconds",
     G,
     "Estimated Unix time of the last step, at the current attempt's mean speed.",
     TRAINING,
-    only="told by script",
+    only="reported by script",
 )
 LAST_STEP = Metric(
     "paceline_training_last_step_timestamp_seconds",

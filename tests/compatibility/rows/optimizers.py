@@ -75,7 +75,7 @@ optimizer = Lion(model.parameters(), lr=0.01)
 from tests.support.own_optimizer import Lion
 model = net()
 optimizer = Lion(model.parameters(), lr=0.01)
-{TRAINED}""", refused=refused(r"may be allowed with `parameterServer: \{optimizers: \[\S+:Lion\]\}`", *SERVERS),
+{TRAINED}""", refused=refused(r"can be allowed with `parameterServer: \{optimizers: \[\S+:Lion\]\}`", *SERVERS),
         title="a custom optimizer, not allowed"),
     Row("parameter groups with settings of their own", f"""
 model = net()

@@ -129,7 +129,7 @@ def test_one_server_reads_all_and_the_others_what_they_need(kept: Kept) -> None:
     assert (first.place, other.place) == (before, last)
     with other.local("ps-0.0.parameters.safetensors") as path:
         assert path.read_bytes() == b"weights10"
-    with pytest.raises(CheckpointDamaged, match=r"worker-0\.state: is not as it was written"):
+    with pytest.raises(CheckpointDamaged, match=r"worker-0\.state: is corrupt"):
         other.worker_state(0)
     other.follow(first.manifest.step)
     assert (other.place, other.worker_state(0)) == (before, b"weights5")
@@ -216,7 +216,7 @@ def test_where_a_file_cannot_even_be_looked_at_saving_and_finding_go_on(tmp_path
     (lookup.of_step(Folder(tmp_path), 6).path / manifest.FILE).mkdir(parents=True)
     found, wrong = newest(Folder(tmp_path))
     assert found == before
-    assert "checkpoint.json: is not a plain file" in wrong[0]
+    assert "checkpoint.json: is not a regular file" in wrong[0]
 
 
 def test_what_reading_a_file_fails_with_is_said() -> None:

@@ -99,7 +99,7 @@ def test_a_truncated_part_is_not_committed(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     file = folder.write(PART, lambda path: path.write_bytes(b"weights"))
     (tmp_path / PART).write_bytes(b"wei")
-    with pytest.raises(OSError, match="has 3 bytes and was written with 7"):
+    with pytest.raises(OSError, match="has 3 bytes, expected 7"):
         folder.commit(manifest_of(file))
     assert folder.manifest() is None
 

@@ -203,7 +203,7 @@ def test_a_damaged_checkpoint_is_passed_over_by_name_and_others_go_on_with_other
     damaged.write_bytes(damaged.read_bytes()[:-1])
     resumed = run(SCRIPT, "--resume", str(tmp_path / "run"), workers=2, servers=3)
     assert resumed.code == 0, resumed.output
-    assert f"passed over: {damaged}: has" in resumed.output
+    assert f"skipped: {damaged}: has" in resumed.output
     assert resumed.result["resumed_from"] == str(second)
     assert resumed.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     assert cli.main(["checkpoint", "verify", str(tmp_path / "run")]) == 1
@@ -242,10 +242,10 @@ def test_what_cannot_be_resumed_is_said(tmp_path: Path, capsys: pytest.CaptureFi
     assert "there is no checkpoint" in refused(file, capsys, "--resume", str(tmp_path / "empty"))
     assert "there is no such folder" in refused(file, capsys, "--resume", str(tmp_path / "nowhere"))
     file = a_file(tmp_path, checkpoint={**CHECKPOINT, "to": str(tmp_path / "to")})
-    assert "has checkpoints of another run: go on from them (--resume" in refused(file, capsys)
+    assert "has checkpoints of another run: resume from them (--resume" in refused(file, capsys)
     older = a_checkpoint(tmp_path / "older", step=1)
     refusal = refused(file, capsys, "--resume", str(older))
-    assert "is newer than step 1, from which --resume goes on, and would be taken in place of what this run" in refusal
+    assert "is newer than step 1, which --resume starts from, and would take precedence over this run" in refusal
     (tmp_path / "occupied").touch()
     file = a_file(tmp_path, checkpoint={**CHECKPOINT, "to": str(tmp_path / "occupied")})
     assert f"spec.checkpoint.to: {tmp_path}/occupied is not a folder" in refused(file, capsys)
@@ -270,8 +270,10 @@ def test_a_replay_and_a_run_that_goes_on_do_not_go_together(tmp_path: Path, caps
     shutil.copy(file, old / "manifest.yaml")
     (old / ARRIVALS).touch()
     (old / "result.json").write_text(json.dumps({"result": "Succeeded", "resumed_from": str(found)}))
-    assert f"went on from {found}" in refused(file, capsys, "--replay", str(old))
+    assert f"resumed from {found}" in refused(file, capsys, "--replay", str(old))
     (old / "result.json").write_text(json.dumps({"result": "Succeeded"}))
     (old / ARRIVALS).write_text(f"{','.join(COLUMNS)}\njoin,4,0,0,0,0,,0\n")
-    assert "began anew from a checkpoint" in refused(file, capsys, "--replay", str(old))
-    assert "a replay follows a whole run" in refused(file, capsys, "--replay", str(old), "--resume", str(found))
+    assert "restarted from a checkpoint" in refused(file, capsys, "--replay", str(old))
+    assert "--resume cannot be combined with --replay" in refused(
+        file, capsys, "--replay", str(old), "--resume", str(found)
+    )

@@ -133,7 +133,7 @@ def test_a_large_file_goes_in_pieces_and_a_byte_of_it_is_missed(
         assert path.read_bytes() == content
     assert not path.exists(), "it is removed"
     damage(on_disk(s3_server, step) / "large", object_store.PIECE)
-    with pytest.raises(CheckpointDamaged, match=f"{step}/large: is not as it was written"), step.local(stored):
+    with pytest.raises(CheckpointDamaged, match=f"{step}/large: is corrupt"), step.local(stored):
         pass
 
 
@@ -145,9 +145,11 @@ def test_only_one_completes_a_checkpoint(place: ObjectFolder) -> None:
     step = lookup.of_step(place, 5)
     step.commit(a_manifest())
     step.commit(a_manifest())  # the answer to it was lost
-    with pytest.raises(StoreRefused, match="another process has completed this checkpoint: let only one"):
+    with pytest.raises(
+        StoreRefused, match="another process has completed this checkpoint: give trainings with the same name"
+    ):
         step.commit(a_manifest(training="another"))
-    with pytest.raises(StoreRefused, match=r"worker-0\.state: is not there any more as it was written"):
+    with pytest.raises(StoreRefused, match=r"worker-0\.state: was changed or deleted after it was written"):
         lookup.of_step(place, 6).commit(a_manifest(StoredFile("worker-0.state", 1, "00" * 32)))
     assert [found.name for found in place.complete()] == ["step-000000005"]
 
@@ -170,14 +172,14 @@ def test_a_commit_whose_answer_is_lost_is_one(s3_server: S3Server, place: Object
 
 
 REFUSALS = [
-    ({"AWS_SECRET_ACCESS_KEY": "another"}, True, r"is not allowed \(403 SignatureDoesNotMatch\): let the environment's credentials"),
-    ({"AWS_ACCESS_KEY_ID": "nobody"}, True, r"is refused \(404 XAdminUserNotFound\)"),
+    ({"AWS_SECRET_ACCESS_KEY": "another"}, True, r"access denied \(403 SignatureDoesNotMatch\): allow the environment's credentials"),
+    ({"AWS_ACCESS_KEY_ID": "nobody"}, True, r"request rejected \(404 XAdminUserNotFound\)"),
     ({}, False, "there is no such bucket: create it, or name another in spec.checkpoint.to"),
     (
         {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None, "AWS_METADATA_ENDPOINT": "http://127.0.0.1:1"}, True,
         "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the pod a service account",
     ),
-    ({"AWS_ENDPOINT_URL": "nowhere"}, True, "AWS_ENDPOINT_URL is 'nowhere': write https://HOST:PORT"),
+    ({"AWS_ENDPOINT_URL": "nowhere"}, True, "AWS_ENDPOINT_URL is 'nowhere': use https://HOST:PORT"),
 ]  # fmt: skip
 
 
@@ -218,7 +220,7 @@ def test_a_server_whose_certificate_is_trusted_by_name_is_used(
     cert = s3.certificate(tmp_path)
     with s3.running(tmp_path, cert) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint)
-        with pytest.raises(StoreRefused, match="its certificate is not trusted: name a file"):
+        with pytest.raises(StoreRefused, match="its certificate is not trusted: set SSL_CERT_FILE"):
             ObjectFolder(f"s3://{server.bucket()}/digits").complete()
         monkeypatch.setenv("SSL_CERT_FILE", str(cert))
         saved(ObjectFolder(f"s3://{server.bucket()}/digits", patience=0.0), 5)
@@ -227,7 +229,7 @@ def test_a_server_whose_certificate_is_trusted_by_name_is_used(
 @pytest.mark.parametrize("url", ["ftp://bucket/x", "s3://", "s3:///x", "s3://KEY:SECRET@bucket/x", "memory:///x"])
 def test_what_is_no_place_of_checkpoints_is_said(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["checkpoint", "list", url]) == commands.BAD_INPUT
-    assert "is no place of checkpoints: write s3://BUCKET/PREFIX" in capsys.readouterr().err
+    assert "is not a valid checkpoint URL: use s3://BUCKET/PREFIX" in capsys.readouterr().err
 
 
 def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_guessed(
@@ -244,12 +246,12 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
         saved(root, 5)
         away.set()
         for ask in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
-            with pytest.raises(StoreUnreachable, match="the store answers 503"):
+            with pytest.raises(StoreUnreachable, match="the store returned 503"):
                 ask()
         lookup.of_step(root, 10).discard()
         writing = threading.Thread(target=lambda: saved(replace(root, patience=60.0), 15))
         writing.start()
-        eventually(lambda: "the store answers 503; it is tried again for up to" in caplog.text)
+        eventually(lambda: "the store returned 503; retrying for up to" in caplog.text)
         away.clear()
         writing.join(30)
         assert newest(root)[0].name == "step-000000015"

@@ -55,9 +55,9 @@ def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_top
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed[strategy].result["weights_sha256"], outcome.output
     (restart,) = outcome.result["restarts"]
-    assert f"Everything goes on from the checkpoint of step {restart['step']}" in outcome.output
+    assert f"All processes restart from the checkpoint of step {restart['step']}" in outcome.output
     assert not (outcome.folder / "checkpoints").exists()
-    assert "has checkpoints of another run: go on from them" in run(DIES, servers=2, checkpoint=asked).output
+    assert "has checkpoints of another run: resume from them" in run(DIES, servers=2, checkpoint=asked).output
 
     kept = place_of(f"{place}/test")
     newest, *_, oldest = kept.complete()
@@ -72,7 +72,7 @@ def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_top
         assert seen(tmp_path, rank) == seen(undisturbed[strategy].folder.parent, rank)[step_of(oldest) :]
     auto = run(DIES, strategy=strategy, servers=3, checkpoint={**asked, "resume": "Auto"})
     assert auto.code == 0, auto.output
-    assert f"passed over: {newest}/ps-1.0.optimizer.safetensors: is not as it was written" in auto.output
+    assert f"skipped: {newest}/ps-1.0.optimizer.safetensors: is corrupt" in auto.output
     assert auto.result["weights_sha256"] == undisturbed[strategy].result["weights_sha256"]
     assert auto.result["version"] == STEPS
     shown_and_exported(kept, oldest, tmp_path, capfd)
@@ -93,7 +93,7 @@ def shown_and_exported(
 ) -> None:
     for command in ("list", "show", "verify"):
         assert cli.main(["checkpoint", command, str(kept)]) == 0
-    assert f"{oldest}: as it was written" in capfd.readouterr().out
+    assert f"{oldest}: verified" in capfd.readouterr().out
     exported = tmp_path / "exported.safetensors"
     assert cli.main(["checkpoint", "export", str(oldest), str(exported)]) == 0
     assert load_file(exported)
@@ -130,7 +130,7 @@ def test_a_training_goes_on_while_its_store_is_away_and_says_so(
             if step == 30:
                 return time.monotonic() > back_at[0] - OUTAGE_SECONDS / 2
             if step == 50:
-                if time.monotonic() < back_at[0] or "it is tried again for up to" not in caplog.text:
+                if time.monotonic() < back_at[0] or "retrying for up to" not in caplog.text:
                     return False
                 held.append(waited())
                 away.clear()
@@ -145,6 +145,6 @@ def test_a_training_goes_on_while_its_store_is_away_and_says_so(
         found = lookup.newest(kept)
     assert equal(saving, plain)
     assert "test/step-" in caplog.text
-    assert "the store answers 503; it is tried again for up to" in caplog.text
+    assert "the store returned 503; retrying for up to" in caplog.text
     assert found is not None
     assert found[1].step > held[0], "it is saved again"

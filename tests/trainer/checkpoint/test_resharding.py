@@ -112,7 +112,7 @@ def test_each_sample_of_each_epoch_is_used_once(
     assert items(since, 1) == Counter(range(ITEMS))
     assert len({len(worker) for worker in since}) == 1
     assert float((tmp_path / "after/seen-rate").read_text()) == 0.005 * before, "as it was saved"
-    assert "those of the checkpoint count" in outcome.output
+    assert "using the checkpoint's settings" in outcome.output
 
 
 @pytest.mark.slow

@@ -142,7 +142,7 @@ def test_from_each_checkpoint_on_the_weights_are_the_same(
         assert equal(resumed, expected), path.name
     again = newest(tmp_path / found[-1].name)
     (resumed,) = weights(tmp_path / "again", train, shards=later, gradients=gradients, resume=str(again))
-    assert equal(resumed, expected), "from a checkpoint of a training that went on from one"
+    assert equal(resumed, expected), "from a checkpoint of a training that resumed from one"
 
 
 def clipped(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> None:
@@ -476,7 +476,7 @@ def test_all_servers_go_on_from_the_checkpoint_that_the_first_takes(
     damage(checkpoint_folder.complete(tmp_path / "kept/test")[0] / "ps-2.0.optimizer.safetensors")
     (resumed,) = weights(tmp_path / "resumed", train, resume=NEWEST, **asked)
     assert equal(resumed, expected)
-    assert "a checkpoint is passed over" in caplog.text
+    assert "skipping a checkpoint" in caplog.text
 
 
 def damaged(path: Path) -> None:
@@ -486,9 +486,9 @@ def damaged(path: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "script", "more", "error", "words"),
     [
-        (damaged, train, {}, CheckpointDamaged, "ps-0.0.optimizer.safetensors: is not as it was written"),
-        (lambda _: None, lambda worker: train(worker, width=301), {}, ModelMismatch, "is of another model"),
-        (lambda _: None, two, {}, ModelMismatch, "is of another model"),
+        (damaged, train, {}, CheckpointDamaged, "ps-0.0.optimizer.safetensors: is corrupt"),
+        (lambda _: None, lambda worker: train(worker, width=301), {}, ModelMismatch, "is for a different model"),
+        (lambda _: None, two, {}, ModelMismatch, "is for a different model"),
     ],
 )
 def test_what_does_not_fit_is_refused_in_words(

@@ -31,10 +31,10 @@ def test_two_runs_are_shown_beside_each_other(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr().out.startswith(f"{slow}/comparison.html: ")
     read = Reader(Path(slow, "comparison.html").read_text())
     assert "slow and fast" in read.words
-    assert "B took 2.00 times as many batches a second as A." in read.words
-    assert "batches a second 20.2 40.2" in read.words
-    assert "loss at the end 0.01 0.02" in read.words
-    assert "until a loss of 0.02 9.8 s 10.0 s" in read.words
+    assert "B took 2.00 times as many batches per second as A." in read.words
+    assert "batches per second 20.2 40.2" in read.words
+    assert "final loss 0.01 0.02" in read.words
+    assert "time to a loss of 0.02 9.8 s 10.0 s" in read.words
     assert "spec.parameterServer.strategy Synchronous Asynchronous" in read.words
     assert [load for load in read.loads if load != "data:,"] == []
 
@@ -45,7 +45,7 @@ def test_what_went_on_from_a_checkpoint_has_no_time_to_a_loss(tmp_path: Path) ->
         a_run_of(tmp_path / "b", 0.1, 0.02, resumed_from="a/checkpoints/x"),
     )
     assert cli.main(["report", rest, whole]) == 0
-    assert "until a loss of 0.02 5.0 s accuracy" in Reader(Path(rest, "comparison.html").read_text()).words
+    assert "time to a loss of 0.02 5.0 s accuracy" in Reader(Path(rest, "comparison.html").read_text()).words
 
 
 def test_the_same_weights_are_told(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_the_same_weights_are_told(tmp_path: Path) -> None:
     assert "x, y and z" in words
     assert "The weights of A and B are the same, bit for bit." in words
     assert "The weights of A and C are the same, bit for bit." in words
-    assert "What differs in the manifests Nothing." in words
+    assert "Manifest differences Nothing." in words
 
 
 def test_a_run_that_diverged_has_no_loss_at_its_end(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_a_run_that_diverged_has_no_loss_at_its_end(tmp_path: Path) -> None:
     Path(bad, "status.json").write_text(json.dumps(a_status(workers)))
     assert cli.main(["report", good, bad]) == 0
     words = Reader(Path(good, "comparison.html").read_text()).words
-    assert "loss at the end 0.01 not finite until a loss of 0.01 10.0 s accuracy 0.99 0 perplexity not finite" in words
+    assert "final loss 0.01 not finite time to a loss of 0.01 10.0 s accuracy 0.99 0 perplexity not finite" in words
 
 
 def test_a_run_without_steps_is_beside_others(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_a_run_without_steps_is_beside_others(tmp_path: Path) -> None:
 def test_more_runs_than_there_are_colours_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     runs = [str(a_run_without_steps(tmp_path / str(n)).folder) for n in range(9)]
     assert cli.main(["report", *runs]) == 2
-    assert "9 runs are more than a page can show: name 8 at most" in capsys.readouterr().err
+    assert "cannot compare 9 runs: the maximum is 8" in capsys.readouterr().err
 
 
 def _with(**variables: str) -> dict[str, Any]:

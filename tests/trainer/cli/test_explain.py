@@ -62,10 +62,10 @@ def test_what_it_says_is_what_comes(run: Run, strategy: str, settings: dict[str,
     assert cli.main(["explain", str(plain.folder)]) == 0
     told = capsys.readouterr().out
     assert "Synchronous" in told
-    assert "times the batches" in told
+    assert "times as many batches" in told
 
 
 def test_without_steps_it_says_so(tmp_path: Path, capsys: Any) -> None:
     (tmp_path / "manifest.yaml").touch()
     assert cli.main(["explain", str(tmp_path)]) == 2
-    assert "each worker must have made 10 steps before anything can be said" in capsys.readouterr().err
+    assert "an estimate needs at least 10 steps from each worker" in capsys.readouterr().err

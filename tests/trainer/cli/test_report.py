@@ -139,20 +139,20 @@ def test_the_page_needs_no_network_and_no_script(make: Any, tmp_path: Path) -> N
     ("make", "there", "gone"),
     [
         (a_synchronous_run,
-         ["Succeeded after 20.0 s.", "worker-2 made the others wait: 97% of all waiting", "cause: its computing",
+         ["Succeeded after 20.0 s.", "worker-2 made the others wait: 97% of all waiting", "cause: compute",
           "Goodput 70% of 20.0 s", "Sum over 100 steps", "2.9 s, 100%", "accuracy 0.99", "torch 2.13"],
          ["Staleness", "Failure"]),
         (an_asynchronous_run,
          ["worker-3 was slow and stale.", "Nobody made the others wait", "Staleness", "10 of 400 gradients, 2.5%",
-          "worker-3 10 10.0%", "Who was slow"],
-         ["Who made whom wait", "Failure"]),
+          "worker-3 10 10.0%", "Slowest workers"],
+         ["Stragglers", "Failure"]),
         (a_failed_run,
          ["Failed after 20.0 s: worker-1: ZeroDivisionError: <b>division</b> by zero.", "worker-1 failed first.",
-          "Ended because of it: worker-0, ps-0.", "<script>alert(1)</script>", "line 99 <i>?[31m", "line 60",
+          "Stopped as a result: worker-0, ps-0.", "<script>alert(1)</script>", "line 99 <i>?[31m", "line 60",
           "of which 1 lines could not be read"],
          ["line 59 "]),
-        (a_run_without_steps, ["Interrupted after 20.0 s.", "No worker told of a step", "Not measured in this run."], ["Failure"]),
-        (a_killed_run, ["Unknown: nothing answers: it begins, ends, or was killed", "Gradient latency"], ["Failure"]),
+        (a_run_without_steps, ["Interrupted after 20.0 s.", "No worker reported a step", "Not measured in this run."], ["Failure"]),
+        (a_killed_run, ["Unknown: no response: the run is starting, is stopping or was killed", "Gradient latency"], ["Failure"]),
         (a_large_run, ["the other 37 workers", "The worst 20 workers are shown, 20 others are not.", "worker-33 made"], []),
     ],
     ids=lambda f: getattr(f, "__name__", ""),
@@ -176,8 +176,8 @@ def test_a_run_that_went_on_has_the_pace_of_its_own_updates(tmp_path: Path) -> N
     run = a_run(tmp_path, result=a_result(found, resumed_from="runs/x/checkpoints/step-5000"), status=found)
     write_steps(tmp_path, [a_row(w, s, version=5000 + s) for s in range(1, 101) for w in range(4)])
     words = Reader(page(run)).words
-    assert "updates 5,100 updates a second 25.0" in words
-    assert "went on from runs/x/checkpoints/step-5000" in words
+    assert "updates 5,100 updates per second 25.0" in words
+    assert "resumed from runs/x/checkpoints/step-5000" in words
     assert "CPUs 2 Python" in words
 
 
@@ -185,7 +185,7 @@ def test_a_run_that_began_anew_says_which_steps_are_shown(tmp_path: Path) -> Non
     restarts = [{"alone": False, "step": None}, {"alone": True, "step": None}, {"alone": False, "step": 5000}]
     run = a_run(tmp_path, result=a_result(a_status(), restarts=restarts), status=a_status())
     write_steps(tmp_path, [a_row(w, s) for s in range(5001, 5100) for w in range(4)])
-    told = "started again 2 times: what is told of steps is since then, from step 5,000; attempt-2 has those before."
+    told = "restarted 2 times: step statistics cover the last attempt, from step 5,000; earlier steps are in attempt-2."
     assert told in Reader(page(run)).words
 
 

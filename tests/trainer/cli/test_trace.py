@@ -70,7 +70,7 @@ def test_slices_of_a_thread_lie_within_one_another_or_apart() -> None:
 def test_an_arrow_that_would_go_back_in_time_is_left_out_and_told() -> None:
     found = merged(a_trace("ps-0", offset=0.0), a_trace("worker-0", begin=101.0))
     assert (found.arrows, found.crossed) == (0, 2)
-    assert "2 arrows left out, because the clocks do not agree well enough" in found.summary()
+    assert "2 arrows omitted because of clock skew" in found.summary()
 
 
 def test_of_too_many_events_the_newest_stay() -> None:
@@ -78,10 +78,10 @@ def test_of_too_many_events_the_newest_stay() -> None:
     names = [name for name, _, _ in slices(found.events, 1) if name.startswith("step")]
     assert names == [f"step {s}" for s in range(91, 101)]
     assert min(ts for _, ts, _ in slices(found.events, 1)) == 0
-    assert "older ones found no room" in found.summary()
+    assert "older events were dropped" in found.summary()
     cut = TraceAnswer.model_validate(a_trace("worker-0", steps=100)).newest(21)
     assert {s for _, _, _, s in cut.spans} == set(range(91, 101))  # step 90 is not there whole
-    assert "older ones found no room" in timeline([cut], "x").summary()
+    assert "older events were dropped" in timeline([cut], "x").summary()
 
 
 def test_processes_that_do_not_answer_are_named(capsys: pytest.CaptureFixture[str]) -> None:
@@ -96,7 +96,7 @@ def test_processes_that_do_not_answer_are_named(capsys: pytest.CaptureFixture[st
     found, problems = trace_command.collect(asked)
     assert [t.replica for t in found] == ["ps-0"]
     assert problems[0] == "worker-0: it is gone"
-    assert problems[1].startswith("worker-1: answered something that is no trace")
+    assert problems[1].startswith("worker-1: returned an invalid trace")
 
 
 def test_a_running_run_is_asked_and_a_name_with_gz_compresses(tmp_path: Path, capsys: Any) -> None:

@@ -93,17 +93,14 @@ def test_the_page_says_who_makes_whom_wait_since_when_at_what_cost_and_why() -> 
     found["verdict"] = VERDICT | {"since": time.time() - 45}
     text = seen(found, width=200)
     assert "worker-2 makes the others wait since " in text
-    assert (
-        "(45.0 s): 97% of all waiting, 28.0 ms in each round; it costs 38% of the throughput; cause: its computing"
-        in text
-    )
+    assert "(45.0 s): 97% of all waiting, 28.0 ms in each round; it costs 38% of the throughput; cause: compute" in text
     assert "goodput 70% of 20.0 s, lost to startup 4.0 s, straggler 2.0 s" in text
     assert "step 100 of 330, 100 updates, about 9 s left" in text
 
 
 @pytest.mark.parametrize(
     ("cause", "words_"),
-    [("data", "its data"), ("compute", "its computing"), ("send", "its network"), ("unknown", "not known")],
+    [("data", "data loading"), ("compute", "compute"), ("send", "network"), ("unknown", "not known")],
 )
 def test_a_cause_in_words(cause: str, words_: str) -> None:
     verdict = status_answer.VerdictAnswer.model_validate(VERDICT | {"cause": cause})
@@ -125,7 +122,7 @@ def test_what_a_pod_says_cannot_command_the_terminal() -> None:
 
 @pytest.mark.parametrize("rubbish", [None, [], {}, {"training": "x"}, a_status([{"worker": "zero"}]), {"workers": 3}])
 def test_an_answer_that_is_no_status_is_a_sentence(rubbish: Any) -> None:
-    with pytest.raises(SpecError, match=r"^somewhere: answered something that is no status"):
+    with pytest.raises(SpecError, match=r"^somewhere: returned an invalid status"):
         status_answer.read(rubbish, "somewhere")
 
 
@@ -158,6 +155,7 @@ def test_a_training_that_stands_still_has_no_end_in_sight() -> None:
     assert "100 updates, none in the last seconds" in text
     assert "left" not in text
     assert "the others wait" not in text, "nobody knows who holds it up"
+    assert "straggler" not in text
     assert "left" in seen(a_status(updates_a_second=5.0))
 
 
@@ -170,13 +168,13 @@ def test_the_time_left_has_the_exchanges_that_most_steps_are_without() -> None:
 
 def test_a_short_run_does_not_say_that_nobody_made_the_others_wait() -> None:
     lines = summary(a_result(a_status([a_worker(w, last_arrivals=2) for w in range(4)]), folder="runs/x"))
-    assert "after fewer than 20 updates it is not known who made the others wait" in lines
+    assert "at least 20 updates are needed to identify a straggler" in lines
 
 
 def test_a_run_names_the_next_step_and_what_the_straggler_cost() -> None:
     lines = summary(a_result(straggling(), folder="runs/x"))
     assert lines[2].startswith("worker-2 made the others wait: 97% of all waiting")
-    assert lines[-1] == "everything about this run is in runs/x; as a page: paceline report runs/x"
+    assert lines[-1] == "the run's files are in runs/x; for an HTML report: paceline report runs/x"
 
 
 @pytest.mark.parametrize(
@@ -202,7 +200,7 @@ def test_what_is_to_be_typed_next_is_found_as_this_command_was(
 
 def test_a_folder_with_a_space_can_be_typed_again() -> None:
     lines = summary(a_result(straggling(), folder="my runs/x"))
-    assert lines[-1].endswith("as a page: paceline report 'my runs/x'")
+    assert lines[-1].endswith("for an HTML report: paceline report 'my runs/x'")
 
 
 @pytest.mark.parametrize(
@@ -250,7 +248,7 @@ def test_a_look_at_a_run_in_each_state(tmp_path: Path) -> None:
         assert run.snapshot().status == status_answer.read(a_status(), "x")
     gone = run.snapshot()
     assert (gone.phase, gone.lost, gone.ended) == ("Unknown", True, False)
-    assert "nothing answers" in gone.message
+    assert "no response" in gone.message
     error = {"replica": "worker-1", "message": "ZeroDivisionError: division by zero", "traceback": "", "victims": []}
     failed = a_run(tmp_path / "failed", result=a_result(a_status(), "Failed", error=error)).snapshot()
     assert (failed.phase, failed.message) == ("Failed", "worker-1: ZeroDivisionError: division by zero")
@@ -296,14 +294,17 @@ def test_top_prints_once_when_the_output_is_no_terminal(tmp_path: Path, capsys: 
     ("arguments", "message"),
     [
         (["top"], "there is no run in ./runs: name a run folder, or a training in the cluster"),
-        (["top", "no/such"], "no/such: is not the folder of a run (there is no manifest.yaml in it)"),
-        (["top", "-n", "team"], "-n team: name the training in that namespace, too"),
-        (["top", "digits"], "there is no run folder digits, and no cluster to ask for it: kubectl is not on the PATH"),
+        (["top", "no/such"], "no/such: is not a run folder (there is no manifest.yaml in it)"),
+        (["top", "-n", "team"], "-n team: also give the name of a training in that namespace"),
+        (
+            ["top", "digits"],
+            "there is no run folder digits, and the cluster cannot be queried: kubectl is not on the PATH",
+        ),
         (["top", "digits", "-n", "team"], "team/digits: kubectl is not on the PATH"),
-        (["top", "empty", "--web", "--once"], "--web prints an address: leave out --once and --output"),
-        (["trace", "empty"], "empty: has no traces: the processes write them to traces/ when they end"),
-        (["trace", "still"], "still: its processes have told of no step"),
-        (["report", "digits"], "digits: is not the folder of a run (there is no manifest.yaml in it)"),
+        (["top", "empty", "--web", "--once"], "--web cannot be combined with --once or --output"),
+        (["trace", "empty"], "empty: has no traces: the processes write them to traces/ when they exit"),
+        (["trace", "still"], "still: its processes have not reported any steps"),
+        (["report", "digits"], "digits: is not a run folder (there is no manifest.yaml in it)"),
         (["top", "broken"], "broken/result.json: cannot be read: Expecting value: line 1 column 1 (char 0)"),
     ],
 )

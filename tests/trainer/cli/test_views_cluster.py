@@ -84,15 +84,15 @@ PENDING = a_resource(phase="Pending", message="0 of 5 pods have started", step=N
     [
         (api_error(404, "NotFound", 'distributedtrainings.paceline.dev "digits" not found'), None, 2,
          "there is no training digits in namespace team, and no run folder of that name"),
-        (None, None, 2, "team/digits: the cluster does not know paceline.dev/v1alpha1: install Paceline's chart"),
+        (None, None, 2, "team/digits: the cluster has no CRD for paceline.dev/v1alpha1: install Paceline's chart"),
         (api_error(403, "Forbidden", 'User "bob" cannot get'), None, 2,
-         'team/digits: the right to get distributedtrainings.paceline.dev is missing (User "bob" cannot get)'),
-        (a_resource(), FORBIDDEN, 2, "but the right to get pods/proxy in namespace team is missing"),
-        (PENDING, NO_POD, 0, "0 of 5 pods have started; no table, because the pod digits-ps-0 is not there"),
-        (a_resource(), REFUSED, 0, "no table, because digits-ps-0 does not answer (error trying to reach service"),
+         'team/digits: missing permission to get distributedtrainings.paceline.dev (User "bob" cannot get)'),
+        (a_resource(), FORBIDDEN, 2, "but missing permission to get pods/proxy in namespace team is missing"),
+        (PENDING, NO_POD, 0, "0 of 5 pods have started; no worker table, because the pod digits-ps-0 does not exist"),
+        (a_resource(), REFUSED, 0, "no worker table, because digits-ps-0 does not answer (error trying to reach service"),
         (a_resource(), TIMEOUT, 0, "the API server cannot reach digits-ps-0"),
         (a_resource(), (404, "/metrics"), 0, "digits-ps-0 has no such page: it runs an older version of Paceline"),
-        (a_resource(), (200, {"a": 1}), 2, "digits-ps-0: answered something that is no status"),
+        (a_resource(), (200, {"a": 1}), 2, "digits-ps-0: returned an invalid status"),
         (a_resource(phase="Failed", message="worker-1: out of memory"), None, 0,
          "worker-1: out of memory, step 90, 27%, loss 0.2500"),
         (a_resource(status="x", phase=3), None, 2, "team/digits: its status cannot be read"),
@@ -134,7 +134,7 @@ def test_a_trace_of_the_cluster_asks_each_process_of_each_pod(tmp_path: Path, mo
         assert cli.main(["trace", "digits"]) == 0
     out, err = capsys.readouterr()
     assert out.startswith("digits-trace.json: 4 processes, ")
-    assert err.startswith("left out: worker-3: ")  # its page is not there: the others are written all the same
+    assert err.startswith("skipped: worker-3: ")  # its page is not there: the others are written all the same
     names = [e["args"]["name"] for e in events(tmp_path / "digits-trace.json") if e["name"] == "process_name"]
     assert names == ["ps-0", "worker-0", "worker-1", "worker-2"]
 

@@ -20,7 +20,7 @@ def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys:
         log.write(b"4\n")
     log.close()
     assert (tmp_path / "log").read_bytes() == b"1\n2\n3\n4\n"
-    assert capsys.readouterr().err.count("No space left on device; the run goes on for 10 min") == 1
+    assert capsys.readouterr().err.count("No space left on device; the run continues for up to 10 min") == 1
 
 
 def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,7 +39,7 @@ def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any
     log._since -= patient_log.PATIENCE_SECONDS  # as when the weights were waited for meanwhile
     with pytest.raises(OSError, match="No space left"):
         log.close()
-    assert "the run waits" not in capsys.readouterr().err
+    assert "min for free space" not in capsys.readouterr().err
 
 
 def test_what_a_full_disk_refuses_is_tried_again_until_the_run_is_over(tmp_path: Path, capsys: Any) -> None:

@@ -32,7 +32,7 @@ def test_a_script_beside_its_file_is_found_from_elsewhere(tmp_path: Path) -> Non
     write(tmp_path / "examples", beside + script(3, 0), manifest(["python", "train.py"], workers=1))
     done = paceline(tmp_path, "run", "examples/training.yaml")
     assert done.returncode == 0, done.stdout + done.stderr
-    note = f"what is to be run is not here: the workers run in {tmp_path / 'examples'}, beside the file"
+    note = f"the command was not found in the current directory: the workers run in {tmp_path / 'examples'}, next to the manifest"
     assert note in done.stdout
     assert "[worker-0] what lies beside it" in done.stdout
     assert len(list(tmp_path.glob("runs/*/result.json"))) == 1, "results are where the user is"
@@ -40,11 +40,11 @@ def test_a_script_beside_its_file_is_found_from_elsewhere(tmp_path: Path) -> Non
 
 def test_a_script_here_comes_first(tmp_path: Path) -> None:
     (tmp_path / "examples").mkdir()
-    write(tmp_path / "examples", "print('beside the file')", manifest(["python", "train.py"], workers=1))
+    write(tmp_path / "examples", "print('next to the manifest')", manifest(["python", "train.py"], workers=1))
     (tmp_path / "train.py").write_text("print('here'); raise SystemExit(3)")
     done = paceline(tmp_path, "run", "examples/training.yaml")
     assert "[worker-0] here" in done.stdout
-    assert "beside the file" not in done.stdout
+    assert "next to the manifest" not in done.stdout
 
 
 def test_a_script_that_is_nowhere_is_said_with_both_places(
@@ -55,7 +55,7 @@ def test_a_script_that_is_nowhere_is_said_with_both_places(
     file.write_text(yaml.safe_dump(manifest(["python", "train.py"])))
     monkeypatch.chdir(tmp_path)
     assert cli.main(["run", str(file)]) == 2
-    said = f"there is no script 'train.py' in {tmp_path}, nor beside the file in {tmp_path / 'examples'}"
+    said = f"there is no script 'train.py' in {tmp_path}, nor next to the manifest in {tmp_path / 'examples'}"
     assert said in capsys.readouterr().err
 
 

@@ -23,8 +23,8 @@ FULL, CLOSED = "No space left on device", "Broken pipe"
 @pytest.mark.parametrize(
     ("around", "told"),
     [
-        ("{} >/dev/full 2>err", f"the output cannot be written: {FULL}; everything is in "),
-        ("{} -o json 2>err | head -1", f"the output cannot be written: {CLOSED}; everything is in "),
+        ("{} >/dev/full 2>err", f"the output cannot be written: {FULL}; the run's files are in "),
+        ("{} -o json 2>err | head -1", f"the output cannot be written: {CLOSED}; the run's files are in "),
         ("PYTHONIOENCODING=ascii {} >out 2>err", ""),
         ("{} <&- >&- 2>&-", None),
     ],
@@ -160,5 +160,5 @@ def test_processes_that_begin_anew_have_waited_from_there(
     shown.progress({})  # they have answered
     shown.waits()
     shown.waits()
-    waited = [line for line in capsys.readouterr().out.splitlines() if "imported" in line]
-    assert waited == [f"torch is being imported ({seconds} s)" for seconds in (4, 0, 7)]
+    waited = [line for line in capsys.readouterr().out.splitlines() if "importing" in line]
+    assert waited == [f"importing torch ({seconds} s)" for seconds in (4, 0, 7)]

@@ -148,7 +148,7 @@ def test_whatever_is_killed_the_run_goes_on_and_ends_with_the_same_weights(
             assert "SIGKILL" in restart["message"]
             assert restart["step"] is None or restart["step"] <= step + 1
             assert (folder / "run/attempt-1/logs").is_dir() != alone
-            assert f"{name}: was ended by signal SIGKILL" in outcome.output
+            assert f"{name}: was killed by signal SIGKILL" in outcome.output
 
 
 DIES_WHEN_SAVED = """
@@ -175,7 +175,7 @@ def test_a_run_goes_on_as_often_as_it_may_and_says_where_from(
     outcome = run(dies, workers=2, strategy="AllReduce", checkpoint={"everySteps": 10}, runPolicy={"backoffLimit": 2})
     assert outcome.code == 1
     assert [restart["step"] for restart in outcome.result["restarts"]] == [10, 10]
-    assert "goes on from the checkpoint of step 10 (restart 2 of 2)" in outcome.output
+    assert "restart from the checkpoint of step 10 (restart 2 of 2)" in outcome.output
     goodput = outcome.result["goodput"]
     assert goodput["lost"]["restart"] > 0
     assert goodput["seconds"] == pytest.approx(outcome.result["duration_seconds"], abs=0.5)
@@ -204,7 +204,7 @@ def test_an_asynchronous_worker_that_was_killed_is_replaced_alone(tmp_path: Path
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
-    assert "It is replaced (restart 1 of 3); the others go on" in outcome.output
+    assert "It is replaced (restart 1 of 3); the others continue" in outcome.output
     assert all(w["state"] == "finished" for w in outcome.result["workers"])
 
 
@@ -338,11 +338,11 @@ def test_what_lay_in_its_place_before_is_not_gone_on_from(tmp_path: Path) -> Non
     named = a_checkpoint(tmp_path / "elsewhere", 7)
     history = a_history(tmp_path / "run", named, to=str(tmp_path / "to"))
     said = history.begin_anew({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
-    assert "goes on from the checkpoint of step 7" in said
+    assert "restart from the checkpoint of step 7" in said
     assert history.request.resume == Folder(named)
     assert history.how_to_go_on() == "no checkpoint was saved"
     a_checkpoint(tmp_path / "to/test", 9)
-    assert str(history.how_to_go_on()).startswith("saved: step 9; to go on: paceline run ")
+    assert str(history.how_to_go_on()).startswith("saved: step 9; to resume: paceline run ")
 
 
 def test_scripts_that_need_a_batch_use_up_no_restart(tmp_path: Path) -> None:
@@ -360,7 +360,7 @@ def test_what_is_typed_to_go_on_is_this_command(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("sys.argv", [".venv/bin/paceline", "run"])
     monkeypatch.setenv("PATH", "")
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
-    assert "to go on: .venv/bin/paceline run " in str(history.how_to_go_on())
+    assert "to resume: .venv/bin/paceline run " in str(history.how_to_go_on())
 
 
 def test_what_came_from_standard_input_is_gone_on_with_from_its_copy(tmp_path: Path) -> None:

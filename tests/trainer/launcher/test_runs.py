@@ -143,7 +143,7 @@ def test_what_only_a_cluster_can_tell_is_left_as_it_is_here(tmp_path: Path) -> N
         timeout=100,
     )  # fmt: skip
     assert "[worker-0] ['mine', None, 'by the file', '']" in done.stdout, done.stdout + done.stderr
-    assert "has no meaning on one machine: valueFrom of the variables TOKEN, OTHER_TOKEN" in done.stdout
+    assert "ignored in a local run: valueFrom of the variables TOKEN, OTHER_TOKEN" in done.stdout
 
 
 class Running:

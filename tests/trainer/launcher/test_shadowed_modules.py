@@ -29,7 +29,7 @@ def test_a_file_that_breaks_a_worker_is_named(name: str, run: Run, tmp_path: Pat
     (tmp_path / f"{name}.py").write_text("")
     outcome = run(script(3, 0), workers=1)
     assert outcome.code == 1
-    said = f"{tmp_path / name}.py is imported in the place of the module '{name}' that was meant: rename it"
+    said = f"{tmp_path / name}.py shadows the module '{name}': rename it"
     assert said in outcome.result["error"]["message"], outcome.output
 
 
@@ -50,7 +50,7 @@ def test_what_an_error_says(error: str, file: str, found: bool, tmp_path: Path) 
     (tmp_path / file).touch()
     told = hint(error, tmp_path, COMMAND)
     assert (told is not None) == found
-    assert told is None or told.startswith(f"{tmp_path / file} is imported in the place of the module ")
+    assert told is None or told.startswith(f"{tmp_path / file} shadows the module ")
 
 
 def test_a_script_in_a_folder_below(tmp_path: Path) -> None:

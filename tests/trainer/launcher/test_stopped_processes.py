@@ -105,7 +105,7 @@ def test_in_a_pod_without_which_all_would_begin_anew_it_is_said(role: str) -> No
     with process_of_a_pod(PACELINE_SPEC="{}", PACELINE_ROLE=role, PACELINE_ORDINAL="0", **replaced) as pod:
         assert pod.stderr is not None
         line = pod.stderr.readline()
-        assert "is stopped: the training waits until somebody sends it SIGCONT" in line
+        assert "is stopped: training is blocked until it receives SIGCONT" in line
         os.kill(int(line.split()[1]), signal.SIGCONT)
         assert pod.wait(30) == 0
 
@@ -130,7 +130,7 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
     os.kill(pid, signal.SIGSTOP)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert f"{name}: process {pid} was stopped (SIGSTOP) for 1 s, and was ended" in outcome.output
+    assert f"{name}: process {pid} was stopped (SIGSTOP) for 1 s and was killed" in outcome.output
     assert [it["replica"] for it in outcome.result["restarts"]] == [name]
     return outcome
 
@@ -170,7 +170,7 @@ def test_without_checkpoints_it_is_said_and_the_run_waits(tmp_path: Path) -> Non
     pid = process_of(runner.pid, "worker-1")
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)
-    said = f"worker-1 is stopped, and others wait for it; to let it go on: kill -CONT {pid}"
+    said = f"worker-1 is stopped and is blocking the others; to continue it: kill -CONT {pid}"
     eventually(lambda: said in (tmp_path / "output").read_text())
     os.kill(pid, signal.SIGCONT)
     outcome = ended(runner, tmp_path)

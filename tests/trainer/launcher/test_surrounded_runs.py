@@ -62,7 +62,7 @@ READ_ONLY = ("mount --bind . .", "mount -o remount,bind,ro .", 'cd "$PWD"')
 @pytest.mark.cluster
 def test_in_a_read_only_folder_another_one_is_asked_for(folder: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml")
-    said = "runs: cannot be written: Read-only file system; choose another place with --run-dir\n"
+    said = "runs: cannot be written: Read-only file system; choose another folder with --run-dir\n"
     assert (done.returncode, done.stderr) == (2, said)
 
 
@@ -83,7 +83,7 @@ def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: P
             32,
             28,
             2,
-            "/tmp: cannot be written: No space left on device; name a folder that has room in the variable TMPDIR",
+            "/tmp: cannot be written: No space left on device; set TMPDIR to a folder with free space",
         ),
         (24, 0, 0, "the summary of the training could not be written: [Errno 28] No space left on device"),
     ],
@@ -130,7 +130,7 @@ def test_a_run_that_begins_anew_waits_for_a_full_tmp(folder: Path) -> None:
         "rm /tmp/used", "wait $!",
     )  # fmt: skip
     assert done.returncode == 0, (folder / "out").read_text()
-    assert "the run waits" in done.stdout
+    assert "min for free space" in done.stdout
     assert succeeded(folder / "run")
 
 

@@ -83,7 +83,7 @@ def test_a_run_that_is_refused_leaves_no_folder(tmp_path: Path, monkeypatch: pyt
 def test_a_place_that_cannot_be_written_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs").write_text("a file")
-    with pytest.raises(SpecError, match=r"runs: cannot be written: .*; choose another place with --run-dir"):
+    with pytest.raises(SpecError, match=r"runs: cannot be written: .*; choose another folder with --run-dir"):
         commands.new_folder("mine")
 
 

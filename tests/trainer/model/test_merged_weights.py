@@ -92,5 +92,5 @@ def test_it_takes_no_more_memory_than_the_weights(tmp_path: Path) -> None:
 def test_a_missing_part_is_said(tmp_path: Path) -> None:
     written(tmp_path, torch.nn.Linear(4, 2), 2)
     (tmp_path / weight_files.shard_file(1)).unlink()
-    with pytest.raises(ValueError, match="of weight there are 16 bytes, and 32 are wanted"):
+    with pytest.raises(ValueError, match="weight has 16 bytes, expected 32"):
         merged_weights.merge(tmp_path)

@@ -151,7 +151,7 @@ def test_one_that_is_told_to_end_stays_for_others_that_may_have_been_told_too(tm
     assert outcome.result["weights_sha256"] == sha
     ((restart),) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("coordinator-0", True)
-    assert restart["message"] == "was ended by signal SIGTERM"
+    assert restart["message"] == "was killed by signal SIGTERM"
     assert steps_told(outcome) == EACH_ONCE
 
 

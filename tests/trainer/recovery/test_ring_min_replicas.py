@@ -196,7 +196,7 @@ def test_a_ring_goes_on_without_a_lost_worker(tmp_path: Path, victims: tuple[int
 def test_who_comes_after_the_others_have_ended_is_not_needed(tmp_path: Path) -> None:
     outcome = run(tmp_path, 0, late=1000)
     assert outcome.code == 0, outcome.output
-    assert "worker-0 is not needed any more, because the others have ended the training" in outcome.output
+    assert "worker-0 is no longer needed, because the other workers have finished training" in outcome.output
     each_sample_once(tmp_path)
     assert outcome.result["weights_sha256"]
 
@@ -265,7 +265,7 @@ def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Pa
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert "worker-1 is not needed any more, because the others have ended the training" in outcome.output
+    assert "worker-1 is no longer needed, because the other workers have finished training" in outcome.output
     each_sample_once(tmp_path)
 
 

@@ -127,7 +127,7 @@ def test_who_is_killed_beside_a_file_that_tells_no_failure_was_killed(tmp_path: 
     replica = Replica(start, lambda *_: None)
     replica.process.wait(60)
     replica.drain(60)
-    assert replica.failure()["message"].startswith("was ended by signal SIGKILL")
+    assert replica.failure()["message"].startswith("was killed by signal SIGKILL")
     assert not replica.failure()["victim"]
 
 

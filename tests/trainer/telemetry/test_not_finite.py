@@ -105,7 +105,7 @@ def test_by_default_what_is_not_finite_changes_no_weight_and_its_worker_is_named
     assert outcome.result["weights_not_finite"] is None
     assert re.search("worker-1: the gradient of [01].(weight|bias) is not finite at step 17\n", outcome.output)
     assert outcome.result["gradients_not_finite"] == {"worker-1": 3}
-    assert "worker-1: gradients were not finite in 3 steps, whose updates were left out\n" in outcome.output
+    assert "worker-1: gradients were not finite in 3 steps, whose updates were skipped\n" in outcome.output
 
 
 @pytest.mark.slow

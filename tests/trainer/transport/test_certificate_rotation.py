@@ -126,7 +126,7 @@ def test_a_training_whose_certificates_are_replaced_while_connections_are_cut_ha
         assert equal(found, expected)
         assert server.error is None
         listener = Listener(made.tls("ps-0"))  # the server itself may have ended by now
-        assert "has no certificate of ps-0 of this training" in listener.meets(first)[0]
+        assert "has no certificate for ps-0 of this training" in listener.meets(first)[0]
         listener.close()
     finally:
         server.stop()
@@ -168,7 +168,7 @@ def test_both_are_trusted_from_the_announcement_until_the_old_is_forgotten(tmp_p
         _, said = listener.meets(announced)
         assert "certificate verify failed" in said, "the old one is trusted no more"
         said, _ = listener.meets(old)
-        assert "has no certificate of ps-0 of this training" in said
+        assert "has no certificate for ps-0 of this training" in said
     finally:
         listener.close()
 
@@ -297,9 +297,7 @@ def test_what_was_written_by_half_is_written_whole_later(
         trusted = {name: files.read_public(tmp_path / name)[0] for name in ("ps-0", "worker-0", "worker-1")}
         if files.read_public(tmp_path / "ps-0")[0].count(b"BEGIN") == 2:
             announced.add(len(set(trusted.values())))
-    assert [it for it in said if it] == [
-        "the certificates are not renewed, and that is tried again: no space left on device"
-    ]
+    assert [it for it in said if it] == ["could not renew the certificates; retrying: no space left on device"]
     assert announced == {1}, "when the server trusts another, all do"
     signers = [x509.load_pem_x509_certificate(files.read_public(tmp_path / name)[1]).issuer for name in trusted]
     newest = x509.load_pem_x509_certificates(trusted["ps-0"])[-1].subject
@@ -311,7 +309,7 @@ def test_what_cannot_be_renewed_is_said(tmp_path: Path) -> None:
     (tmp_path / "ps-0/cert.pem").unlink()
     said = made.renew()
     assert said is not None
-    assert said.startswith("the certificates are not renewed, and that is tried again: ")
+    assert said.startswith("could not renew the certificates; retrying: ")
     assert made.renew() is None, "not at once"
 
 

@@ -84,13 +84,13 @@ def test_rows_wait_for_a_loss_only_where_one_comes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("result", "version", "said"),
     [
-        ("Succeeded", 0, "No step was made."),
-        ("Failed", 0, "No worker told of a step before the run ended."),
-        ("Interrupted", 7, "No worker told of a step before the run ended. The servers made 7 updates."),
+        ("Succeeded", 0, "No steps were completed."),
+        ("Failed", 0, "No worker reported a step before the run ended."),
+        ("Interrupted", 7, "No worker reported a step before the run ended. The servers applied 7 updates."),
     ],
 )
 def test_a_report_says_no_more_than_it_was_told(tmp_path: Path, result: str, version: int, said: str) -> None:
     status = a_status(version=version)
     page, _ = report_command.page(a_run(tmp_path / "run", result=a_result(status, result), status=status))
     assert said in page
-    assert ("No step was made" in page) == (result == "Succeeded")
+    assert ("No steps were completed" in page) == (result == "Succeeded")

@@ -41,9 +41,9 @@ def test_who_is_killed_after_its_end_has_lost_nothing(run: Run, strategy: str, s
     assert outcome.code == 0, outcome.output
     assert outcome.result["restarts"] == []
     if how == "SIGKILL" or not saves:  # a worker of a training that saves heeds the other itself
-        said = f"worker-1 was ended by signal {how}"
+        said = f"worker-1 was killed by signal {how}"
         assert said in outcome.output
-        assert "after its script had come to its end: nothing is lost" in outcome.output
+        assert "after its script had finished: nothing is lost" in outcome.output
 
 
 LATER = f"""

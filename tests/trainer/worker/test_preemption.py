@@ -21,7 +21,7 @@ SELDOM = {"everySteps": 1000}  # so that whatever is saved was saved because of 
 SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.1)")
 EXACT = names(lambda it: it.knobs.waits_for_all)
 OTHERS = names(lambda it: not it.knobs.waits_for_all)
-SAVED = re.compile(r"saved: step (\d+); to go on: paceline run \S+ --resume (\S+)")
+SAVED = re.compile(r"saved: step (\d+); to resume: paceline run \S+ --resume (\S+)")
 TOLD = "was told to end (SIGTERM)"
 
 
@@ -108,7 +108,10 @@ def test_a_process_that_is_told_to_end_costs_no_step(
 def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: Path, undisturbed: Outcome) -> None:
     outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
-    assert "saving a checkpoint after the next update, before ending; Ctrl-C again ends at once" in outcome.output
+    assert (
+        "saving a checkpoint after the next update, then stopping; press Ctrl-C again to stop immediately"
+        in outcome.output
+    )
     steps = steps_of(tmp_path)
     resumed = gone_on(tmp_path, outcome)
     assert resumed.code == 0, resumed.output
@@ -137,7 +140,7 @@ def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path:
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
-    assert restart["message"] == "was ended by signal SIGTERM"
+    assert restart["message"] == "was killed by signal SIGTERM"
     assert checkpoint_folder.complete(outcome.folder / "checkpoints"), outcome.output
 
 
@@ -223,7 +226,7 @@ def test_a_second_signal_ends_a_worker_that_waits_for_the_others(tmp_path: Path,
     outcome = ended(runner, tmp_path)
     assert outcome.code == 1, outcome.output
     assert "worker-0 ends at once: it was told again" in outcome.output
-    assert outcome.result["error"]["message"] == "was ended by signal SIGTERM"
+    assert outcome.result["error"]["message"] == "was killed by signal SIGTERM"
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from paceline.worker import script_end
 from tests.support.runs import Run
 from tests.trainer.launcher.test_runs import Running, gone, script
 
-SILENT = "ended with exit code 0 before Paceline could tell that it is done"
+SILENT = "exited with code 0 without reporting that it finished"
 EXEC = "import os, sys; sys.stdout.flush(); os.execv('/bin/true', ['true'])"
 ATEXIT = "import atexit, os; atexit.register(lambda: os._exit(0))"
 THREAD = "import threading, time; threading.Thread(target=time.sleep, args=(SECONDS,), name='uploader').start()"

@@ -57,7 +57,7 @@ class Manifest:
     def to_text(self) -> str:
         """Return the canonical serialization, including its checksum."""
         body = {"format": FORMAT, **asdict(self)}
-        return _spelled({**body, "checksum": _checksum(body)})
+        return _spelled({**body, "checksum": hashlib.sha256(_spelled(body).encode()).hexdigest()})
 
 
 def read(folder: Path) -> Manifest | None:
@@ -75,7 +75,7 @@ def parsed(data: bytes, where: str) -> Manifest:
         value = bounded_reading.json_value(data, MOST_VALUES)
         manifest = _from_value(value)
         if data.decode() != manifest.to_text():
-            raise ValueError("it is not as it was written")
+            raise ValueError("its contents were modified after it was written")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise CheckpointDamaged(f"{where}: {error}") from error
     return manifest
@@ -98,8 +98,8 @@ def problems(folder: Path, manifest: Manifest, reads: bool = True) -> list[str]:
 def difference(where: str, file: StoredFile, nbytes: int, checksum: Callable[[], str]) -> str | None:
     """Describe how a file's size or checksum differs from its manifest entry, or return None if both match."""
     if nbytes != file.nbytes:
-        return f"{where}: has {nbytes} bytes and was written with {file.nbytes}"
-    return None if checksum() == file.sha256 else f"{where}: is not as it was written (SHA-256)"
+        return f"{where}: has {nbytes} bytes, expected {file.nbytes}"
+    return None if checksum() == file.sha256 else f"{where}: is corrupt (SHA-256 mismatch)"
 
 
 def _problem(path: Path, file: StoredFile, reads: bool) -> str | None:
@@ -128,10 +128,6 @@ def _from_value(value: Mapping[str, Any]) -> Manifest:
         {str(k): str(v) for k, v in value["store"].items()},
         files,
     )
-
-
-def _checksum(body: Mapping[str, Any]) -> str:
-    return hashlib.sha256(_spelled(body).encode()).hexdigest()
 
 
 def _spelled(value: Mapping[str, Any]) -> str:

@@ -84,7 +84,7 @@ class PartWriter:
             if report is not None:
                 self._tell(report)
         except Exception as error:  # A failed save must not stop the training.
-            log.warning("a part of a checkpoint could not be told, and the training goes on: %s", error)
+            log.warning("could not report a checkpoint part; training continues: %s", error)
 
     def _written(self, part: Part) -> dict[str, Any] | None:
         files = write_part(part, lookup.of_step(self._root, part.step), self._ordinal)

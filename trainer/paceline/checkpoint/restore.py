@@ -59,7 +59,7 @@ class Restored:
             restored._root = root
             restored._known = set(restored._stored) if reads else set()
             for problem in restored.passed_over:
-                log.warning("a checkpoint is passed over: %s", problem)
+                log.warning("skipping a checkpoint: %s", problem)
         restored.warns = launch.ordinal == 0
         return restored
 
@@ -104,15 +104,17 @@ class Restored:
         """
         saved = self.signature(pair)
         if difference := saved.difference(signature, ignore_values=True):
-            raise ModelMismatch(f"the checkpoint {self.place} is of another model: {difference}")
+            raise ModelMismatch(f"the checkpoint {self.place} is for a different model: {difference}")
         if self.warns and (difference := saved.difference(signature)):
-            log.warning("%s: those of the checkpoint count; to change them, set them in the loop", difference)
+            log.warning(
+                "%s: using the checkpoint's settings; to change them, set them in the training loop", difference
+            )
 
     def lacks(self, pair: int) -> bool:
         """Return True, and warn, if the checkpoint lacks this optimizer group. The group then starts fresh."""
         is_new = pair >= len(self.manifest.versions)
         if is_new and self.warns:
-            log.warning("the checkpoint %s has no optimizer %d: it begins as the script made it", self.place, pair + 1)
+            log.warning("the checkpoint %s has no optimizer %d: it keeps its initial state", self.place, pair + 1)
         return is_new
 
     def version(self, pair: int) -> int:
@@ -131,7 +133,7 @@ class Restored:
         With `partly`, verification is skipped, and the caller must call `demand_known` before it uses any data.
         """
         if name not in self._stored:
-            raise CheckpointDamaged(f"{self.inside(name)}: the manifest does not name it")
+            raise CheckpointDamaged(f"{self.inside(name)}: is not listed in the checkpoint's manifest")
         with self.place.local(self._stored[name]) as path:
             if not partly:
                 self.demand_known(name, path)

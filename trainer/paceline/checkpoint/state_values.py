@@ -87,7 +87,7 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
         array = torch.from_numpy(value.reshape(value.shape or 1))
         return {"array" if value.shape else "number": tensors.keep(array)}
     raise TypeError(
-        f"{path or 'it'}: a {type(value).__qualname__} cannot be saved: give numbers, texts, tensors, and "
+        f"{path or 'the state'}: a {type(value).__qualname__} cannot be saved: use numbers, strings, tensors, and "
         "lists, tuples and dicts of these"
     )
 

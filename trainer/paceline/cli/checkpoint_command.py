@@ -1,5 +1,6 @@
 """`paceline checkpoint`: list, verify and inspect checkpoints, and export their weights."""
 
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -36,12 +37,12 @@ def checkpoint_of(location: CheckpointPlace) -> CheckpointPlace:
     try:
         newest = lookup.newest(root)
     except CheckpointDamaged as error:
-        raise SpecError([f"{root}: no checkpoint is as it was written: {error}"]) from None
+        raise SpecError([f"{root}: all checkpoints are corrupt: {error}"]) from None
     if newest is None:
         raise _none_in(location)
     checkpoint, _, skipped = newest
     for problem in skipped:
-        print(f"passed over: {problem}", file=sys.stderr)
+        print(f"skipped: {problem}", file=sys.stderr)
     return checkpoint
 
 
@@ -59,11 +60,8 @@ def _none_in(location: CheckpointPlace) -> SpecError:
 
 def show_all(location: CheckpointPlace) -> int:
     """Print one line per checkpoint, newest first. Return 1 if any is unreadable, else 0. Raises SpecError."""
-    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
     bad = 0
-    if not paths:
-        raise _none_in(location)
-    for path in paths:
+    for path in _all_checkpoints(location):
         try:
             manifest = _read(path)
         except SpecError as error:
@@ -79,17 +77,14 @@ def show_all(location: CheckpointPlace) -> int:
 
 def verify(location: CheckpointPlace) -> int:
     """Verify every file of every checkpoint. Return 1 if any is corrupt, else 0. Raises SpecError."""
-    paths = [location] if _is_checkpoint(location) else root_of(location).complete()
-    if not paths:
-        raise _none_in(location)
     bad = 0
-    for path in paths:
+    for path in _all_checkpoints(location):
         problems = _problems(path)
         for problem in problems:
             print(problem)
         bad += bool(problems)
         if not problems:
-            print(f"{path}: as it was written")
+            print(f"{path}: verified")
     return 1 if bad else 0
 
 
@@ -125,8 +120,6 @@ def export(location: CheckpointPlace, to: Path) -> int:
 
 
 def _umask() -> int:
-    import os
-
     mask = os.umask(0)
     os.umask(mask)
     return mask
@@ -146,12 +139,16 @@ def _manifest(location: CheckpointPlace) -> Manifest | None:
         raise SpecError([str(error)]) from None
 
 
-def _is_checkpoint(location: CheckpointPlace) -> bool:
-    """Return True if the location has a manifest, even a corrupt one."""
+def _all_checkpoints(location: CheckpointPlace) -> Sequence[CheckpointPlace]:
+    """Return the location itself if it has a manifest, even a corrupt one, or else the checkpoints in it."""
     try:
-        return location.manifest() is not None
+        if location.manifest() is not None:
+            return [location]
     except CheckpointDamaged:
-        return True
+        return [location]
+    if not (paths := root_of(location).complete()):
+        raise _none_in(location)
+    return paths
 
 
 def _problems(location: CheckpointPlace) -> Sequence[str]:

@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 FAILED = 1
 BAD_INPUT = 2
 INTERRUPTED = 130
-ELSEWHERE = "choose another place with --run-dir"
+ELSEWHERE = "choose another folder with --run-dir"
 LONGEST = 2000  # Characters printed per message.
-EXAMPLES = """examples:
-  paceline run training.yaml     train on this machine, and print where to watch it
-  paceline top digits -n team    how a training in the cluster is now, and who makes whom wait
-  paceline report                the newest run in ./runs as one page
-"""
+EXAMPLES = (
+    "examples:\n"
+    "  paceline run training.yaml     train on this machine and print the live page's URL\n"
+    "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
+    "  paceline report                write an HTML report of the newest run in ./runs\n"
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -74,32 +75,38 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"paceline {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    validate = commands.add_parser("validate", help="check manifests")
-    validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="in YAML; - is standard input")
+    validate = commands.add_parser("validate", help="validate manifests")
+    validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="YAML files; - reads standard input")
     validate.set_defaults(command=_validate)
     run = commands.add_parser("run", help="run a training on this machine")
-    run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining, in YAML; - is standard input")
+    run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining in YAML; - reads standard input")
     run.add_argument("--replay", type=Path, metavar="RUN", help="folder of a run to reproduce exactly")
     run.add_argument(
-        "--resume", metavar="RUN", help="go on from the newest checkpoint of a run, or from one: a folder, or its URL"
+        "--resume", metavar="RUN", help="resume from a checkpoint, or from a run's newest one (a folder or URL)"
     )
     run.add_argument(
         "--slow",
         action="append",
         default=[],
         metavar="WORKER=AMOUNT",
-        help="make a worker slow: worker-2=30ms adds to each step, worker-2=10x multiplies its computing; "
-        "worker-2=data:30ms and send:30ms slow down its data and its sending",
+        help=(
+            "slow down a worker: worker-2=30ms adds 30 ms to each step, worker-2=10x multiplies its compute time; "
+            "worker-2=data:30ms and send:30ms delay its data loading and sending"
+        ),
     )
     run.add_argument(
         "--kill",
         action="append",
         default=[],
         metavar="NAME@TIME[+TIME]",
-        help="kill a process on purpose: worker-1@45s+15s ends it 45 s after the first update, and starts another 15 s "
-        "later",
+        help=(
+            "kill a process: worker-1@45s+15s kills it 45 s after the first update and starts its replacement 15 s "
+            "later"
+        ),
     )
-    run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON lines")
+    run.add_argument(
+        "-o", "--output", choices=("text", "json"), default="text", help="output format: text or JSON lines"
+    )
     run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
@@ -116,46 +123,50 @@ def _given(name: str) -> Path:
 def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     selector = argparse.ArgumentParser(add_help=False)
     selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
-    selector.add_argument("-n", "--namespace", help="namespace of the training (default: that of kubectl's context)")
-    top = commands.add_parser("top", parents=[selector], help="how a training is now, and who makes whom wait")
-    top.add_argument("--once", action="store_true", help="print it once, as when the output is not a terminal")
+    selector.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
+    top = commands.add_parser("top", parents=[selector], help="show a training's progress and stragglers")
+    top.add_argument(
+        "--once", action="store_true", help="print once and exit (the default if the output is not a terminal)"
+    )
     top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
-    top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON once")
-    top.add_argument("--web", action="store_true", help="print where a browser shows it")
+    top.add_argument(
+        "-o", "--output", choices=("text", "json"), default="text", help="output format; JSON is printed once"
+    )
+    top.add_argument("--web", action="store_true", help="print the URL of the live page")
     top.set_defaults(command=_top)
-    trace = commands.add_parser("trace", parents=[selector], help="what every process did when, for Perfetto")
-    trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="where to write it; .gz compresses")
+    trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
+    trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
     trace.set_defaults(command=_trace)
-    report = commands.add_parser("report", help="a run as one HTML page, or several beside each other")
+    report = commands.add_parser("report", help="write an HTML report of a run, or compare several runs")
     report.add_argument("runs", nargs="*", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     report.add_argument(
         "-o",
         "--output",
         type=Path,
         metavar="FILE",
-        help="the page (default: RUN/report.html; for several runs comparison.html in the first)",
+        help="output file (default: RUN/report.html, or comparison.html in the first of several runs)",
     )
     report.set_defaults(command=_report)
-    explain = commands.add_parser("explain", help="what other strategies would bring a run")
+    explain = commands.add_parser("explain", help="estimate a run's throughput with other strategies")
     explain.add_argument("training", nargs="?", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     explain.set_defaults(command=_explain)
-    checkpoint = commands.add_parser("checkpoint", help="what a run has saved").add_subparsers(
+    checkpoint = commands.add_parser("checkpoint", help="inspect and export checkpoints").add_subparsers(
         required=True, metavar="WHAT"
     )
     for name, help_text in (
-        ("list", "every checkpoint of a run"),
-        ("verify", "read each file, and compare it with what was written"),
-        ("show", "what is in one"),
-        ("export", "its weights as one safetensors file"),
+        ("list", "list a run's checkpoints"),
+        ("verify", "verify the checksum of every file"),
+        ("show", "show a checkpoint's contents"),
+        ("export", "export a checkpoint's weights as one safetensors file"),
     ):
         subcommand = checkpoint.add_parser(name, help=help_text)
         subcommand.add_argument(
-            "run", metavar="RUN", help="a run folder, a folder of checkpoints or a checkpoint, or one's URL"
+            "run", metavar="RUN", help="path or URL of a run folder, a folder of checkpoints or a checkpoint"
         )
         if name == "export":
             subcommand.add_argument("to", type=Path, metavar="FILE")
         subcommand.set_defaults(command=_checkpoint, what=name)
-    completion = commands.add_parser("completion", help="the script with which a shell completes these commands")
+    completion = commands.add_parser("completion", help="print the shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(command=_completion)
 
@@ -186,7 +197,7 @@ def _run(options: argparse.Namespace) -> int:
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))
-    with told_as_problems(), slow_work.told("reading the checkpoints that are there", standard_streams.say):
+    with told_as_problems(), slow_work.told("reading existing checkpoints", standard_streams.say):
         location = place_of(options.resume) if options.resume else None
         if location is None and options.replay is None:
             location = earlier_checkpoints(training)
@@ -210,7 +221,7 @@ def _run(options: argparse.Namespace) -> int:
         timeouts=timeouts,
     )
     try:
-        on_lost = lambda error: standard_streams.say(f"{error}; everything is in {printable(str(folder))}")  # noqa: E731
+        on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
         with told_as_problems(), in_background(on_lost):
             return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
     except SpecError:
@@ -226,7 +237,7 @@ def _top(options: argparse.Namespace) -> int:
     from paceline.telemetry.sources.selection import find
 
     if options.web and (options.once or options.output != "text"):
-        raise SpecError(["--web prints an address: leave out --once and --output"])
+        raise SpecError(["--web cannot be combined with --once or --output"])
     source = find(options.training, options.namespace, going_on_first=True)
     if options.web:
         web(source)
@@ -268,7 +279,7 @@ def _run_of(name: str | None = None) -> "Run":
 
     run = run_folders.newest() if name is None else run_folders.at(name)
     if run is None:
-        raise SpecError([f"{name}: is not the folder of a run (there is no {run_folders.MANIFEST} in it)"])
+        raise SpecError([f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"])
     return run
 
 

@@ -21,7 +21,7 @@ PAGE = "comparison.html"
 def compare(runs: Sequence[Run], output: Path | None) -> None:
     """Write the comparison page and print its path. Raises SpecError."""
     if len(runs) > comparison.MOST:
-        raise SpecError([f"{len(runs)} runs are more than a page can show: name {comparison.MOST} at most"])
+        raise SpecError([f"cannot compare {len(runs)} runs: the maximum is {comparison.MOST}"])
     report_command.write(page(runs), runs[0].folder / PAGE, output)
 
 

@@ -17,7 +17,7 @@ def explain(run: Run) -> Iterator[str]:
     current = estimates[spec.mode]
     width = max(map(len, estimates))
     yield f"{run.name}: {spec.mode}, {len(times.own)} workers"
-    yield f"{'strategy':{width}}  batches a second  of {spec.mode}"
+    yield f"{'strategy':{width}}  batches / second  vs {spec.mode}"
     for name, estimate in estimates.items():
         yield f"{name:{width}}  {estimate.batches:16.1f}  {estimate.batches / current.batches:.2f}"
     yield formatting.advised(advice.best(estimates, spec.mode), spec.mode)
@@ -30,8 +30,8 @@ def measured(run: Run) -> StepTimes:
     if times is None:
         raise SpecError(
             [
-                f"{run.name}: each worker must have made {advice.FEWEST_STEPS} steps before anything can be said, and "
-                f"there may be {advice.MOST_WORKERS} of them"
+                f"{run.name}: an estimate needs at least {advice.FEWEST_STEPS} steps from each worker, and at most "
+                f"{advice.MOST_WORKERS} workers"
             ]
         )
     return times

@@ -79,14 +79,10 @@ def page(run: Run) -> tuple[str, int]:
 def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTraining | None, run: Run) -> Facts:
     """Collect the data for a run's report. Raises SpecError."""
     status = snapshot.status
-    strategy = status.strategy if status else result.strategy or _strategy(training)
+    strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
     size = training.spec.world_size if training else len(status.workers) if status else None
     steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
     return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
-
-
-def _strategy(training: DistributedTraining | None) -> str:
-    return training.spec.mode if training else "unknown"
 
 
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
@@ -136,8 +132,8 @@ def _since_anew(restarts: Sequence[RestartAnswer]) -> str:
     """Explain that the page shows only the steps since the last full restart."""
     since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
     times = formatting.counted(len(restarts), "time")
-    shown = f"what is told of steps is since then, from {since}; attempt-{len(restarts)} has those before"
-    return f"everything was started again {times}: {shown}"
+    shown = f"step statistics cover the last attempt, from {since}; earlier steps are in attempt-{len(restarts)}"
+    return f"all processes were restarted {times}: {shown}"
 
 
 def _tone(snapshot: Snapshot, facts: Facts) -> str:
@@ -157,7 +153,7 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
     tiles = [("updates", f"{status.version:,}")]
     if facts.steps.seconds > 0:
         updates = max(0, status.version - facts.steps.before)
-        tiles.append(("updates a second", f"{updates / facts.steps.seconds:.1f}"))
+        tiles.append(("updates per second", f"{updates / facts.steps.seconds:.1f}"))
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         tiles.append(("loss", f"{sum(losses) / len(losses):.4g}"))
@@ -202,7 +198,7 @@ def _environment(run: Run, result: RunResult, training: DistributedTraining | No
         "torch": machine.get("torch"),
         "Paceline": __version__,
         "reproduces": result.replay_of,
-        "went on from": result.resumed_from,
+        "resumed from": result.resumed_from,
         "weights (SHA-256)": result.weights_sha256,
     }
     return [(name, str(value)) for name, value in values.items() if value]

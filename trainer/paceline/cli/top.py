@@ -114,7 +114,7 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
     shown, rest = selection(status.workers, options.by_lag, rows)
     yield Text("")
     if ended:
-        yield Text("as it was at the end:", style="dim")
+        yield Text("final status:", style="dim")
     yield table(status, width, shown)
     if rest:
         yield Text(formatting.rest(rest))

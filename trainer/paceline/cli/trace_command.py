@@ -25,12 +25,12 @@ def trace(source: TrainingSource, output: Path | None) -> None:
     """Write the merged trace and print its path. Raises SpecError."""
     traces, problems = collect(source.processes())
     if not any(answer.spans or answer.updates for answer in traces):
-        reasons = problems[:SHOWN] or ["its processes have told of no step"]
+        reasons = problems[:SHOWN] or ["its processes have not reported any steps"]
         raise SpecError([f"{source.name}: {problem}" for problem in reasons])
     for problem in problems[:SHOWN]:
-        standard_streams.say(printable(f"left out: {problem}"))
+        standard_streams.say(printable(f"skipped: {problem}"))
     if len(problems) > SHOWN:
-        standard_streams.say(f"left out: {len(problems) - SHOWN} more processes")
+        standard_streams.say(f"skipped: {len(problems) - SHOWN} more processes")
     merged = timeline(traces, source.name)
     path = output or source.trace_file
     size = write(merged, path, asked=output is not None)
@@ -46,7 +46,7 @@ def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]
     bar = Progress(console=console, transient=True, disable=not console.is_terminal)
     with bar as progress, ThreadPoolExecutor(AT_ONCE) as pool:
         answers = pool.map(_ask, processes)
-        for answer in progress.track(answers, total=len(processes), description="asking the processes"):
+        for answer in progress.track(answers, total=len(processes), description="collecting traces"):
             if isinstance(answer, TraceAnswer):
                 # Truncate each trace, because all of them are held in memory together.
                 traces.append(answer.newest(max(1, 2 * MOST_EVENTS // len(processes))))
@@ -62,7 +62,7 @@ def _ask(process: Process) -> TraceAnswer | str:
     except SpecError as error:
         return f"{process.replica}: {error}"
     except ValidationError as error:
-        return f"{process.replica}: answered something that is no trace: {error.errors()[0]['msg']}"
+        return f"{process.replica}: returned an invalid trace: {error.errors()[0]['msg']}"
 
 
 def write(merged: Timeline, path: Path, asked: bool = True) -> int:

@@ -84,9 +84,9 @@ class Timeline:
         if self.arrows:
             parts.append(f"{self.arrows:,} arrows from push to update")
         if self.cut:
-            parts.append("older ones found no room")
+            parts.append("older events were dropped")
         if self.crossed:
-            parts.append(f"{self.crossed:,} arrows left out, because the clocks do not agree well enough")
+            parts.append(f"{self.crossed:,} arrows omitted because of clock skew")
         return ", ".join(parts)
 
 
@@ -156,7 +156,7 @@ class _Merge:
             begin, end = trace.micros(begin_), trace.micros(end_)
             if begin < self._since:
                 continue
-            arrivals = {f"worker-{w}": f"step {s}, here {begin_ - at:.6f} s before" for w, s, at in pushes}
+            arrivals = {f"worker-{w}": f"step {s}, arrived {begin_ - at:.6f} s earlier" for w, s, at in pushes}
             self._slice(process, f"update {version}", "update", begin, end, {"version": version, **arrivals})
             for worker, step, _ in pushes:
                 self._arrow(worker, step, process, begin)

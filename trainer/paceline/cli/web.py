@@ -17,7 +17,7 @@ def web(source: TrainingSource) -> None:
     if isinstance(source, Run):
         address = source.watch()
         if address is None or not source.goes_on():
-            raise SpecError([f"{source.name}: has ended, and `paceline report` shows it"])
+            raise SpecError([f"{source.name}: has ended; use `paceline report` to view it"])
         print(printable(f"watch  {address}"))
     elif isinstance(source, ClusterTraining):
         _forward(source)
@@ -32,7 +32,7 @@ def _forward(source: ClusterTraining) -> None:
                 break
             with Forwarding(source.namespace, source.first_pod(), source.page_port, port) as forwarding:
                 if not port:
-                    print(f"watch  http://127.0.0.1:{forwarding.port}/   (Ctrl-C ends it)", flush=True)
+                    print(f"watch  http://127.0.0.1:{forwarding.port}/   (Ctrl-C to stop)", flush=True)
                 port = forwarding.port
                 warned = False
                 forwarding.wait()
@@ -40,7 +40,7 @@ def _forward(source: ClusterTraining) -> None:
             if not port:
                 raise
             if not warned:
-                print(printable(f"{error}; it is tried again"), flush=True)
+                print(printable(f"{error}; retrying"), flush=True)
             warned = True
         time.sleep(PAUSE_SECONDS)
     print(printable(f"{source.name} has ended"))

@@ -54,7 +54,7 @@ def main() -> None:
     """Train the model, then evaluate it on worker 0."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--epochs", type=int, default=15)
-    parser.add_argument("--batch-size", type=int, default=16, help="images in each worker's step")
+    parser.add_argument("--batch-size", type=int, default=16, help="images per worker and step")
     parser.add_argument("--lr", type=float, default=0.05)
     parser.add_argument("--momentum", type=float, default=0.9)
     parser.add_argument("--save", metavar="FILE", help="where worker 0 writes the weights, as safetensors")

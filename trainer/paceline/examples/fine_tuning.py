@@ -18,17 +18,17 @@ def arguments() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--model", default="distilbert/distilgpt2", help="a causal model of huggingface.co, or a folder"
+        "--model", default="distilbert/distilgpt2", help="a causal language model on huggingface.co, or a folder"
     )
-    parser.add_argument("--text", type=Path, default=Path(os.__file__).parent, help="folder of files to learn from")
-    parser.add_argument("--files", default="*.py", help="which of them")
-    parser.add_argument("--characters", type=int, default=50_000, help="how much of them")
-    parser.add_argument("--length", type=int, default=64, help="tokens that the model sees at once")
+    parser.add_argument("--text", type=Path, default=Path(os.__file__).parent, help="folder of training text files")
+    parser.add_argument("--files", default="*.py", help="glob pattern of the files to use")
+    parser.add_argument("--characters", type=int, default=50_000, help="maximum number of characters to use")
+    parser.add_argument("--length", type=int, default=64, help="context length in tokens")
     parser.add_argument("--epochs", type=int, default=1)
-    parser.add_argument("--batch-size", type=int, default=4, help="windows in each worker's step")
+    parser.add_argument("--batch-size", type=int, default=4, help="sequences per worker and step")
     parser.add_argument("--lr", type=float, default=5e-5)
     parser.add_argument(
-        "--train", default="", metavar="PART", help="only parameters with this in their names, as .h.5."
+        "--train", default="", metavar="PART", help="train only parameters whose names contain this, such as .h.5."
     )
     parser.add_argument("--save", metavar="FOLDER", help="where worker 0 writes the model, for from_pretrained()")
     return parser.parse_args()

@@ -70,7 +70,7 @@ def arguments() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=60)
-    parser.add_argument("--batch-size", type=int, default=4, help="windows in each worker's step")
+    parser.add_argument("--batch-size", type=int, default=4, help="sequences per worker and step")
     parser.add_argument("--lr", type=float, default=6e-4)
     parser.add_argument("--text-bytes", type=int, default=4 << 20)
     parser.add_argument("--save", metavar="FILE", help="where worker 0 writes the weights, as safetensors")

@@ -49,13 +49,13 @@ def opened(folder: Path, name: str) -> BinaryIO | None:
         descriptor = _descend(folder, Path(name).parts)
     except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
         if any(folder.joinpath(*Path(name).parts[: i + 1]).is_symlink() for i in range(len(Path(name).parts))):
-            raise SpecError([f"{path}: is a link, and none is followed in a run folder"]) from None
+            raise SpecError([f"{path}: is a symbolic link, which is not followed in a run folder"]) from None
         if isinstance(error, FileNotFoundError | NotADirectoryError):
             return None
         raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise SpecError([f"{path}: is not a plain file"])
+        raise SpecError([f"{path}: is not a regular file"])
     return os.fdopen(descriptor, "rb")
 
 
@@ -126,14 +126,14 @@ def _all(descriptor: int, path: Path, most: int) -> bytes:
     poll.register(descriptor, select.POLLIN)
     while len(data) <= most:
         if time.monotonic() > deadline:
-            raise SpecError([f"{path}: is a pipe that has not ended within {PIPE_SECONDS:g} s"])
+            raise SpecError([f"{path}: is a pipe that was not closed within {PIPE_SECONDS:g} s"])
         ready = poll.poll(FIRST_SECONDS * 1e3)
         try:
             chunk = os.read(descriptor, CHUNK)
         except BlockingIOError:
             continue  # A writer has the pipe open.
         if not chunk and not ready:
-            raise SpecError([f"{path}: is a pipe that nobody writes to"])
+            raise SpecError([f"{path}: is a pipe with no writer"])
         if not chunk:
             return bytes(data)
         data += chunk
@@ -155,7 +155,7 @@ def _descend(folder: Path, parts: tuple[str, ...]) -> int:
 
 def _too_large(most: int) -> str:
     size = f"{most / MIB:g} MiB" if most >= MIB else f"{most >> 10} KiB"
-    return f"is larger than {size}, which is more than any file of its kind needs"
+    return f"is larger than {size}, the limit for this kind of file"
 
 
 def _reason(error: Exception) -> str:

@@ -31,7 +31,7 @@ def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
             if error.errno not in FULL or time.monotonic() > deadline or is_over():
                 raise
             if not warned:
-                standard_streams.say(f"{error}; the run waits for {PATIENCE_SECONDS / 60:.0f} min")
+                standard_streams.say(f"{error}; waiting up to {PATIENCE_SECONDS / 60:.0f} min for free space")
         warned = True
         time.sleep(PAUSE_SECONDS)
 
@@ -76,6 +76,8 @@ class PatientLog:
     def _bear(self, error: OSError) -> None:
         if not self._since:
             self._since = time.monotonic()
-            standard_streams.say(f"{self._path}: {error.strerror}; the run goes on for {PATIENCE_SECONDS / 60:.0f} min")
+            standard_streams.say(
+                f"{self._path}: {error.strerror}; the run continues for up to {PATIENCE_SECONDS / 60:.0f} min"
+            )
         if error.errno not in FULL or self._has_waited_enough() or len(self._waiting) > MOST_BYTES:
             raise error

@@ -44,5 +44,5 @@ class RunCertificates:
                     files.replace(self._folder / name, {**change.issued.get(name, {}), **public})
         except (OSError, ValueError) as error:
             self._at = now + RETRY_SECONDS
-            return f"the certificates are not renewed, and that is tried again: {error}"
+            return f"could not renew the certificates; retrying: {error}"
         return None

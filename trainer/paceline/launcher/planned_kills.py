@@ -23,7 +23,9 @@ class PlannedKill:
         """Parse `worker-1@45s` or `worker-1@45s+15s`. Raises SpecError."""
         match = FORM.fullmatch(text)
         if match is None:
-            raise SpecError([f"--kill {text}: write who, when and for how long, as in worker-1@45s+15s"])
+            raise SpecError(
+                [f"--kill {text}: expected a process, a time and an optional duration, as in worker-1@45s+15s"]
+            )
         replica, after, away = match.groups()
         return cls(replica, float(after), float(away or 0))
 

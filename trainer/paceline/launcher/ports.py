@@ -15,10 +15,10 @@ def bind(port: int, option: str) -> socket.socket:
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             why = "is in use" if error.errno == errno.EADDRINUSE else "needs privileges"
-            raise SpecError([f"{option}: port {port} {why}; choose another, or leave {option} out"]) from None
+            raise SpecError([f"{option}: port {port} {why}; choose another, or omit {option}"]) from None
         raise
     except OverflowError:
-        raise SpecError([f"{option}: {port} is not a port; they end at 65535"]) from None
+        raise SpecError([f"{option}: {port} is not a port; the maximum is 65535"]) from None
     listener.set_inheritable(True)
     return listener
 

@@ -98,13 +98,13 @@ def check(request: Request) -> None:
     if spec.run_policy.suspend:
         problems.append("spec.runPolicy.suspend: the training is suspended; set it to false to run it")
     problems += [
-        f"env: the value of {name} was left out of this copy of a manifest: set it, or run the original"
+        f"env: the value of {name} was redacted from this copy of the manifest: set it, or run the original"
         for name, value in request.variables.items()
         if value == HIDDEN
     ]
     folder, *others = request.folders
     if request.working_folder == folder:
-        elsewhere = [f", nor beside the file in {other}" for other in others if other != folder]
+        elsewhere = [f", nor next to the manifest in {other}" for other in others if other != folder]
         problems += [problem + "".join(elsewhere) for problem in _command_problems(request, folder)]
     for worker in request.slow:
         if worker >= spec.world_size:
@@ -139,7 +139,7 @@ def cluster_only(request: Request) -> list[str]:
     if servers is not None and servers.template is not None:
         ignored.append(f"spec.{spec.member}.template")
     if len(spec.workers.template.spec.containers) > 1:
-        ignored.append("further containers of spec.workers.template")
+        ignored.append("additional containers in spec.workers.template")
     if request.unknown_variables:
         ignored.append(f"valueFrom of the variables {', '.join(request.unknown_variables)}")
     return ignored
@@ -161,7 +161,7 @@ def parse_slow(texts: Sequence[str]) -> dict[int, str]:
         name, _, amount = text.partition("=")
         number = name.removeprefix(f"{Role.WORKER}-")
         if name == number or not number.isdigit():
-            raise SpecError([f"--slow {text}: write the worker's name and a slowdown, as in worker-2=30ms"])
+            raise SpecError([f"--slow {text}: expected a worker and a slowdown, as in worker-2=30ms"])
         try:
             Slowdown.parse(amount)
         except ValueError as error:
@@ -217,11 +217,11 @@ def _program_problem(name: str, folder: Path, path: str) -> str | None:
         return None
     existing = next((p for p in candidates if p.exists()), None)
     if existing is None:
-        hint = f" on PATH; for the one in the folder write './{name}'" if (folder / name).is_file() else ""
+        hint = f" on PATH; for the one in the working directory, use './{name}'" if (folder / name).is_file() else ""
         return f"there is no program {name!r}{hint}"
     if existing.is_dir():
         return f"{name!r} is a folder"
-    return f"{name!r} may not be executed: chmod +x it, or write what runs it before it, as in [sh, {name}]"
+    return f"{name!r} is not executable: chmod +x it, or put its interpreter first, as in [sh, {name}]"
 
 
 def _has_module(name: str, folder: Path) -> bool:
@@ -239,7 +239,7 @@ def _checkpoint_problems(request: Request) -> list[str]:
     spec = request.training.spec
     problems = []
     if request.resume is not None and request.replay is not None:
-        problems.append("--resume: a replay follows a whole run from its beginning; leave out one of the two")
+        problems.append("--resume cannot be combined with --replay, which reproduces a run from its beginning")
     if spec.checkpoint is not None and spec.checkpoint.to is not None:
         location = lookup.place_of(spec.checkpoint.to).inside(request.training.metadata.name)
         problems += _place_problems(location, own=request.resume is not None) or _newer_problems(location, request)
@@ -262,8 +262,8 @@ def _newer_problems(location: CheckpointPlace, request: Request) -> list[str]:
     if saved is None or saved[1].step <= step:
         return []
     return [
-        f"spec.checkpoint.to: {saved[0]} is newer than step {step}, from which --resume goes on, and would be taken in "
-        "place of what this run saves: move it away, or choose another folder"
+        f"spec.checkpoint.to: {saved[0]} is newer than step {step}, which --resume starts from, and would take "
+        "precedence over this run's checkpoints: move it away, or choose another folder"
     ]
 
 
@@ -282,8 +282,8 @@ def _place_problems(location: CheckpointPlace, own: bool) -> list[str]:
         return [f"spec.checkpoint.to: {error}"]
     if checkpoints:
         return [
-            f"spec.checkpoint.to: {location} has checkpoints of another run: go on from them (--resume {location}, or "
-            "spec.checkpoint.resume: Auto), or choose another folder"
+            f"spec.checkpoint.to: {location} has checkpoints of another run: resume from them (--resume {location}, "
+            "or spec.checkpoint.resume: Auto), or choose another folder"
         ]
     try:
         if not own:
@@ -299,19 +299,19 @@ def _replay_problems(request: Request, run: Path) -> list[str]:
         names = modes.either(lambda mode: mode.knobs.order_matters)
         return [f"--replay: only {names} runs need it; the others give the same weights each time"]
     if not (run / ARRIVALS).is_file() or not (run / MANIFEST).is_file():
-        return [f"--replay {run}: is not the folder of a run (it has no {ARRIVALS} or no {MANIFEST})"]
+        return [f"--replay {run}: is not a run folder (it has no {ARRIVALS} or no {MANIFEST})"]
     recorded = manifest.decoded(bounded_reading.whole(run, MANIFEST, manifest.MOST_BYTES) or b"", run / MANIFEST)
     if _without_secrets(recorded, run / MANIFEST) != _without_secrets(request.written, request.file):
-        return [f"--replay {run}: was made with another specification (compare {run / MANIFEST})"]
+        return [f"--replay {run}: used a different spec (compare {run / MANIFEST})"]
     result = Run(run).result()
     if result is None or result.result != "Succeeded":
-        return [f"--replay {run}: did not succeed, so there is no whole run to follow"]
+        return [f"--replay {run}: did not succeed, and only a complete run can be replayed"]
     if result.resumed_from is not None:
-        return [f"--replay {run}: went on from {result.resumed_from}, so its order is not that of a whole run"]
+        return [f"--replay {run}: resumed from {result.resumed_from}, and only a complete run can be replayed"]
     try:
         first_version = next((entry.version for entry in read_arrivals(run / ARRIVALS, FIRST_ENTRIES)), 0)
     except ReplayError as error:
         return [f"--replay {run}: {error}"]
     if first_version:
-        return [f"--replay {run}: began anew from a checkpoint, so its order is not that of a whole run"]
+        return [f"--replay {run}: restarted from a checkpoint, and only an uninterrupted run can be replayed"]
     return []

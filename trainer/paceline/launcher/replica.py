@@ -87,9 +87,8 @@ class Replica:
         """Mark the process's exit as harmless, because its work is complete. Return a message that says so."""
         how = self._how_it_ended()
         scripts = "its script had" if self.is_worker else "all scripts had"
-        after = f", after {scripts} come to {'its' if self.is_worker else 'their'} end: nothing is lost"
         self.needs_nothing = True
-        return f"{self.name} {how}{'' if needless else after}"
+        return f"{self.name} {how}" + ("" if needless else f", after {scripts} finished: nothing is lost")
 
     def signal(self, number: int, alone: bool = False) -> None:
         """Send a signal to the process group. With `alone`, signal only the process or, for a shell, its command."""
@@ -152,7 +151,7 @@ class Replica:
         return "\n".join(lines[starts[-1] :] if starts else lines[-TAIL_LINES:])
 
     def _read(self) -> None:
-        assert self.process.stdout is not None, "a pipe was asked for"
+        assert self.process.stdout is not None, "stdout is a pipe"
         try:
             self._pass_on(self.process.stdout.fileno())
             self._log.close()
@@ -183,7 +182,7 @@ class Replica:
                 self._show(self.name, line)
         except Exception as error:
             self._shows = False
-            standard_streams.say(f"the output of {self.name} is in its log alone: {error!r}")
+            standard_streams.say(f"cannot display the output of {self.name}; see its log: {error!r}")
 
     def _keep(self, data: bytes) -> None:
         if self.log_problem:

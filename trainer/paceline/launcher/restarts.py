@@ -190,7 +190,7 @@ class RunHistory:
         patiently(lambda: set_aside(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
         self._attempt += 1
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
-        skipped = "".join(f"; passed over: {problem}" for problem in problems)
+        skipped = "".join(f"; skipped: {problem}" for problem in problems)
         return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
 
     def goodput(self, last: Mapping[str, Any] | None) -> dict[str, Any] | None:
@@ -223,13 +223,13 @@ class RunHistory:
                 checkpoint for checkpoint in root.at_once().complete() if step_of(checkpoint.name) >= self._begins_at
             ]
         except (OSError, PacelineError) as error:  # The object store may be unreachable.
-            return f"what was saved is not known: {error}"
+            return f"cannot list the saved checkpoints: {error}"
         if not checkpoints:
             return "no checkpoint was saved"
         run = self.request.folder if self._spec.checkpoint.to is None else root
         file = self.request.file if is_plain_file(self.request.file) else self.request.folder / MANIFEST
         arguments = shlex.join(["run", str(file), "--resume", str(run)])
-        return f"saved: step {step_of(checkpoints[0].name)}; to go on: {own_command()} {arguments}"
+        return f"saved: step {step_of(checkpoints[0].name)}; to resume: {own_command()} {arguments}"
 
     def _account(self, status: Mapping[str, Any] | None, kept: int) -> None:
         """Record an attempt's goodput. Steps after the checkpoint at step `kept` must be redone, and count as lost."""

@@ -45,9 +45,12 @@ def _run(request: Request, display: Display, umask: int) -> int:
     display.start(_info(request, processes, own_path))
     ignored = cluster_only(request)
     if ignored:
-        display.note(f"has no meaning on one machine: {', '.join(ignored)}")
+        display.note(f"ignored in a local run: {', '.join(ignored)}")
     if request.working_folder != request.folders[0]:
-        display.note(f"what is to be run is not here: the workers run in {request.working_folder}, beside the file")
+        display.note(
+            f"the command was not found in the current directory: the workers run in {request.working_folder}, next "
+            "to the manifest"
+        )
     with Interrupts() as interrupts:
         while True:
             monitor = RunMonitor(history, processes, display, interrupts)

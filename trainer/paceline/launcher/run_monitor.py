@@ -34,10 +34,10 @@ FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, meas
 UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
-NEVER_JOINED = "ended without ever calling paceline.distribute(): add the call to the script"
+NEVER_JOINED = "exited without calling paceline.distribute(): add the call to the script"
 NOT_TOLD = (
-    "ended with exit code 0 before Paceline could tell that it is done: os._exit() and os.exec*() skip what Python "
-    "does at the end of a script; let the script return, or end it with sys.exit()"
+    "exited with code 0 without reporting that it finished: os._exit() and os.exec*() skip Python's exit handlers; "
+    "let the script return, or call sys.exit()"
 )
 
 
@@ -94,7 +94,9 @@ class RunMonitor:
         """Stop the processes. An interrupted run with checkpointing saves a checkpoint first."""
         saves = self._request.training.spec.checkpoint is not None
         if saves and self._interrupts.count:
-            self._display.note("saving a checkpoint after the next update, before ending; Ctrl-C again ends at once")
+            self._display.note(
+                "saving a checkpoint after the next update, then stopping; press Ctrl-C again to stop immediately"
+            )
         self._processes.stop(self._interrupts, saves)
 
     def begin_anew(self) -> bool:
@@ -108,7 +110,7 @@ class RunMonitor:
         except OSError as error:
             self._failure = own_failure("paceline", f"{self._request.folder} cannot be written: {error}")
         except CheckpointDamaged as error:
-            why = f"{self._failure['message']}; and no checkpoint is as it was written: {error}"
+            why = f"{self._failure['message']}; all checkpoints are corrupt: {error}"
             self._failure = own_failure(self._failure["replica"], why)
         except (StoreUnreachable, StoreRefused) as error:
             why = f"{self._failure['message']}; and checkpoints cannot be read: {error}"
@@ -130,7 +132,7 @@ class RunMonitor:
         weights = None
         if result != "Failed":
             try:
-                with slow_work.told("the servers' parts of the weights are put into one file", self._display.note):
+                with slow_work.told("merging the servers' weight shards into one file", self._display.note):
                     weights, self._not_finite = patiently(
                         partial(_weights, self._request.folder), self._interrupts.once
                     )
@@ -163,12 +165,12 @@ class RunMonitor:
         kills = self._history.kills
         for name in kills.due():
             target = next(candidate for candidate in replicas if candidate.name == name)
-            target.kill("was killed, as --kill asks")
+            target.kill("was killed by --kill")
             for other in self._history.together(target, replicas):
                 kills.with_it(name, other.name)
         for replica in replicas:
             if replica.is_worker and self._is_needless(replica):
-                replica.kill("is not needed any more, because the others have ended the training")
+                replica.kill("is no longer needed, because the other workers have finished training")
                 self._display.note(replica.was_done(needless=True))
         # A process that exits after this point is handled on the next call.
         ended = [candidate for candidate in replicas if candidate.code() and not kills.keeps_away(candidate.name)]
@@ -228,11 +230,11 @@ class RunMonitor:
         for group, pid in self._stopped.overdue(replicas, time.monotonic()).items():
             replica = replicas[group]
             if self._history.may_lose(replica):
-                replica.kill(f"process {pid} was stopped (SIGSTOP) for {self._stopped.seconds:g} s, and was ended")
+                replica.kill(f"process {pid} was stopped (SIGSTOP) for {self._stopped.seconds:g} s and was killed")
             elif pid not in self._told:
                 self._told.add(pid)
                 self._display.note(
-                    f"{replica.name} is stopped, and others wait for it; to let it go on: kill -CONT {pid}"
+                    f"{replica.name} is stopped and is blocking the others; to continue it: kill -CONT {pid}"
                 )
 
     def _crash(self) -> dict[str, Any] | None:
@@ -295,7 +297,7 @@ class RunMonitor:
         limit = SAVING_SECONDS if self._status and not self._status["missing"] else UNJOINED_SECONDS
         if len(ends) == workers and time.monotonic() - max(ends) > limit:
             names = ", ".join(r.name for r in self._processes.replicas if r.code() is None)
-            return own_failure(names, f"did not end within {limit:g} s after the last worker")
+            return own_failure(names, f"did not exit within {limit:g} s after the last worker")
         return None
 
     def _nobody_came_back(self) -> bool:

@@ -29,7 +29,7 @@ from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
 LISTEN, METRICS = "port", "metrics-port"  # Socket purposes, named after their command-line options.
-ELSEWHERE = "name a folder that has room in the variable TMPDIR"
+ELSEWHERE = "set TMPDIR to a folder with free space"
 
 
 class RunProcesses:
@@ -50,6 +50,8 @@ class RunProcesses:
         self.began = time.time()
         self.replicas: list[Replica] = []
         self._members = replicas(self.spec)
+        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        self._threads = max(1, cpus // len(self._members))  # PyTorch threads per process.
         self._listeners: dict[str, socket.socket] = {}
         self._metrics: dict[str, socket.socket] = {}
         self._watchdog: subprocess.Popen[str] | None = None
@@ -83,7 +85,7 @@ class RunProcesses:
         self._watchdog = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
         self._write_credentials()
         for role, ordinal in self._members:
-            replica = Replica(self._plan(role, ordinal, self._threads), show)
+            replica = Replica(self._plan(role, ordinal), show)
             self.replicas.append(replica)
             self._tell_watchdog(str(replica.process.pid))
         for _, _, listener in self._sockets():
@@ -107,7 +109,7 @@ class RunProcesses:
             self._listeners[name] = ports.bind(self.ports[LISTEN, name], "--port")
         self._metrics[name] = ports.bind_again(self.ports[METRICS, name])
         role = Role.WORKER if replica.is_worker else Role.COORDINATOR
-        plan = replace(self._plan(role, replica.ordinal, self._threads), appends=True)
+        plan = replace(self._plan(role, replica.ordinal), appends=True)
         self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show)
         self._tell_watchdog(str(replacement.process.pid))
         for listener in (self._metrics[name], self._listeners.get(name)):
@@ -158,11 +160,6 @@ class RunProcesses:
         """Return the grace period: the seconds that a process has after SIGTERM to save its progress."""
         return self.spec.workers.template.spec.grace_seconds
 
-    @property
-    def _threads(self) -> int:
-        """Return the number of PyTorch threads per process."""
-        return max(1, _processors() // len(self._members))
-
     def _sockets(self) -> list[tuple[str, str, socket.socket]]:
         """Return (purpose, replica name, socket) for every socket."""
         listening = [(LISTEN, name, listener) for name, listener in self._listeners.items()]
@@ -191,7 +188,7 @@ class RunProcesses:
         except OSError as error:
             raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
 
-    def _plan(self, role: Role, ordinal: int, threads: int) -> Start:
+    def _plan(self, role: Role, ordinal: int) -> Start:
         name = f"{role}-{ordinal}"
         request = self.request
         sockets = [s for s in (self._metrics[name], self._listeners.get(name)) if s]
@@ -203,7 +200,9 @@ class RunProcesses:
             name,
             request.command if worker else [sys.executable, "-P", "-m", "paceline.server"],
             startup.environment(
-                self._environment(role, threads) | own_gpus | self._launch(role, ordinal, failure).to_environment()
+                self._environment(role, self._threads)
+                | own_gpus
+                | self._launch(role, ordinal, failure).to_environment()
             ),
             request.working_folder,
             request.folder / "logs" / f"{name}.log",
@@ -255,11 +254,6 @@ class RunProcesses:
                 self._watchdog.stdin.flush()
             except BrokenPipeError:
                 self._watchdog = None  # The watchdog was killed; the run continues without it.
-
-
-def _processors() -> int:
-    """Return the number of CPUs available to this process, which a container or a Slurm job may restrict."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def gpus(environment: Mapping[str, str], devices: Path = Path("/dev")) -> list[str]:

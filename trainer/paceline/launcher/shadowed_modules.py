@@ -24,7 +24,7 @@ def hint(error: str, folder: Path, command: Sequence[str]) -> str | None:
     directories = [folder, *(folder.joinpath(word).parent for word in command if word.endswith(".py"))]
     for file in _files(name, directories):
         if name in sys.stdlib_module_names or _is_elsewhere(name, directories):
-            return f"{file} is imported in the place of the module {name!r} that was meant: rename it"
+            return f"{file} shadows the module {name!r}: rename it"
     return None
 
 

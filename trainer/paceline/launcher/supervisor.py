@@ -40,7 +40,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         environments = local_environments(os.environ)
     except ValueError as error:
-        raise LaunchError(f"the {PREFIX}* variables are not ones that Paceline wrote: {error}") from error
+        raise LaunchError(f"the {PREFIX}* variables are invalid: {error}") from error
     return _run(command, environments)
 
 
@@ -88,11 +88,11 @@ def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None
         for pid in stopped.overdue(list(children), time.monotonic()).values():
             if can_recover:
                 _tell([pid], signal.SIGKILL)
-                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s, and was ended")
+                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s and was killed")
                 failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
             elif pid not in reported:
                 reported.add(pid)
-                print(f"process {pid} is stopped: the training waits until somebody sends it SIGCONT", file=sys.stderr)
+                print(f"process {pid} is stopped: training is blocked until it receives SIGCONT", file=sys.stderr)
 
     signal.signal(signal.SIGALRM, look)
     signal.setitimer(signal.ITIMER_REAL, LOOK_SECONDS, LOOK_SECONDS)

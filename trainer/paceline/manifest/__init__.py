@@ -33,7 +33,7 @@ def decoded(data: bytes, path: Path) -> str:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise SpecError([f"{path}:{line}: is not a text file in UTF-8"]) from None
+        raise SpecError([f"{path}:{line}: is not a UTF-8 text file"]) from None
 
 
 def one(written: str, path: Path) -> DistributedTraining:

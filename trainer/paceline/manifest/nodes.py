@@ -46,7 +46,7 @@ def compose(text: str) -> list[yaml.Node]:
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         has_tab = any(_TAB.match(source_line) for source_line in text.split("\n")[line - 1 : line])
-        reason = "a tab stands before the text; write spaces" if has_tab else printable(str(error.problem))
+        reason = "the line is indented with a tab; use spaces" if has_tab else printable(str(error.problem))
         raise BadYaml(line, f"not valid YAML: {reason}") from None
     except yaml.YAMLError as error:
         raise BadYaml(1, f"not valid YAML: {printable(str(error))}") from None
@@ -69,7 +69,7 @@ def check_finite(document: yaml.Node) -> None:
     """Raise BadYaml for a non-finite number, which JSON, and therefore Kubernetes, cannot represent."""
     for node in nodes(document):
         if node.tag == _TAG + "float" and node.value.lower().lstrip("+-") in (".inf", ".nan"):
-            raise BadYaml(_line(node), f"`{node.value}` is not finite; as a text write it in quotes")
+            raise BadYaml(_line(node), f"`{node.value}` is not finite; quote it if it is a string")
 
 
 class _PlainData(yaml.SafeLoader):
@@ -80,7 +80,7 @@ class _PlainData(yaml.SafeLoader):
             value = super().construct_object(node, deep)
         except (ValueError, ArithmeticError, TypeError) as error:
             shown = printable(str(node.value), 60)
-            raise BadYaml(_line(node), f"`{shown}` cannot be read ({error}); as a text write it in quotes") from None
+            raise BadYaml(_line(node), f"`{shown}` cannot be read ({error}); quote it if it is a string") from None
         return node.value if node.tag == _TAG + "timestamp" else value
 
 
@@ -95,7 +95,7 @@ class _Expansion:
         if id(node) in self._sizes:
             return self._sizes[id(node)]
         if id(node) in self._open:
-            raise BadYaml(_line(node), "an alias in it stands for the whole of it: write it out")
+            raise BadYaml(_line(node), "an alias refers to its own parent: remove the recursion")
         self._open.add(id(node))
         nodes = 1
         depth = 0
@@ -105,7 +105,7 @@ class _Expansion:
             depth = max(depth, child_depth)
         self._open.discard(id(node))
         if nodes > MOST_NODES:
-            raise BadYaml(_line(node), f"with its aliases it holds more than {MOST_NODES:,} values: write it shorter")
+            raise BadYaml(_line(node), f"its aliases expand to more than {MOST_NODES:,} values: shorten it")
         if depth >= MOST_DEPTH:
             raise BadYaml(_line(node), f"is nested deeper than {MOST_DEPTH} levels")
         self._sizes[id(node)] = nodes, depth + 1
@@ -130,9 +130,9 @@ def _check_nodes(document: yaml.Node) -> None:
     """Check what only the node tree shows: keys, tags and the length of numbers."""
     for node in nodes(document):
         if node.tag not in _PLAIN:
-            raise BadYaml(_line(node), f"the tag {printable(node.tag, 60)} has no meaning in a manifest; remove it")
+            raise BadYaml(_line(node), f"the tag {printable(node.tag, 60)} is not supported in a manifest; remove it")
         if node.tag in _NUMBERS and len(node.value) > MOST_DIGITS:
-            raise BadYaml(_line(node), f"a number of more than {MOST_DIGITS} characters; as a text write it in quotes")
+            raise BadYaml(_line(node), f"a number has more than {MOST_DIGITS} characters; quote it if it is a string")
         if isinstance(node, yaml.MappingNode):
             _check_keys(node)
 
@@ -141,12 +141,12 @@ def _check_keys(mapping: yaml.MappingNode) -> None:
     seen: set[str] = set()
     for key, _ in mapping.value:
         if not isinstance(key, yaml.ScalarNode):
-            raise BadYaml(_line(key), "a key is a list or a mapping, and must be a text")
+            raise BadYaml(_line(key), "a key is a list or a mapping, but must be a string")
         if key.tag not in (_TAG + "str", _TAG + "merge"):
             kind = key.tag.removeprefix(_TAG)
-            raise BadYaml(_line(key), f"the key `{printable(key.value, 60)}` is of type {kind}: write it in quotes")
+            raise BadYaml(_line(key), f"the key `{printable(key.value, 60)}` is of type {kind}: quote it")
         if key.value in seen:
-            raise BadYaml(_line(key), f"`{printable(key.value, 60)}` is there twice")
+            raise BadYaml(_line(key), f"duplicate key `{printable(key.value, 60)}`")
         seen.add(key.value)
 
 

@@ -37,7 +37,7 @@ def redacted(text: str) -> str:
     try:
         return _without(text, [node for _, node in _values(text)])
     except BadYaml:
-        return "(not valid YAML, so it is not known what may be shown)"
+        return "(not shown: invalid YAML cannot be redacted)"
 
 
 def masked(text: str) -> str:

@@ -151,7 +151,7 @@ def _trained(signature: Signature, pieces: Mapping[str, memoryview]) -> dict[str
 def _joined(info: TensorInfo, pieces: Sequence[tuple[int, memoryview]]) -> Stored:
     data = pieces[0][1] if len(pieces) == 1 else b"".join(piece for _, piece in pieces)
     if len(data) != info.nbytes:
-        raise ValueError(f"of {info.name} there are {len(data)} bytes, and {info.nbytes} are wanted")
+        raise ValueError(f"{info.name} has {len(data)} bytes, expected {info.nbytes}")
     if info.dtype == "complex128":  # This matches `paceline.model.tensor_bytes.storable`.
         return Stored("float64", (*info.shape, 2), data)
     return Stored(info.dtype, tuple(info.shape), data)

@@ -42,18 +42,16 @@ def check(optimizer: optim.Optimizer, allowed: Sequence[str] = ()) -> None:
     name = name_of(optimizer)
     if not (name in OPTIMIZERS or (name in allowed and not _is_torchs(name))):
         hint = (
-            "; one that treats each element by itself, in a module that the servers can import, may be allowed with "
+            "; an element-wise optimizer in a module that the servers can import can be allowed with "
             f"`parameterServer: {{optimizers: [{name}]}}`"
         )
         raise UsageError(
-            f"{type(optimizer).__module__}.{type(optimizer).__name__} cannot run on a parameter server, which knows "
-            f"torch.optim's {', '.join(OPTIMIZERS)}: use one of these, or topology {WITHOUT_SERVERS}, which takes any "
-            f"optimizer{'' if _is_torchs(name) else hint}"
+            f"{type(optimizer).__module__}.{type(optimizer).__name__} cannot run on a parameter server, which "
+            f"supports torch.optim's {', '.join(OPTIMIZERS)}: use one of these, or topology {WITHOUT_SERVERS}, which "
+            f"supports any optimizer{'' if _is_torchs(name) else hint}"
         )
     if any(group.get("differentiable") for group in optimizer.param_groups):
-        raise UsageError(
-            f"differentiable=True cannot run on a parameter server: leave it out, or use {WITHOUT_SERVERS}"
-        )
+        raise UsageError(f"differentiable=True cannot run on a parameter server: remove it, or use {WITHOUT_SERVERS}")
 
 
 def _is_torchs(name: str) -> bool:

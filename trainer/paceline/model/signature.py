@@ -106,7 +106,7 @@ class Signature:
                 extra = (mine + theirs)[min(len(mine), len(theirs)) :]
                 return f"{len(theirs)} {kind} instead of {len(mine)} (for example {extra[0].name})"
         if self.groups != other.groups:
-            return "another assignment of parameters to groups"
+            return "a different assignment of parameters to groups"
         names = [[s.keys() for s in signature.settings] for signature in (self, other)]
         if names[0] != names[1] or (self.settings != other.settings and not ignore_values):
             return f"optimizer settings {list(other.settings)} instead of {list(self.settings)}"
@@ -116,7 +116,7 @@ class Signature:
 def _tensor(value: Mapping[str, Any]) -> TensorInfo:
     info = TensorInfo(str(value["name"]), tuple(map(int, value["shape"])), str(value["dtype"]))
     if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MOST_BYTES:
-        raise ValueError(f"{info.name[:40]} is no tensor")
+        raise ValueError(f"{info.name[:40]} is not a valid tensor")
     return info
 
 

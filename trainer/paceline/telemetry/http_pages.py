@@ -43,7 +43,7 @@ SILENT_SECONDS = 10  # Timeout for an idle client.
 REST_FACTOR = 10  # A response that took 1 s to render is cached for 10 s.
 HTML_FACTOR = 100  # HTML pages stay open for long, so rendering them may use only 1% of the time.
 FORBIDDEN = 403
-OTHER_NAME = "This page is shown under an IP address, or a name without a dot as localhost, and under no other."
+OTHER_NAME = "This page is served only at an IP address or at a host name without a dot, such as localhost."
 FOR_PEOPLE = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 log = logging.getLogger("paceline")
 
@@ -245,4 +245,4 @@ def _serve(server: Server) -> None:
     try:
         server.serve_forever()
     except Exception as error:
-        log.warning("metrics and status are not served any more: %r", error)
+        log.warning("stopped serving metrics and status: %r", error)

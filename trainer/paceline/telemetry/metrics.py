@@ -32,15 +32,15 @@ COMPUTE = "compute"  # Covers every phase that is not in COARSE.
 LATENCY = Metric(
     "paceline_worker_gradient_latency_seconds",
     H,
-    f"From the last local gradient being ready until the parameters that include it ({WAITING}) or the "
-    f"answer with fresh ones ({NOT_WAITING}) can be used.",
+    f"Time from the last local gradient being ready until the parameters that include it ({WAITING}) or the server's "
+    f"reply with fresh ones ({NOT_WAITING}) can be used.",
     buckets=SECONDS,
     level=STANDARD,
 )
 PHASE = Metric(
     "paceline_worker_phase_seconds_total",
     C,
-    "Where the steps' wall time went; the phases add up to it. At level Standard: data, compute, send, wait.",
+    "Wall time of the steps by phase; the phases add up to the total. At level Standard: data, compute, send, wait.",
     ("phase",),
     level=STANDARD,
 )
@@ -49,7 +49,7 @@ STEP = Metric("paceline_worker_step", G, "Number of the last step.", level=STAND
 LAST_STEP = Metric(
     "paceline_worker_last_step_timestamp_seconds", G, "When the last step ended, in Unix time.", level=STANDARD
 )
-SAMPLES = Metric("paceline_worker_samples_total", C, "Samples that came through paceline.shard.", level=DETAILED)
+SAMPLES = Metric("paceline_worker_samples_total", C, "Samples loaded through paceline.shard.", level=DETAILED)
 BYTES = Metric(
     "paceline_worker_gradient_bytes_total",
     C,
@@ -61,23 +61,23 @@ RAW_BYTES = Metric("paceline_worker_gradient_raw_bytes_total", C, "Bytes of grad
 NORM = Metric(
     "paceline_worker_gradient_norm",
     G,
-    "Euclidean norm of all gradients, looked at every 5 s; the last finite one.",
+    "Last finite Euclidean norm of all gradients, sampled every 5 s.",
     level=DETAILED,
 )
 LOSS = Metric(
-    "paceline_worker_loss", G, "Last finite loss given to paceline.report.", level=DETAILED, only="reported losses"
+    "paceline_worker_loss", G, "Last finite loss passed to paceline.report.", level=DETAILED, only="reported losses"
 )
 NONFINITE = Metric(
     "paceline_worker_nonfinite_total",
     C,
-    "Losses, and gradient norms, that were not finite numbers.",
+    "Non-finite losses and gradient norms.",
     ("where",),
     level=STANDARD,
 )
 RETRIES = Metric(
     "paceline_worker_retries_total",
     C,
-    "Connections that broke and were made anew.",
+    "Reconnections after a broken connection.",
     ("reason",),
     level=STANDARD,
     only="parameter server",
@@ -85,13 +85,13 @@ RETRIES = Metric(
 CLOCK_OFFSET = Metric(
     "paceline_worker_clock_offset_seconds",
     G,
-    "The clock of server 0 or the coordinator minus this worker's, as NTP estimates it.",
+    "Clock of server 0 or the coordinator minus this worker's clock, estimated as in NTP.",
     level=DETAILED,
 )
 MEMORY = Metric(
     "paceline_worker_device_memory_bytes",
     G,
-    "Memory of the device: allocated, reserved, and the peak of what was allocated.",
+    "Device memory: allocated, reserved and peak allocated.",
     ("state",),
     level=DETAILED,
     only="GPUs",
@@ -99,7 +99,7 @@ MEMORY = Metric(
 INFO = Metric(
     "paceline_worker_info",
     G,
-    "1; the labels tell where the worker runs and how.",
+    "Always 1; the labels describe where and how the worker runs.",
     ("device", "backend", "torch", "version", "node"),
     level=DETAILED,
 )
@@ -125,35 +125,36 @@ WORKER = (
 LAG = Metric(
     "paceline_server_worker_lag_seconds_total",
     C,
-    "Time that a worker's gradients came after the median of their round; in a ring, waited less than the median.",
+    "Time by which the worker's gradients arrived after the round's median; in a ring, by which it waited less than "
+    "the median.",
     ("worker",),
     only=WAITING,
 )
 LAST_ARRIVALS = Metric(
     "paceline_server_worker_last_arrivals_total",
     C,
-    "Rounds in which the worker came last.",
+    "Rounds in which the worker arrived last.",
     ("worker",),
     only=WAITING,
 )
 ROUND = Metric(
     "paceline_server_round_duration_seconds",
     H,
-    "From one update to the next.",
+    "Time between consecutive updates.",
     buckets=SECONDS,
     only=WAITING,
 )
 SPREAD = Metric(
     "paceline_server_round_spread_seconds",
     H,
-    "From the first to the last arrival of a round: the price of stragglers.",
+    "Time from the first to the last arrival of a round: the cost of stragglers.",
     buckets=SECONDS,
     only=WAITING,
 )
 STRAGGLER = Metric(
     "paceline_server_straggler_cost_ratio",
     G,
-    "Share of the throughput that the worker that makes the others wait costs; there only while one is named.",
+    "Fraction of throughput lost to the straggler; present only while one is identified.",
     ("worker", "cause"),
     only=WAITING,
 )
@@ -162,7 +163,7 @@ REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients reje
 PEERS_REJECTED = Metric(
     "paceline_server_peers_rejected_total",
     C,
-    "Connections that were ended for what they sent or did not send.",
+    "Connections closed because the peer sent invalid data or none.",
     ("reason",),
 )
 DELAY = Metric(
@@ -183,7 +184,7 @@ WORKER_DELAY = Metric(
 MAX_STALENESS = Metric(
     "paceline_server_max_staleness_steps",
     G,
-    "Greatest staleness that is applied, in updates.",
+    "Maximum staleness at which a gradient is applied, in updates.",
     only=", ".join(names(lambda mode: mode.knobs.rejects_late)),
 )
 PARTICIPANTS = Metric(
@@ -196,13 +197,13 @@ PARTICIPANTS = Metric(
 OUTER_GAIN = Metric(
     "paceline_server_outer_gain",
     G,
-    "How many times as far as the workers' merged change the last update went: more than 1 for the outer momentum.",
+    "Size of the last update relative to the workers' merged change; outer momentum raises it above 1.",
     only=", ".join(names(lambda mode: mode.knobs.local is not None)),
 )
 LAST_SEEN = Metric(
     "paceline_server_worker_last_seen_timestamp_seconds",
     G,
-    "When the worker was last heard of, in Unix time.",
+    "Unix time of the last message from the worker.",
     ("worker",),
     level=DETAILED,
 )
@@ -210,32 +211,32 @@ APPLY = Metric("paceline_server_apply_seconds", H, "Duration of one update.", bu
 LOCK_WAIT = Metric(
     "paceline_server_lock_wait_seconds_total",
     C,
-    "Time that updates were decided but the shard was not free to make them.",
+    "Time that updates waited for the shard to become free.",
     only="parameter server",
 )
 QUEUE = Metric(
-    "paceline_server_queue_depth", G, "Gradients that are here whole and not yet applied.", only="parameter server"
+    "paceline_server_queue_depth", G, "Gradients fully received and not yet applied.", only="parameter server"
 )
 CONNECTED = Metric("paceline_server_connected_workers", G, "Workers with an open connection.")
 VERSION = Metric("paceline_server_model_version", G, "Updates so far.")
 PROGRESS = Metric(
     "paceline_server_progress_ratio",
     G,
-    "Share of their steps that all workers together have made.",
-    only="told by script",
+    "Fraction of all workers' steps that are complete.",
+    only="reported by script",
 )
 PARAMETER_BYTES = Metric(
-    "paceline_server_parameter_bytes", G, "Bytes of parameters held here.", only="parameter server"
+    "paceline_server_parameter_bytes", G, "Bytes of parameters in this shard.", only="parameter server"
 )
 SERVER_BYTES = Metric(
     "paceline_server_bytes_total",
     C,
-    "Payload bytes sent to workers, received from them, and given to the copy of this shard.",
+    "Payload bytes sent to workers, received from them, and sent to this shard's replica.",
     ("direction",),
     only="parameter server",
 )
 PRODUCTIVE = Metric(
-    "paceline_server_productive_seconds_total", C, "Time in which the training went on, since this process began."
+    "paceline_server_productive_seconds_total", C, "Productive training time since this process started."
 )
 LOST = Metric(
     "paceline_server_lost_seconds_total",
@@ -246,7 +247,7 @@ LOST = Metric(
 CHECKPOINT_SECONDS = Metric(
     "paceline_checkpoint_duration_seconds",
     H,
-    "Time to save a checkpoint, from its place in the order to its manifest, and to read the one to go on from.",
+    "Time to save a checkpoint, from scheduling to writing its manifest, and to read the one to resume from.",
     ("op",),
     (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600),
     only="spec.checkpoint",
@@ -258,7 +259,7 @@ CHECKPOINT_TIME = Metric(
     only="spec.checkpoint",
 )
 CHECKPOINT_STEP = Metric(
-    "paceline_checkpoint_last_success_step", G, "Updates made until the newest checkpoint.", only="spec.checkpoint"
+    "paceline_checkpoint_last_success_step", G, "Update count at the newest checkpoint.", only="spec.checkpoint"
 )
 CHECKPOINT_BYTES = Metric(
     "paceline_checkpoint_bytes", G, "Bytes of the files of the newest checkpoint.", only="spec.checkpoint"
@@ -266,15 +267,15 @@ CHECKPOINT_BYTES = Metric(
 CHECKPOINT_FAILURES = Metric(
     "paceline_checkpoint_failures_total",
     C,
-    "Checkpoints that could not be saved (space: no room is left; store: an object store refused, or did not answer; "
-    "io: anything else), and newer ones that were passed over in going on (checksum: a file is not as it was written).",
+    "Checkpoints that could not be saved (space: disk full; store: an object store rejected the request or did not "
+    "respond; io: anything else), and newer ones skipped on resume (checksum: a file is corrupt).",
     ("op", "reason"),
     only="spec.checkpoint",
 )
 CHECKPOINT_MISSED = Metric(
     "paceline_checkpoint_missed",
     G,
-    "Checkpoints that were due since the newest that was saved.",
+    "Checkpoints that were due but not saved since the last successful save.",
     only="spec.checkpoint",
 )
 TRAINING_LATENCY = Metric(
@@ -291,7 +292,7 @@ WORKER_LATENCY = Metric(
     ("worker", "stat"),
     only="level Aggregated",
 )
-BUILD = Metric("paceline_build_info", G, "1; the labels tell the versions.", ("version", "torch", "python"))
+BUILD = Metric("paceline_build_info", G, "Always 1; the labels give the versions.", ("version", "torch", "python"))
 SERVER = (
     LAG,
     LAST_ARRIVALS,

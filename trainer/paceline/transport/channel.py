@@ -123,9 +123,12 @@ class Channel:
         if self._opener is not None:
             frames, ordinal, incarnation = self._opener
             if header.kind not in frames:
-                raise ProtocolError("unexpected", f"{header.kind.name} from {self.peer} on this connection")
+                raise ProtocolError("unexpected", f"unexpected {header.kind.name} from {self.peer} on this connection")
             if (header.worker, header.incarnation) != (ordinal, incarnation):
-                raise ProtocolError("bad_worker", f"{self.peer} speaks for {header.worker} of {header.incarnation}")
+                raise ProtocolError(
+                    "bad_worker",
+                    f"{self.peer} sent a frame as worker {header.worker}, incarnation {header.incarnation}",
+                )
         return header
 
     def into(self, header: Header, target: memoryview) -> None:

@@ -107,7 +107,7 @@ def opened(
     if kind is None:
         raise ProtocolError("bad_channel", "HELLO for a channel that is not served here")
     if role != kind.role:
-        raise ProtocolError("bad_channel", f"HELLO of a {str(role)[:20]} for a channel that is for a {kind.role}")
+        raise ProtocolError("bad_channel", f"HELLO from a {str(role)[:20]} on a channel for a {kind.role}")
     if ordinal not in peers[kind.role] or ordinal < kind.least:
         raise ProtocolError(f"bad_{kind.role}", f"there is no {kind.role} {ordinal} that could connect here")
     if certificate is not None and not paceline_credentials.names(certificate, REPLICAS[kind.role], ordinal):

@@ -56,7 +56,7 @@ def connect(
         except ssl.SSLCertVerificationError as error:
             if not moves or time.monotonic() > limit:
                 raise Unreachable(
-                    f"what answers at {address} has no certificate of {peer} of this training: {error.verify_message}"
+                    f"the process at {address} has no certificate for {peer} of this training: {error.verify_message}"
                 ) from error
             time.sleep(MOVED_SECONDS)
         except OSError as error:

@@ -190,7 +190,7 @@ def from_json(data: bytes | bytearray, kind: FrameKind = FrameKind.HELLO) -> dic
     if sum(data.count(mark) for mark in MARKS) + data.count(b'"') // 2 > most:
         raise ProtocolError("too_large", f"a {kind.name} frame of more than {most} elements")
     if len(data) > WIDE_LIMIT and 0 < data.count(b"\\u") * ESCAPE_SHARE < len(data):
-        raise ProtocolError("too_large", f"a {kind.name} frame of long texts with a few characters beyond ASCII")
+        raise ProtocolError("too_large", f"a {kind.name} frame of long strings with a few non-ASCII characters")
     try:
         value = DECODER.decode(data.decode("ascii"))
         if HALF_CHARACTER.search(data):

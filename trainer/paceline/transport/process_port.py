@@ -62,7 +62,7 @@ class ProcessPort:
 def checked(port: object) -> int:
     """Return `port` if it is a valid port number or 0. Raises ValueError otherwise."""
     if type(port) is not int or not 0 <= port < 1 << 16:
-        raise ValueError(f"{str(port)[:20]} is no port")
+        raise ValueError(f"{str(port)[:20]} is not a valid port")
     return port
 
 

@@ -43,7 +43,9 @@ class ResumableSender:
         with self._lock:
             kept_from = self._last - len(self._kept)
             if type(received) is not int or not kept_from <= received <= self._last:
-                raise ProtocolError("bad_step", f"the peer has {received!r} frames; {kept_from} to {self._last} may be")
+                raise ProtocolError(
+                    "bad_step", f"the peer acknowledged {received!r} frames; expected {kept_from} to {self._last}"
+                )
             self._forget(received)
             if self._channel is not None:
                 self._channel.end()
@@ -55,7 +57,7 @@ class ResumableSender:
         """Drop the frames up to `received`, which the peer has. Raises ProtocolError if fewer were sent."""
         with self._lock:
             if received > self._last:
-                raise ProtocolError("bad_step", f"the peer has {received} frames of {self._last}")
+                raise ProtocolError("bad_step", f"the peer acknowledged {received} frames of {self._last}")
             self._forget(received)
 
     @property

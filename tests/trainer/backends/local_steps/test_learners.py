@@ -147,5 +147,5 @@ def test_a_kill_that_is_asked_for_is_of_one_process(run: Run) -> None:
     servers = local(steps=10, quorum=1, updates=30)
     outcome = run(shared(3600, 100), "--kill", "worker-3@1s+2s", workers=2, processes=2, parameterServer=servers)
     assert outcome.code == 0, outcome.output
-    assert "worker-3: was killed, as --kill asks. It is replaced (restart 1 of 3); the others go on" in outcome.output
+    assert "worker-3: was killed by --kill. It is replaced (restart 1 of 3); the others continue" in outcome.output
     assert len(outcome.result["restarts"]) == 1

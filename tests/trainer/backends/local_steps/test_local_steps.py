@@ -213,7 +213,7 @@ def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 25
     (restart,) = outcome.result["restarts"]
-    assert (restart["replica"], restart["message"]) == ("worker-1", "was killed, as --kill asks")
+    assert (restart["replica"], restart["message"]) == ("worker-1", "was killed by --kill")
     lost = outcome.result["goodput"]["lost"]
     assert lost["absent"] > 0.5, "one of three was away for 2 s at least"
 

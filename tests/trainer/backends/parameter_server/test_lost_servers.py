@@ -77,7 +77,7 @@ def test_whichever_server_is_killed_no_update_is_lost(tmp_path: Path, undisturbe
         assert (replica, alone) == (f"ps-{lost}", False)
         saved = demand_each_once(folder, lost, at_kill[-1])
         assert f"step {saved} is saved, with what ps-{lost} held" in outcome.output
-        assert f"Everything goes on from the checkpoint of step {saved}" in outcome.output
+        assert f"All processes restart from the checkpoint of step {saved}" in outcome.output
 
 
 def _counts(folder: Path, seen: list[int], step: int) -> bool:
@@ -97,7 +97,7 @@ def test_who_holds_the_only_copy_and_is_told_to_end_before_the_others_stays_unti
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     saved = demand_each_once(tmp_path, 1, 7)
-    assert f"Everything goes on from the checkpoint of step {saved}" in outcome.output
+    assert f"All processes restart from the checkpoint of step {saved}" in outcome.output
 
 
 @pytest.mark.slow

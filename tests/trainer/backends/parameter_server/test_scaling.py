@@ -237,7 +237,7 @@ def test_an_optimizer_of_ones_own_runs_when_its_name_is_allowed(tmp_path: Path, 
     found = together(script, tmp_path, WORKERS, optimizers=[name])[0]
     for key, tensor in train(lambda *_: None).state_dict().items():
         assert torch.equal(found[key], tensor), key
-    with pytest.raises(UsageError, match=r"may be allowed with `parameterServer: \{optimizers: \[\S+:\w+\]\}`"):
+    with pytest.raises(UsageError, match=r"can be allowed with `parameterServer: \{optimizers: \[\S+:\w+\]\}`"):
         together(script, tmp_path, 1)
 
 

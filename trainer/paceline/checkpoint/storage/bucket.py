@@ -103,7 +103,7 @@ class ObjectFolder:
         sizes = bucket.sizes(self._key())
         for file in contents.files:
             if sizes.get(self._key(file.name)) != file.nbytes:
-                raise StoreRefused(f"{self}/{file.name}: is not there any more as it was written: {ALONE}")
+                raise StoreRefused(f"{self}/{file.name}: was changed or deleted after it was written: {ALONE}")
         # An identical existing manifest means that our put succeeded and only its response was lost.
         if not bucket.create(key, data) and bucket.read(key, len(data)) != data:
             raise StoreRefused(f"{self}: another process has completed this checkpoint: {ALONE}")
@@ -179,7 +179,7 @@ class ObjectFolder:
         return "/".join((*filter(None, [_parts(self.url)[1]]), *names))
 
 
-ALONE = "let only one training of a name save to one place"
+ALONE = "give trainings with the same name different checkpoint locations"
 
 
 def _parts(url: str) -> tuple[str, str]:
@@ -187,7 +187,7 @@ def _parts(url: str) -> tuple[str, str]:
     match = URL.fullmatch(url)
     if match is None:
         raise StoreRefused(
-            f"{url}: is no place of checkpoints: write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
+            f"{url}: is not a valid checkpoint URL: use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
         )
     return match[1], match[2] or ""
 

@@ -132,7 +132,7 @@ class ObjectStore:
                 reason = store_errors.failed(error)
                 if remaining <= 0:
                     raise StoreUnreachable(f"{where}: the store {reason}") from error
-                log.warning("%s: the store %s; it is tried again for up to %.0f s", where, reason, remaining)
+                log.warning("%s: the store %s; retrying for up to %.0f s", where, reason, remaining)
                 time.sleep(min(PAUSE_SECONDS, remaining))
 
 
@@ -166,7 +166,7 @@ def _opened(url: str) -> Any:
     endpoints = {name: value for name in ENDPOINTS if (value := os.environ.get(name))}
     for name, value in endpoints.items():
         if not ENDPOINT.fullmatch(value):
-            raise StoreRefused(f"{url}: {name} is {value!r}: write https://HOST:PORT, or http://HOST:PORT")
+            raise StoreRefused(f"{url}: {name} is {value!r}: use https://HOST:PORT or http://HOST:PORT")
     plain = any(value.startswith("http://") for value in endpoints.values())
     try:
         return from_url(

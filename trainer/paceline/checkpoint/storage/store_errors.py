@@ -27,22 +27,23 @@ def refused(error: Exception, scheme: str) -> str | None:
         return f"there are no credentials: set {ENVIRONMENT[scheme]}, or give the pod a service account that has them"
     if code in EXPIRED:
         return (
-            f"the session token has expired ({code}): go on with credentials that renew themselves, those of a role or "
-            "a service account, in place of an exported token"
+            f"the session token has expired ({code}): resume with the self-renewing credentials of a role or a "
+            "service account instead of an exported token"
         )
     if code in ("NoSuchBucket", "ContainerNotFound"):
         return "there is no such bucket: create it, or name another in spec.checkpoint.to"
     if status in (401, 403):
         return (
-            f"is not allowed ({_said(status, code)}): let the environment's credentials ({ENVIRONMENT[scheme]}, or the "
-            "service account) list, read, write and delete objects there"
+            f"access denied ({_said(status, code)}): allow the environment's credentials ({ENVIRONMENT[scheme]}, or "
+            "the service account) to list, read, write and delete objects there"
         )
     if "InvalidCertificate" in text:
-        return "its certificate is not trusted: name a file with its CA's certificate in SSL_CERT_FILE"
+        return "its certificate is not trusted: set SSL_CERT_FILE to a file with its CA certificate"
     missing = isinstance(error, FileNotFoundError) and code in NO_OBJECT
     if status is not None and 300 <= status < 500 and status not in RETRIED and not missing:
         return (
-            f"is refused ({_said(status, code)}): look at the bucket's name, its region (AWS_REGION) and the endpoint"
+            f"request rejected ({_said(status, code)}): check the bucket's name, its region (AWS_REGION) and the "
+            "endpoint"
         )
     return None
 
@@ -54,10 +55,10 @@ def failed(error: Exception) -> str:
     code = _code(text)
     system = SYSTEM.search(text)
     if status is not None:
-        return f"answers {_said(status, code)}"
+        return f"returned {_said(status, code)}"
     if "TimedOut" in text or "kind: Timeout" in text:
-        return "does not answer in time"
-    return f"cannot be reached ({system[1]})" if system else f"fails: {text.splitlines()[0][:300]}"
+        return "timed out"
+    return f"cannot be reached ({system[1]})" if system else f"failed: {text.splitlines()[0][:300]}"
 
 
 def _said(status: int, code: str | None) -> str:

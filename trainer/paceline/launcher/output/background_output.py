@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 MOST_BYTES = 1 << 20  # Buffer limit for a slow reader; further output is dropped.
 PATIENT_SECONDS = 0.5  # A reader that takes longer is assumed to be a pager, such as `less`.
 ENDED = "the output cannot be written"
-SLOW = "the output is read too slowly, and parts of it are left out"
+SLOW = "the output is being read too slowly, so some of it is dropped"
 
 
 class BackgroundOutput(io.TextIOBase):

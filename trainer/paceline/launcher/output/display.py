@@ -78,7 +78,7 @@ class TextDisplay:
             self._print(f"metrics    {address} ({name})")
         if len(info["metrics"]) > MOST_ADDRESSES:
             self._print(f"metrics    of all {len(info['metrics'])} processes: {_shown(info['folder'])}/endpoints.json")
-        starting = f"{len(info['metrics'])} processes begin: each imports torch, which takes seconds"
+        starting = f"starting {len(info['metrics'])} processes; each takes a few seconds to import torch"
         if not self._console.is_interactive:
             self._print(starting)
         else:
@@ -98,7 +98,7 @@ class TextDisplay:
         if self._waits_since is None:
             self._waits_since = time.monotonic()  # All processes are restarting.
         if not self._live and self._is_due():
-            self._print(f"torch is being imported ({self._shown - self._waits_since:.0f} s)")
+            self._print(f"importing torch ({self._shown - self._waits_since:.0f} s)")
 
     def _is_due(self) -> bool:
         """Return True if a progress line is due. The interval grows, to keep the log of a long run short."""
@@ -117,7 +117,7 @@ class TextDisplay:
             return  # A display problem must not fail the run.
         joined = len(parsed.workers) - len(parsed.missing)
         starting = f"{joined} of {len(parsed.workers)} workers have called paceline.distribute()"
-        starting += "" if parsed.missing else ", and make their first step"
+        starting += "" if parsed.missing else "; waiting for the first step"
         is_starting = bool(parsed.missing) and not parsed.finished
         if self._live:
             self._live.update(Spinner("dots", starting) if is_starting else self._table(parsed))
@@ -133,7 +133,7 @@ class TextDisplay:
                 self._print(f"[red]|[/] {_shown(line)}")
         self._print(f"[bold red]{_shown(failure['replica'])}[/]: {_shown(str(failure['message']))}")
         if failure["victims"]:
-            self._print(f"[dim]ended because of it: {', '.join(failure['victims'])}[/]")
+            self._print(f"[dim]stopped as a result: {', '.join(failure['victims'])}[/]")
 
     def result(self, result: Mapping[str, Any]) -> None:
         """Print the final table and the summary."""
@@ -212,7 +212,7 @@ def title(status: Status, final: bool = False) -> str:
     """Return the title of the worker table."""
     parts = [f"{status.training}: {status.strategy}", f"{status.version} updates"]
     if status.updates_a_second is not None and not final:
-        parts[-1] += f", {status.updates_a_second:.3g} a second"
+        parts[-1] += f", {status.updates_a_second:.3g} per second"
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         parts.append(f"loss {formatting.number(sum(losses) / len(losses))}")
@@ -245,7 +245,7 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     reported = {k: v for k, v in result["reported"].items() if k != "loss"}
     lines += [f"{name} {formatting.figure(value)}" for name, value in reported.items()]
     lines += [
-        f"{worker}: gradients were not finite in {steps} steps, whose updates were left out"
+        f"{worker}: gradients were not finite in {steps} steps, whose updates were skipped"
         for worker, steps in (result.get("gradients_not_finite") or {}).items()
     ]
     non_finite = result.get("loss_not_finite")
@@ -261,5 +261,5 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     if result["weights_sha256"]:
         lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")
     page = f"{own_command()} report {shlex.quote(result['folder'])}"
-    lines.append(f"everything about this run is in {result['folder']}; as a page: {page}")
+    lines.append(f"the run's files are in {result['folder']}; for an HTML report: {page}")
     return lines

@@ -79,7 +79,7 @@ def headline(runs: Sequence[ComparedRun]) -> list[str]:
         if first.rate and run.rate:
             ratio = run.rate / first.rate
             factor = "" if abs(ratio - 1) < SAME_RATE else f"{ratio:.2f} times "
-            sentences.append(f"{run.letter} took {factor}as many batches a second as {first.letter}")
+            sentences.append(f"{run.letter} processed {factor}as many batches per second as {first.letter}")
         if first.weights and first.weights == run.weights:
             sentences.append(f"the weights of {first.letter} and {run.letter} are the same, bit for bit")
     return [formatting.sentence(text) for text in sentences]
@@ -94,17 +94,17 @@ def figures(runs: Sequence[ComparedRun]) -> Section:
         ("update", [run.kind for run in runs]),
         ("time", [formatting.duration(run.seconds) for run in runs]),
         ("updates", [f"{run.facts.status.version:,}" if run.facts.status else "" for run in runs]),
-        ("batches a second", [f"{run.rate:.1f}" if run.rate else "" for run in runs]),
-        ("time of a step", [formatting.duration(_step(run)) for run in runs]),
-        ("loss at the end", [_last_loss(run) for run in runs]),
-        (f"until a loss of {target or 0:.4g}", [formatting.duration(_until(run, target)) for run in runs]),
+        ("batches per second", [f"{run.rate:.1f}" if run.rate else "" for run in runs]),
+        ("step time", [formatting.duration(_step(run)) for run in runs]),
+        ("final loss", [formatting.figure(run.last_loss) if run.losses or run.has_diverged else "" for run in runs]),
+        (f"time to a loss of {target or 0:.4g}", [formatting.duration(_until(run, target)) for run in runs]),
         *((name, [_figure(run, name) for run in runs]) for name in reported),
         ("goodput", [_goodput(run.facts) for run in runs]),
         ("made the others wait", [_waited_for(run.facts) for run in runs]),
         ("weights (SHA-256)", [(run.weights or "")[:12] for run in runs]),
     ]
     filled = [(name, *values) for name, values in rows if any(values)]
-    return Section("What they came to", head=("", *(run.label for run in runs)), rows=filled)
+    return Section("Results", head=("", *(run.label for run in runs)), rows=filled)
 
 
 def losses(runs: Sequence[ComparedRun]) -> Section | None:
@@ -118,7 +118,7 @@ def losses(runs: Sequence[ComparedRun]) -> Section | None:
     steps = max(points[-1].time for _, points in over_steps)
     charts = [
         _curves("Over time", over_time, axes.durations(seconds, ticks=10, exact=True), "s"),
-        _curves("Over each worker's steps", over_steps, axes.linear(steps, "{:,.0f}".format, ticks=10), "steps"),
+        _curves("By worker step", over_steps, axes.linear(steps, "{:,.0f}".format, ticks=10), "steps"),
     ]
     return Section("Loss", charts=charts)
 
@@ -136,7 +136,7 @@ def phases(runs: Sequence[ComparedRun]) -> Section | None:
 
 def manifests(runs: Sequence[ComparedRun], different: Sequence[tuple[str, ...]]) -> Section:
     """Return the table of the fields in which the manifests differ."""
-    title = "What differs in the manifests"
+    title = "Manifest differences"
     if not different:
         return Section(title, "Nothing.")
     return Section(title, head=("field", *(run.label for run in runs)), rows=different)
@@ -150,10 +150,6 @@ def _curves(caption: str, curves: Sequence[tuple[ComparedRun, list[Point]]], acr
 
 def _step(run: ComparedRun) -> float | None:
     return sum(w.wall for w in run.facts.steps.workers.values()) / run.steps if run.steps else None
-
-
-def _last_loss(run: ComparedRun) -> str:
-    return formatting.figure(run.last_loss) if run.losses or run.has_diverged else ""
 
 
 def _until(run: ComparedRun, target: float | None) -> float | None:

@@ -13,13 +13,13 @@ from paceline_core.attribution import FEWEST_ROUNDS
 from paceline_core.spec import TrainingSpec
 
 ONLY_BATCHES = (
-    "These are batches that would count, if steps take as long as they did: where workers share processors they take "
-    "longer once nobody waits. How well a model learns from old gradients, or from local steps, only a run tells "
+    "These estimates count accepted batches and assume unchanged step times; workers that share CPUs slow down once "
+    "none of them waits. Only a real run shows how well the model learns from stale gradients or local steps "
     "(docs/strategies.md)."
 )
 BAR = 12  # Width of the progress bar, in characters.
 WIDEST = 12  # A number with more characters is written in scientific notation.
-CAUSES = {"data": "its data", "compute": "its computing", "send": "its network"}
+CAUSES = {"data": "data loading", "compute": "compute", "send": "network"}
 
 
 def number(value: float | None, digits: int = 4) -> str:
@@ -138,14 +138,14 @@ def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
     """Return the message to show when no straggler is identified."""
     verb = "made" if past else "makes"
     if workers == 1:
-        return "a single worker waits for nobody"
+        return "a single worker never waits for others"
     if not modes.mode(strategy).knobs.waits_for_all:
         if is_nobody(strategy, workers, rounds):
             return f"nobody {verb} the others wait (asynchronous workers never wait for one another)"
-        return f"who {verb} the others wait is not told in {strategy}; the phase wait tells for how long they do"
+        return f"stragglers are not identified in {strategy}; the wait phase shows how long workers wait"
     if is_nobody(strategy, workers, rounds):
         return f"nobody {verb} the others wait"
-    return f"after fewer than {FEWEST_ROUNDS} updates it is not known who {verb} the others wait"
+    return f"at least {FEWEST_ROUNDS} updates are needed to identify a straggler"
 
 
 def goodput(spent: GoodputAnswer) -> str:
@@ -177,5 +177,5 @@ def sentence(text: str) -> str:
 def advised(advice: Advice | None, mode: str) -> str:
     """Return a sentence that says whether another strategy would be faster than `mode`."""
     if advice is None:
-        return f"No other strategy would bring this run a tenth more than {mode}."
-    return f"{advice.strategy} would bring {advice.times:.1f} times the batches."
+        return f"No other strategy would be more than 10% faster than {mode} for this run."
+    return f"{advice.strategy} would process {advice.times:.1f} times as many batches."

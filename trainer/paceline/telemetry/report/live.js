@@ -1,55 +1,55 @@
 "use strict";
-const SECONDS = 2;
-const LONGEST = 15; // seconds for an answer: of thousands of workers it takes some
-const READS = 30; // seconds for which a chart is read after the pointer has moved: it may be left there for hours
-let chosen = null; // the address of the log that is shown
-let moved = 0; // when the pointer did
+const REFRESH_SECONDS = 2;
+const TIMEOUT_SECONDS = 15; // Request timeout; a page with thousands of workers takes several seconds.
+const HOVER_SECONDS = 30; // Hovering pauses refreshes only this long, because the pointer may rest for hours.
+let chosen = null; // The URL of the selected log.
+let moved = 0; // When the pointer last moved.
 
 async function text(address) {
-  const answer = await fetch(address, {cache: "no-store", signal: AbortSignal.timeout(1000 * LONGEST)});
-  if (!answer.ok) throw new Error(answer.statusText);
-  return answer.text();
+  const response = await fetch(address, {cache: "no-store", signal: AbortSignal.timeout(1000 * TIMEOUT_SECONDS)});
+  if (!response.ok) throw new Error(response.statusText);
+  return response.text();
 }
 
-// Show what was found in the place of what is shown: focus, and how far the reader has scrolled, stay.
-function show(found) {
+// Replace the page content, keeping the focus and scroll positions.
+function show(page) {
   const focused = document.activeElement.id;
-  const scrolled = [...document.querySelectorAll("main [id]")].map((it) => [it.id, it.scrollLeft, it.scrollTop]);
-  document.querySelector("main").replaceWith(found.querySelector("main"));
-  document.title = found.title;
+  const scrolled = [...document.querySelectorAll("main [id]")].map((element) => [element.id, element.scrollLeft, element.scrollTop]);
+  document.querySelector("main").replaceWith(page.querySelector("main"));
+  document.title = page.title;
   for (const [id, left, top] of scrolled) {
     if (left || top) document.getElementById(id)?.scrollTo(left, top);
   }
   if (focused) document.getElementById(focused)?.focus({preventScroll: true});
 }
 
-async function renew() {
+async function refresh() {
   const away = document.getElementById("away");
   try {
-    const asked = chosen;
-    const found = new DOMParser().parseFromString(await text(""), "text/html");
-    const place = found.getElementById("log");
-    if (place && asked !== null) {
-      place.textContent = await text(asked);
-      place.hidden = false;
-      found.querySelector(`a.log[href="${asked}"]`)?.setAttribute("aria-current", "true");
+    const requested = chosen;
+    const page = new DOMParser().parseFromString(await text(""), "text/html");
+    const logView = page.getElementById("log");
+    if (logView && requested !== null) {
+      logView.textContent = await text(requested);
+      logView.hidden = false;
+      page.querySelector(`a.log[href="${requested}"]`)?.setAttribute("aria-current", "true");
     }
-    if (asked !== chosen) return; // another was chosen meanwhile, and is on its way
-    show(found);
+    if (requested !== chosen) return; // Another log was selected meanwhile and is being fetched.
+    show(page);
     away.hidden = true;
   } catch {
     away.hidden = false;
   }
 }
 
-function isRead() {
-  const rests = document.querySelector("svg:hover") !== null && Date.now() - moved < 1000 * READS;
-  return rests || !getSelection().isCollapsed;
+function isBeingRead() {
+  const hovering = document.querySelector("svg:hover") !== null && Date.now() - moved < 1000 * HOVER_SECONDS;
+  return hovering || !getSelection().isCollapsed;
 }
 
 async function follow() {
-  if (!document.hidden && !isRead()) await renew();
-  setTimeout(follow, 1000 * SECONDS);
+  if (!document.hidden && !isBeingRead()) await refresh();
+  setTimeout(follow, 1000 * REFRESH_SECONDS);
 }
 
 document.addEventListener("pointermove", () => {
@@ -61,6 +61,6 @@ document.addEventListener("click", (event) => {
   event.preventDefault();
   const address = link.getAttribute("href");
   chosen = chosen === address ? null : address;
-  renew();
+  refresh();
 });
-setTimeout(follow, 1000 * SECONDS);
+setTimeout(follow, 1000 * REFRESH_SECONDS);

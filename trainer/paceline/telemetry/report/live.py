@@ -47,10 +47,15 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
         if facts.mode.knobs.rejects_late:
             if sections.has_curves(facts, "staleness"):
                 curves, cut = sections.over_time(facts, "staleness", "By worker, over time")
-                yield Section("Staleness", "Updates that were made since a gradient's parameters.", [curves], note=cut)
+                yield Section(
+                    "Staleness",
+                    "Updates applied since the parameters that a gradient was computed from.",
+                    [curves],
+                    note=cut,
+                )
             yield sections.rejections(facts)
     yield sections.workers(facts)
-    yield sections.time_spent(facts.goodput, "It is known after the first update.")
+    yield sections.time_spent(facts.goodput, "Available after the first update.")
 
 
 def _reported(facts: Facts, drawn: Drawn) -> Section | None:
@@ -118,7 +123,7 @@ def _tiles(status: Status) -> Iterator[tuple[str, Any]]:
     """Yield the headline figures as (label, value)."""
     yield "updates", f"{status.version:,}"
     if status.updates_a_second is not None:
-        yield "updates a second", f"{status.updates_a_second:.3g}"
+        yield "updates per second", f"{status.updates_a_second:.3g}"
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         yield "loss", f"{sum(losses) / len(losses):.4g}"

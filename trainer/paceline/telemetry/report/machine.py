@@ -15,9 +15,9 @@ MOST_SHOWN = 8  # Processes per chart; those with the highest usage are shown.
 MOST_NAMES = 1000  # Maximum number of distinct processes to track.
 GREATEST = 1e18
 WHAT = {  # column -> (caption, unit)
-    "processors": ("Processors in use; of a GPU the share of the time in which it worked", 1.0),
+    "processors": ("CPU cores in use; for a GPU, the fraction of time it was busy", 1.0),
     "memory": ("Memory, in GiB", 2.0**30),
-    "network": ("Network of the whole machine, in and out, in MB a second", 1e6),
+    "network": ("Network traffic of the whole machine, in and out, in MB per second", 1e6),
 }
 
 
@@ -45,5 +45,5 @@ def _chart(column: str, curves: Curves, sums: Counter[str], seconds: float) -> C
     lines = [Line(name, f"w{index}", curves.points((column, name))) for index, name in enumerate(shown)]
     up = axes.linear(max(point.mean for line in lines for point in line.points))
     rest = len(sums) - len(shown)
-    caption = WHAT[column][0] + (f"; {rest:,} others had less" if rest else "")
+    caption = WHAT[column][0] + (f"; {rest:,} others used less" if rest else "")
     return svg_chart.lines(caption, axes.durations(seconds, ticks=10, exact=True), up, lines, "{:.3g}".format)

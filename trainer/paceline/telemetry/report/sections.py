@@ -92,11 +92,11 @@ def waiting(facts: Facts) -> Section | None:
         return None
     if not facts.waits_for_all:
         return _own_work(facts)
-    title = f"Who {'makes' if facts.is_now else 'made'} whom wait"
+    title = "Stragglers"
     steps = facts.steps
     total = sum(totals.lag for totals in steps.workers.values())
     if not steps.rounds or total <= 0:
-        return Section(title, "Nobody." if steps.rounds else "No step that all workers made together is recorded.")
+        return Section(title, "Nobody." if steps.rounds else "No step was recorded for all workers.")
     bars = [
         Bar(
             f"worker-{w}",
@@ -106,11 +106,11 @@ def waiting(facts: Facts) -> Section | None:
         )
         for w, totals in facts.worst_first[:MOST_ROWS]
     ]
-    caption = "Mean of the newest steps" if facts.is_now else f"Sum over {steps.rounds:,} steps"
+    caption = "Mean of recent steps" if facts.is_now else f"Sum over {steps.rounds:,} steps"
     summed = svg_chart.rows(caption, bars, formatting.duration)
-    curves, cut = over_time(facts, "lag", "In each step, over time")
+    curves, cut = over_time(facts, "lag", "Per step, over time")
     text = "A worker's lag is how much less than the median it waited in a step: the others waited for it."
-    if _is_by_arrival(facts):
+    if facts.is_now and not facts.mode.ring:
         text = "A worker's lag is how long after the median its gradient arrives: the others wait for it."
     charts = [summed, curves] if has_curves(facts, "lag") else [summed]
     return Section(title, text, charts, note=f"{_other_shares(facts)}{_not_shown(facts)}{cut}")
@@ -118,23 +118,23 @@ def waiting(facts: Facts) -> Section | None:
 
 def _own_work(facts: Facts) -> Section:
     """Return a section that ranks the workers by the time that their own work takes."""
-    title = "Who is slow" if facts.is_now else "Who was slow"
+    title = "Slowest workers" if facts.is_now else "Slowest workers"
     bars = [
-        Bar(f"worker-{w}", {"compute": _own(totals)}, f"{formatting.duration(_own(totals))} a step", w == facts.named)
+        Bar(f"worker-{w}", {"compute": _own(totals)}, f"{formatting.duration(_own(totals))} per step", w == facts.named)
         for w, totals in facts.worst_first[:MOST_ROWS]
     ]
     chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration)
-    text = "A worker's own work is the part of a step in which it depends on nobody."
+    text = "A worker's own work is the part of a step that does not depend on other processes."
     return Section(title, text, [chart], note=_not_shown(facts))
 
 
 def without_steps(facts: Facts, phase: str) -> Section:
     """Explain why there is no step data. Only workers that exit cleanly report all of their steps."""
     if phase == "Succeeded":
-        return Section("Steps", "No step was made.")
+        return Section("Steps", "No steps were completed.")
     updates = facts.status.version if facts.status else 0
-    detail = f" The servers made {updates:,} updates." if updates else ""
-    return Section("Steps", f"No worker told of a step before the run ended.{detail}")
+    detail = f" The servers applied {updates:,} updates." if updates else ""
+    return Section("Steps", f"No worker reported a step before the run ended.{detail}")
 
 
 def time_spent(spent: GoodputAnswer | None, otherwise: str = "Not measured in this run.") -> Section:
@@ -145,7 +145,7 @@ def time_spent(spent: GoodputAnswer | None, otherwise: str = "Not measured in th
     parts = {"productive": spent.productive} | dict(sorted(spent.lost.items(), key=lambda item: -item[1]))
     legend = {n: f"{n} {formatting.duration(s)}, {s / spent.seconds:.1%}" for n, s in parts.items()}
     bars = [Bar("", parts, formatting.duration(spent.seconds))]
-    chart = svg_chart.rows("From the first process to the last", bars, formatting.duration, legend)
+    chart = svg_chart.rows("From the first process start to the last exit", bars, formatting.duration, legend)
     return Section(title, formatting.sentence(formatting.goodput(spent)), [chart])
 
 
@@ -153,12 +153,12 @@ def loss(facts: Facts) -> Section:
     """Return the section on the loss that the script reported."""
     points = facts.steps.loss.points("loss")
     if not points and facts.status and facts.status.loss_not_finite:
-        return Section("Loss", "None that the script reported was a finite number.")
+        return Section("Loss", "The script reported no finite loss.")
     if not points:
-        return Section("Loss", "The script reported none: paceline.report(loss=loss) does.")
+        return Section("Loss", "The script reported no loss. Call paceline.report(loss=loss) to record it.")
     up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
     line = Line("loss", "w0", points, band=True)
-    caption = "Mean of all workers, over time; the band holds all of their values"
+    caption = "Mean of all workers, over time; the band shows the range"
     chart = svg_chart.lines(caption, across(facts), up, [line], "{:.4g}".format)
     return Section("Loss", "The axis is logarithmic." if up.logarithmic else "", [chart])
 
@@ -167,10 +167,10 @@ def latency(facts: Facts) -> Section:
     """Return the section on each worker's gradient latency over time."""
     title = "Gradient latency"
     chart, cut = over_time(facts, "latency", "By worker, over time")
-    usable = "the parameters that include it" if facts.waits_for_all else "the server's answer"
+    usable = "the parameters that include it" if facts.waits_for_all else "the server's reply"
     text = f"From a worker's last gradient being ready until {usable} can be used."
     if facts.waits_for_all:
-        text += " The worker that makes the others wait has the smallest: it waits least."
+        text += " A straggler has the lowest latency, because it waits least."
     return Section(title, text, [chart], note=cut)
 
 
@@ -178,12 +178,17 @@ def phases(facts: Facts) -> Section:
     """Return the breakdown of each worker's step time by phase."""
     title = "Phases of a step"
     bars = [
-        Bar(f"worker-{w}", _mean(totals), f"{formatting.duration(totals.wall / totals.steps)} a step", w == facts.named)
+        Bar(
+            f"worker-{w}",
+            _mean(totals),
+            f"{formatting.duration(totals.wall / totals.steps)} per step",
+            w == facts.named,
+        )
         for w, totals in facts.worst_first[:MOST_ROWS]
     ]
     legend = {phase: phase for phase in PHASES if any(bar.parts[phase] > 0 for bar in bars)}
     chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration, legend)
-    return Section(title, "The parts add up to the step.", [chart], note=_not_shown(facts))
+    return Section(title, "The phases add up to the step time.", [chart], note=_not_shown(facts))
 
 
 def staleness(facts: Facts) -> Section | None:
@@ -220,7 +225,7 @@ def strategies(facts: Facts) -> Section | None:
         (name, f"{estimate.batches:.1f}", f"{estimate.batches / baseline:.2f}") for name, estimate in estimates.items()
     ]
     text = formatting.advised(advice.best(estimates, facts.strategy), facts.strategy)
-    head = ("strategy", "batches a second", f"of {facts.strategy}")
+    head = ("strategy", "batches per second", f"vs {facts.strategy}")
     return Section("Would another strategy be faster?", text, head=head, rows=rows, note=formatting.ONLY_BATCHES)
 
 
@@ -245,7 +250,7 @@ def rejections(facts: Facts) -> Section:
 def workers(facts: Facts) -> Section:
     """Return the table of the workers' current or final state."""
     if facts.status is None:
-        return Section("Workers", "The training never told how it was.")
+        return Section("Workers", "The training never reported its status.")
     shown, rest = selection(facts.status.workers, by_lag=False, rows=MOST_ROWS)
     head = ("worker", "state", "step", "loss", "lag", "last", "applied", "rejected", "note")
     rows = [
@@ -262,10 +267,10 @@ def workers(facts: Facts) -> Section:
         )
         for w in shown
     ]
-    when = "newest rounds" if facts.is_now else "end of the run, not of the whole"
-    note = f"Last: rounds in which the worker came last. Lag and note tell of the {when}."
+    when = "most recent rounds" if facts.is_now else "end of the run only"
+    note = f"Last: rounds in which the worker arrived last. Lag and note cover the {when}."
     note += f" The worst {len(shown)} are shown, {formatting.rest(rest)}." if rest else ""
-    text = "As they are now." if facts.is_now else "As they were at the end."
+    text = "Current status." if facts.is_now else "Final status."
     return Section(
         "Workers", text, head=head, rows=rows, note=note, tones=[TONES.get(w.shown_state, "plain") for w in shown]
     )
@@ -285,7 +290,7 @@ def over_time(facts: Facts, metric: str, caption: str) -> tuple[Chart, str]:
     limit = CUT_AT * means[int(NEARLY_ALL * (len(means) - 1))]
     cut = ""
     if 0 < 2 * limit < top:
-        cut = f" Points above {formatter(limit)} are cut off; the greatest is {formatter(top)}."
+        cut = f" Points above {formatter(limit)} are cut off; the maximum is {formatter(top)}."
         top = limit
     up = axes.linear(top) if metric == "staleness" else axes.durations(top)
     return svg_chart.lines(caption, across(facts), up, curves, formatter), cut
@@ -322,7 +327,7 @@ def across(facts: Facts) -> axes.Scale:
 
 
 def _mean_of(facts: Facts) -> str:
-    return "Mean of the newest steps" if facts.is_now else "Mean of all steps"
+    return "Mean of recent steps" if facts.is_now else "Mean of all steps"
 
 
 def _mean(totals: WorkerSteps) -> Mapping[str, float]:
@@ -333,15 +338,10 @@ def _own(totals: WorkerSteps) -> float:
     return own_seconds(_mean(totals))
 
 
-def _is_by_arrival(facts: Facts) -> bool:
-    """Return True if lags come from arrival times at server 0. A ring has no server, and steps.csv has only waits."""
-    return facts.is_now and not facts.mode.ring
-
-
 def _other_shares(facts: Facts) -> str:
     if facts.mode.ring or facts.is_now:
         return ""
-    return "The shares above are from the arrivals at the server, and can differ a little from these."
+    return "The shares above are based on arrival times at the server and can differ slightly from these."
 
 
 def _not_shown(facts: Facts) -> str:

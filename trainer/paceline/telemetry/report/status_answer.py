@@ -169,7 +169,7 @@ def read(data: Any, where: str) -> Status:
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         path = ".".join(printable(str(part)) for part in first["loc"])
-        raise SpecError([f"{where}: answered something that is no status ({path}: {first['msg']})"]) from None
+        raise SpecError([f"{where}: returned an invalid status ({path}: {first['msg']})"]) from None
 
 
 def selection(

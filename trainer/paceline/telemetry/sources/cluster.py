@@ -44,7 +44,7 @@ class Resource(Answer):
     """The status of a DistributedTraining, as the operator writes it."""
 
     phase: Clean = "Pending"
-    message: Clean = "the operator has not looked at it yet"
+    message: Clean = "the operator has not reconciled it yet"
     step: int | None = None
     progress: Clean | None = None
     loss: float | None = None
@@ -95,7 +95,7 @@ class ClusterTraining:
         except kubectl.KubectlError as error:
             if error.reason == "Forbidden":
                 raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
-            return Snapshot(resource.phase, f"{resource}; no table, because {error}", goodput=resource.goodput)
+            return Snapshot(resource.phase, f"{resource}; no worker table, because {error}", goodput=resource.goodput)
         return Snapshot(resource.phase, resource.message, status, resource.goodput)
 
     def has_ended(self) -> bool:
@@ -111,7 +111,7 @@ class ClusterTraining:
         body = self._get()
         resource = self._resource(body)
         if resource.phase in ENDED:
-            raise SpecError([f"{self.name}: has ended ({resource.phase}), so no process can be asked for its trace"])
+            raise SpecError([f"{self.name}: has ended ({resource.phase}), so its traces are no longer available"])
         spec = validation.training(body).spec
         return [Process(f"{role}-{ordinal}", self._tracing(spec, role, ordinal)) for role, ordinal in replicas(spec)]
 
@@ -131,14 +131,14 @@ class ClusterTraining:
         except kubectl.KubectlError as error:
             raise SpecError([self._trouble(error)]) from None
         if not isinstance(body, dict):
-            raise SpecError([f"{path}: answered something that is no resource"])
+            raise SpecError([f"{path}: returned an invalid resource"])
         return body
 
     def _trouble(self, error: kubectl.KubectlError) -> str:
         if error.reason == "Forbidden":
-            return f"{self.name}: the right to get distributedtrainings.paceline.dev is missing ({error})"
+            return f"{self.name}: missing permission to get distributedtrainings.paceline.dev ({error})"
         if error.unknown_page:
-            return f"{self.name}: the cluster does not know {API_VERSION}: install Paceline's chart"
+            return f"{self.name}: the cluster has no CRD for {API_VERSION}: install Paceline's chart"
         if error.reason == "NotFound":
             return f"there is no training {self.training} in namespace {self.namespace}, and no run folder of that name"
         return f"{self.name}: {error}"
@@ -158,11 +158,11 @@ class ClusterTraining:
 
     def _pod_trouble(self, pod: str, error: kubectl.KubectlError) -> str:
         if error.reason == "Forbidden":
-            return f"the right to get pods/proxy in namespace {self.namespace} is missing ({error})"
+            return f"missing permission to get pods/proxy in namespace {self.namespace} ({error})"
         if error.unknown_page:
             return f"{pod} has no such page: it runs an older version of Paceline"
         if error.reason == "NotFound":
-            return f"the pod {pod} is not there"
+            return f"the pod {pod} does not exist"
         if "timeout" in str(error).lower() or error.reason == "Timeout":
-            return f"the API server cannot reach {pod} ({error}); does a network policy forbid it?"
+            return f"the API server cannot reach {pod} ({error}); check whether a network policy blocks it"
         return f"{pod} does not answer ({error})"

@@ -76,7 +76,7 @@ def get(path: str) -> Any:
     try:
         return bounded_reading.json_value(text.encode(), MOST_VALUES)
     except ValueError:
-        raise KubectlError("", f"{path}: answered something that is not JSON") from None
+        raise KubectlError("", f"{path}: returned invalid JSON") from None
 
 
 def _output(*arguments: str) -> str:

@@ -52,7 +52,7 @@ def _whole(answer: HTTPResponse) -> bytes:
     while chunk := answer.read1(bounded_reading.CHUNK):
         data += chunk
         if len(data) > bounded_reading.MOST_JSON:
-            raise ValueError("the answer does not end")
+            raise ValueError("the response is too large")
         if time.monotonic() > deadline:
-            raise TimeoutError("the answer takes too long")
+            raise TimeoutError("the response timed out")
     return bytes(data)

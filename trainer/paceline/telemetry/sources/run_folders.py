@@ -87,8 +87,8 @@ class Run:
             status = status_answer.read(local_process.get(url), url)
         except local_process.NoAnswer as error:
             if error.silent:
-                return Snapshot("Starting", "its processes listen, but do not answer yet")
-            why = f"nothing answers: it begins, ends, or was killed ({error})"
+                return Snapshot("Starting", "its processes are listening but not responding yet")
+            why = f"no response: the run is starting, is stopping or was killed ({error})"
             return Snapshot("Unknown", why, self.last_status(), lost=True)
         return Snapshot(_phase(status), _missing(status), status)
 
@@ -114,7 +114,7 @@ class Run:
             return [Process(name, _asking(url.removesuffix("/metrics") + "/trace")) for name, url in metrics.items()]
         files = sorted((self.folder / TRACES).glob("*.json"))
         if not files:
-            raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they end"])
+            raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they exit"])
         return [Process(printable(file.stem), _reading(self.folder, f"{TRACES}/{file.name}")) for file in files]
 
     def _endpoints(self) -> Endpoints:
