@@ -184,7 +184,7 @@ def test_files_for_the_owner_alone(tmp_path: Path) -> None:
         assert umask == 0o022
         (tmp_path / "b").write_text("")
         private_writing.replace(tmp_path / "c", b"")
-        private_writing.write_asked(tmp_path / "d", b"")
+        private_writing.write_output(tmp_path / "d", b"")
     finally:
         assert os.umask(before) == 0o022
     assert [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in "abcd"] == [0o600, 0o644, 0o600, 0o644]

@@ -69,9 +69,9 @@ class Scene:
         self.training = api.create()
         self.subject = Subject.of(self.training)
         self.cluster = Operator(found).cluster
-        self.begin_anew()
+        self.prepare_restart()
 
-    def begin_anew(self) -> None:
+    def prepare_restart(self) -> None:
         """The operator does."""
         self.rotation = CertificateRotation(self.cluster)
 
@@ -124,7 +124,7 @@ def test_an_operator_that_begins_anew_in_between_announces_another() -> None:
         first = scene.authorities[0]
         assert await scene.at(60.1) == (2, 0)
         announced = scene.authorities[1]
-        scene.begin_anew()
+        scene.prepare_restart()
         assert await scene.at(60.2) == (2, 0)
         assert scene.authorities[0] == first
         assert scene.authorities[1] != announced

@@ -38,7 +38,7 @@ from paceline.checkpoint.storage import object_store
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage.bucket import ObjectFolder
 object_store.PIECE = 5 << 20
-root = ObjectFolder(sys.argv[1], patience=5.0)
+root = ObjectFolder(sys.argv[1], timeout=5.0)
 where = lookup.of_step(root, 15)
 where.begin()
 sizes = {"ps-0.0.parameters.safetensors": 11 << 20, "worker-0.state": 10}
@@ -52,7 +52,7 @@ root.prune(1)
 def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectFolder:
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
-    return ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+    return ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
 
 
 def nothing(*_: object) -> None:
@@ -82,7 +82,7 @@ def test_killed_at_every_request_of_a_save_a_whole_checkpoint_stays(
 ) -> None:
     count, killed = 0, True
     while killed:
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 10)
         killed = killed_while_saving(s3_server, root, count, carried_out, tmp_path)
         found, wrong = newest(root)
@@ -165,7 +165,7 @@ def test_a_commit_whose_answer_is_lost_is_one(s3_server: S3Server, place: Object
 
     with proxy(s3_server, nothing, lose) as it, pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", it.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         lookup.of_step(root, 5).commit(a_manifest())
         assert [found.name for found in root.complete()] == ["step-000000005"]
     assert lost
@@ -223,7 +223,7 @@ def test_a_server_whose_certificate_is_trusted_by_name_is_used(
         with pytest.raises(StoreRefused, match="its certificate is not trusted: set SSL_CERT_FILE"):
             ObjectFolder(f"s3://{server.bucket()}/digits").complete()
         monkeypatch.setenv("SSL_CERT_FILE", str(cert))
-        saved(ObjectFolder(f"s3://{server.bucket()}/digits", patience=0.0), 5)
+        saved(ObjectFolder(f"s3://{server.bucket()}/digits", timeout=0.0), 5)
 
 
 @pytest.mark.parametrize("url", ["ftp://bucket/x", "s3://", "s3:///x", "s3://KEY:SECRET@bucket/x", "memory:///x"])
@@ -242,14 +242,14 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
     monkeypatch.setattr(object_store, "LIBRARY_SECONDS", 0.0)
     with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as it:
         monkeypatch.setenv("AWS_ENDPOINT_URL", it.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 5)
         away.set()
         for ask in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
             with pytest.raises(StoreUnreachable, match="the store returned 503"):
                 ask()
         lookup.of_step(root, 10).discard()
-        writing = threading.Thread(target=lambda: saved(replace(root, patience=60.0), 15))
+        writing = threading.Thread(target=lambda: saved(replace(root, timeout=60.0), 15))
         writing.start()
         eventually(lambda: "the store returned 503; retrying for up to" in caplog.text)
         away.clear()
@@ -257,14 +257,14 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
         assert newest(root)[0].name == "step-000000015"
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     with pytest.raises(StoreUnreachable, match=r"the store cannot be reached \(Connection refused\)"):
-        ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0).complete()
+        ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0).complete()
 
 
 def test_an_upload_that_breaks_late_is_tried_again_as_long_as_any(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patience begins with the first failure, and anew after an attempt in which there was an answer for long."""
-    monkeypatch.setattr(object_store, "LASTED_SECONDS", 0.2)
+    monkeypatch.setattr(object_store, "STABLE_SECONDS", 0.2)
     monkeypatch.setattr(object_store, "PAUSE_SECONDS", 0.05)
-    store = ObjectStore("s3://bucket", patience=0.3)
+    store = ObjectStore("s3://bucket", timeout=0.3)
     seconds = [0.4, 0.0, 0.5]
 
     def send() -> str:
@@ -280,7 +280,7 @@ def test_nothing_begins_beside_checkpoints_that_cannot_be_seen(
     place: ObjectFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
-    monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, patience=0.0))
+    monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, timeout=0.0))
     for resume in (None, NEWEST, f"{place}/test/step-000000004"):
         asked = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
         with pytest.raises(StoreUnreachable, match="Connection refused") as caught:

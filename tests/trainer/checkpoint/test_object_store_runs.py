@@ -109,7 +109,7 @@ def test_a_training_goes_on_while_its_store_is_away_and_says_so(
     away, back_at, held = threading.Event(), [0.0], list[int]()
     with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as it:
         monkeypatch.setenv("AWS_ENDPOINT_URL", it.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}", timeout=0.0)
         kept = root.inside("test")
 
         def saved(step: int) -> bool:

@@ -234,9 +234,9 @@ def test_the_newest_run_is_taken_or_the_newest_that_goes_on(tmp_path: Path, monk
         a_run(Path("runs/c"), endpoints={"status": "http://127.0.0.1:9/status"})
         for age, name in enumerate("abc"):
             os.utime(f"runs/{name}/manifest.yaml", (age, age))
-        assert selection.find(None, None, going_on_first=True).name == "runs/a"
+        assert selection.find(None, None, active_first=True).name == "runs/a"
         assert selection.find(None, None).name == "runs/c"
-    assert selection.find(None, None, going_on_first=True).name == "runs/c"  # none goes on any more
+    assert selection.find(None, None, active_first=True).name == "runs/c"  # none goes on any more
     assert selection.find("b", None).name == "runs/b"
     assert selection.find("runs/b", None).name == "runs/b"
 
@@ -269,9 +269,9 @@ def test_a_run_whose_processes_begin_is_not_lost(tmp_path: Path, monkeypatch: py
     with socket.create_server(("127.0.0.1", 0)) as listener:  # `paceline run` listens for the processes it starts
         run = a_run(tmp_path, endpoints={"status": f"http://127.0.0.1:{listener.getsockname()[1]}/status"})
         assert (run.snapshot().phase, run.snapshot().lost) == ("Starting", False)
-        assert run.goes_on()
+        assert run.is_active()
     assert (run.snapshot().phase, run.snapshot().lost) == ("Unknown", True)
-    assert not run.goes_on()
+    assert not run.is_active()
 
 
 # the command

@@ -948,14 +948,14 @@ def test_all_batches_of_an_accumulated_step_come_again() -> None:
     other = Worker(0, 1, {})
     other.training = a.training
     batches, also = a.shard(range(6)), other.shard(range(10, 16))
-    given, with_it, outcomes = [], [], [True, True, False, False, True, False]
+    given, share_delay, outcomes = [], [], [True, True, False, False, True, False]
     for number, (batch, more) in enumerate(zip(batches, also, strict=False)):
         given.append(batch)
-        with_it.append(more)
+        share_delay.append(more)
         if number % 2:
             rejected(a, outcomes[number // 2])
     assert given == [0, 1] * 3 + [2, 3] + [4, 5] * 2
-    assert with_it == [10 + i for i in given]
+    assert share_delay == [10 + i for i in given]
 
 
 def test_a_batch_does_not_come_again_to_an_optimizer_that_has_stepped_with_it() -> None:

@@ -26,7 +26,7 @@ def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys:
 def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     log = PatientLog(Path("/dev/full"))
     log.write(b"1")
-    monkeypatch.setattr(patient_log, "PATIENCE_SECONDS", -1.0)
+    monkeypatch.setattr(patient_log, "TIMEOUT_SECONDS", -1.0)
     with pytest.raises(OSError, match="No space left"):
         log.write(b"2")
     with pytest.raises(OSError, match="No space left"):
@@ -36,7 +36,7 @@ def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any) -> None:
     log = PatientLog(Path("/dev/full"))
     log.write(b"1")
-    log._since -= patient_log.PATIENCE_SECONDS  # as when the weights were waited for meanwhile
+    log._since -= patient_log.TIMEOUT_SECONDS  # as when the weights were waited for meanwhile
     with pytest.raises(OSError, match="No space left"):
         log.close()
     assert "min for free space" not in capsys.readouterr().err

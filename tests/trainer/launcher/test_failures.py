@@ -265,7 +265,7 @@ def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, s
     file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))
     (tmp_path / "disk").mkdir()
     (tmp_path / "sitecustomize.py").write_text(
-        f"import paceline.files.patient_log as log; log.PATIENCE_SECONDS = {seconds}"
+        f"import paceline.files.patient_log as log; log.TIMEOUT_SECONDS = {seconds}"
     )
     ours = shlex.join(command(file, tmp_path / "disk/run"))
     mounted = f"mount -t tmpfs -o size={size} none {tmp_path}/disk && cd {tmp_path} && exec {ours}"

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from paceline.launcher.output import display
-from paceline.launcher.output.background_output import MOST_BYTES, SLOW, BackgroundOutput
+from paceline.launcher.output.background_output import MAX_BYTES, SLOW, BackgroundOutput
 from tests.support.run_builders import a_result, a_run, a_status
 from tests.support.runs import command, environment, manifest, write
 from tests.trainer.launcher.test_runs import script
@@ -99,7 +99,7 @@ def test_a_slow_reader_gets_whole_texts_and_keeps_nobody(told: list[str]) -> Non
     reader, writer = os.pipe()
     os.set_blocking(writer, False)  # as some shells' children leave it
     output, text = BackgroundOutput(writer, "utf-8", told.append), "x" * 9_999 + "\n"
-    for _ in range(3 * MOST_BYTES // len(text)):
+    for _ in range(3 * MAX_BYTES // len(text)):
         output.write(text)
     assert told == [SLOW]
     with open(reader) as file:
@@ -109,7 +109,7 @@ def test_a_slow_reader_gets_whole_texts_and_keeps_nobody(told: list[str]) -> Non
         output.finish()
         os.close(writer)
         thread.join()
-    assert MOST_BYTES // 2 < len(got[0]) < 2 * MOST_BYTES
+    assert MAX_BYTES // 2 < len(got[0]) < 2 * MAX_BYTES
     assert set(got[0].splitlines(keepends=True)) == {text}
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from paceline.launcher.output.output_lines import LONGEST_BYTES, UNENDED_SECONDS, OutputLines
+from paceline.launcher.output.output_lines import MAX_LINE_BYTES, PARTIAL_LINE_SECONDS, OutputLines
 from paceline.launcher.replica import Replica, Start
 from tests.support.runs import eventually
 
-LATER = UNENDED_SECONDS + 1
+LATER = PARTIAL_LINE_SECONDS + 1
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_lines_are_what_a_terminal_would_show(pieces: list[bytes], shown: list[l
 def test_a_bar_is_shown_now_and_then_as_it_is_at_that_time() -> None:
     lines, shown = OutputLines(0), []
     for i in range(100):
-        shown += [(i, line) for line in lines.feed(b"\r%d%%" % i, i * UNENDED_SECONDS / 10)]
+        shown += [(i, line) for line in lines.feed(b"\r%d%%" % i, i * PARTIAL_LINE_SECONDS / 10)]
     assert shown == [(i, f"{i}%") for i in range(10, 100, 10)]
     assert lines.feed(b"\r100%\n", 1000) == ["100%"]
 
@@ -55,7 +55,7 @@ def test_what_ends_without_a_line_end_is_shown() -> None:
 def test_a_line_without_end_does_not_grow_without_bound(piece: bytes) -> None:
     lines = OutputLines(0)
     shown = [line for _ in range(1000) for line in lines.feed(piece, 1)]
-    assert len(lines._rest) <= LONGEST_BYTES
+    assert len(lines._rest) <= MAX_LINE_BYTES
     assert len("".join(shown)) + len(lines._rest) >= (1_000_000 if piece[0] == ord(".") else 0)
 
 

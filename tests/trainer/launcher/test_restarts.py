@@ -337,12 +337,12 @@ def test_what_lay_in_its_place_before_is_not_gone_on_from(tmp_path: Path) -> Non
     a_checkpoint(tmp_path / "to/test", 3)
     named = a_checkpoint(tmp_path / "elsewhere", 7)
     history = a_history(tmp_path / "run", named, to=str(tmp_path / "to"))
-    said = history.begin_anew({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
+    said = history.prepare_restart({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
     assert "restart from the checkpoint of step 7" in said
     assert history.request.resume == Folder(named)
-    assert history.how_to_go_on() == "no checkpoint was saved"
+    assert history.resume_hint() == "no checkpoint was saved"
     a_checkpoint(tmp_path / "to/test", 9)
-    assert str(history.how_to_go_on()).startswith("saved: step 9; to resume: paceline run ")
+    assert str(history.resume_hint()).startswith("saved: step 9; to resume: paceline run ")
 
 
 def test_scripts_that_need_a_batch_use_up_no_restart(tmp_path: Path) -> None:
@@ -360,14 +360,14 @@ def test_what_is_typed_to_go_on_is_this_command(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("sys.argv", [".venv/bin/paceline", "run"])
     monkeypatch.setenv("PATH", "")
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
-    assert "to resume: .venv/bin/paceline run " in str(history.how_to_go_on())
+    assert "to resume: .venv/bin/paceline run " in str(history.resume_hint())
 
 
 def test_what_came_from_standard_input_is_gone_on_with_from_its_copy(tmp_path: Path) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
     history.request = replace(history.request, file=Path("/dev/stdin"))
     run = tmp_path / "run"
-    assert str(history.how_to_go_on()).endswith(f"paceline run {run}/manifest.yaml --resume {run}")
+    assert str(history.resume_hint()).endswith(f"paceline run {run}/manifest.yaml --resume {run}")
 
 
 def test_a_lost_coordinator_is_replaced_though_the_first_checkpoint_is_gone(tmp_path: Path) -> None:
@@ -381,6 +381,6 @@ def test_a_lost_coordinator_is_replaced_though_the_first_checkpoint_is_gone(tmp_
 def test_who_ends_a_run_waits_for_no_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path, 5), to="s3://bucket/place")
     monkeypatch.setattr(
-        ObjectFolder, "complete", lambda self: pytest.fail(f"waits {self.patience} s") if self.patience else []
+        ObjectFolder, "complete", lambda self: pytest.fail(f"waits {self.timeout} s") if self.timeout else []
     )
-    assert history.how_to_go_on() == "no checkpoint was saved"
+    assert history.resume_hint() == "no checkpoint was saved"

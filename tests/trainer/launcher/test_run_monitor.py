@@ -35,7 +35,7 @@ STATUS = {"workers": [{"worker": it, "state": "training", "done": False, "kept_s
 class MortalReplica:
     """A process as the runner sees it, which is killed when `dies` says so."""
 
-    stopped_by_us = False
+    stopped_by_runner = False
     log_problem = ended = None
 
     def __init__(self, name: str, dies: Callable[[], bool]) -> None:
@@ -66,7 +66,7 @@ class SomeProcesses:
         self.replaced: list[str] = []
         self._left = moment
 
-    def start_again(self, replica: MortalReplica, _: object) -> None:
+    def start_replacement(self, replica: MortalReplica, _: object) -> None:
         """Start another in its place, which is not watched here."""
         self.replaced.append(replica.name)
         self.replicas.remove(replica)
@@ -92,7 +92,7 @@ def a_monitor(mode: str, folder: Path, processes: Any, status: dict[str, Any] | 
     request = Request(folder, "", DistributedTraining.model_validate(asked), folder, timeouts=Timeouts(settle=0.0))
     display: Any = SimpleNamespace(note=lambda _: None, line=None, waits=lambda: None)
     monitor = RunMonitor(RunHistory(request), processes, display, Interrupts())
-    monitor._ask_status = lambda: status  # type: ignore[method-assign]
+    monitor._fetch_status = lambda: status  # type: ignore[method-assign]
     return monitor
 
 
@@ -122,9 +122,9 @@ def test_a_run_of_which_all_are_killed_at_once_has_not_succeeded(mode: str, tmp_
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), set(names(mode)), moment)
         monitor = a_monitor(mode, tmp_path, processes, None)
-        monitor.until_end()
+        monitor.wait_for_exit()
         assert monitor._failure, f"they were killed at question {moment}"
-        assert monitor._history.goes_on(monitor._failure)
+        assert monitor._history.should_restart_all(monitor._failure or {})
 
 
 def test_it_says_that_it_waits_while_somebody_thinks_of_an_answer(
@@ -137,7 +137,7 @@ def test_it_says_that_it_waits_while_somebody_thinks_of_an_answer(
         processes.status_url = f"http://127.0.0.1:{silent.getsockname()[1]}/status"
         monitor = a_monitor("AllReduce", tmp_path, processes, None)
         monitor._display.waits = lambda: told.append(time.monotonic())  # type: ignore[method-assign]
-        monitor.until_end()
+        monitor.wait_for_exit()
     assert told[-1] - told[0] < local_process.SECONDS
 
 

@@ -135,7 +135,7 @@ def test_what_an_attempt_wrote_is_set_aside_and_its_checkpoints_stay_wherever_th
     for name in ("manifest.yaml", "status.json", "kept/here/digits/x", "logs/worker-0.log"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
-    restarts.set_aside(tmp_path, 1, Folder(tmp_path / "kept/here/digits"))
+    restarts.archive_attempt(tmp_path, 1, Folder(tmp_path / "kept/here/digits"))
     found = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     moved = {"attempt-1/manifest.yaml", "attempt-1/status.json", "attempt-1/logs/worker-0.log"}
     assert found == {"manifest.yaml", "kept/here/digits/x"} | moved

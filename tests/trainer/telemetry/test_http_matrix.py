@@ -113,9 +113,9 @@ def test_a_slow_request_ends(web: Server, monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_idle_connections_give_way_to_a_request(web: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_pages.PageRequest, "timeout", 3600)  # so that none of them ends by itself
-    idle = [socket.create_connection(web.server_address[:2]) for _ in range(2 * http_pages.MOST_REQUESTS)]
+    idle = [socket.create_connection(web.server_address[:2]) for _ in range(2 * http_pages.MAX_REQUESTS)]
     assert ask(web, b"GET /status HTTP/1.1\r\n\r\n") == 200
-    assert refused(web)["http_crowded"] > http_pages.MOST_REQUESTS
+    assert refused(web)["http_crowded"] > http_pages.MAX_REQUESTS
     for each in idle:
         each.close()
 

@@ -118,7 +118,7 @@ def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
     history, row = StepHistory(2), {"latency": 0.1, "staleness": 0, "loss": 1.0}
     with history.drawn():
         telling = threading.Thread(
-            target=lambda: [history.report(0, [row], {}) for _ in range(step_history.MOST_NEWS)], daemon=True
+            target=lambda: [history.report(0, [row], {}) for _ in range(step_history.MAX_PENDING)], daemon=True
         )
         telling.start()
         telling.join(20)
@@ -129,12 +129,12 @@ def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
 
 def test_what_is_kept_does_not_grow() -> None:
     history, row = StepHistory(1), {"latency": 0.1, "staleness": 0, "loss": 1.0}
-    for number in range(3 * step_history.MOST_NEWS):
+    for number in range(3 * step_history.MAX_PENDING):
         history.report(0, [row], {f"value-{number}": 1.0})
         history.updated(number, Tally())
-    assert len(history._news) <= step_history.MOST_NEWS + 10
+    assert len(history._pending) <= step_history.MAX_PENDING + 10
     with history.drawn() as drawn:
-        assert len(drawn.reported) == step_history.MOST_REPORTED
+        assert len(drawn.reported) == step_history.MAX_REPORTED
     assert history.updates_a_second
 
 

@@ -17,7 +17,7 @@ from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline.transport.source_penalties import (
     LONGEST_SECONDS,
-    MOST_ADDRESSES,
+    MAX_ADDRESSES,
     PER_SECOND,
     SOON_SECONDS,
     SourcePenalties,
@@ -72,9 +72,9 @@ def test_who_is_patient_is_forgiven_and_others_do_not_wait() -> None:
 
 def test_what_is_remembered_is_bounded() -> None:
     penalties = SourcePenalties(0)
-    for number in range(2 * MOST_ADDRESSES):
+    for number in range(2 * MAX_ADDRESSES):
         penalties.ended(str(number), 0.0)
-    assert len(penalties._ended) == MOST_ADDRESSES
+    assert len(penalties._ended) == MAX_ADDRESSES
 
 
 @pytest.mark.parametrize("attack", ["TLS without a certificate", "STORE that waits for ever"])

@@ -22,8 +22,8 @@ from paceline_core.errors import CheckpointDamaged, SpecError
 FILE = "checkpoint.json"
 FORMAT = 1
 CHUNK = 1 << 20
-MOST_BYTES = bounded_reading.MOST_JSON
-MOST_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
+MAX_BYTES = bounded_reading.MAX_JSON
+MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
 
 
 @dataclass(frozen=True)
@@ -57,13 +57,13 @@ class Manifest:
     def to_text(self) -> str:
         """Return the canonical serialization, including its checksum."""
         body = {"format": FORMAT, **asdict(self)}
-        return _spelled({**body, "checksum": hashlib.sha256(_spelled(body).encode()).hexdigest()})
+        return _canonical_json({**body, "checksum": hashlib.sha256(_canonical_json(body).encode()).hexdigest()})
 
 
 def read(folder: Path) -> Manifest | None:
     """Read the manifest in a folder, or return None if there is none. Raises CheckpointDamaged if it is corrupt."""
     try:
-        data = bounded_reading.whole(folder, FILE, MOST_BYTES)
+        data = bounded_reading.whole(folder, FILE, MAX_BYTES)
     except SpecError as error:
         raise CheckpointDamaged(f"{folder / FILE}: {error}") from error
     return None if data is None else parsed(data, str(folder / FILE))
@@ -72,7 +72,7 @@ def read(folder: Path) -> Manifest | None:
 def parsed(data: bytes, where: str) -> Manifest:
     """Parse and verify a manifest. Raises CheckpointDamaged if it is corrupt."""
     try:
-        value = bounded_reading.json_value(data, MOST_VALUES)
+        value = bounded_reading.json_value(data, MAX_VALUES)
         manifest = _from_value(value)
         if data.decode() != manifest.to_text():
             raise ValueError("its contents were modified after it was written")
@@ -130,5 +130,5 @@ def _from_value(value: Mapping[str, Any]) -> Manifest:
     )
 
 
-def _spelled(value: Mapping[str, Any]) -> str:
+def _canonical_json(value: Mapping[str, Any]) -> str:
     return json.dumps(value, indent=1, sort_keys=True, allow_nan=False) + "\n"

@@ -53,7 +53,7 @@ class PartWriter:
     def __init__(self, ordinal: int, root: CheckpointPlace, tell: Callable[[dict[str, Any]], None]) -> None:
         self._ordinal = ordinal
         self._root = root
-        self._tell = tell
+        self._report = tell
         self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
         self._jobs: queue.SimpleQueue[tuple[int, Part | str] | None] = queue.SimpleQueue()
@@ -76,13 +76,13 @@ class PartWriter:
                 report = self._failed(step, part) if isinstance(part, str) else self._written(part)
             except Exception as error:  # safetensors raises its own exception type, even for a full disk.
                 report = self._failed(step, reason(error))
-            self._try_to_tell(report)
+            self._try_to_report(report)
             del job, part  # Otherwise the copy would stay in memory until the next job arrives.
 
-    def _try_to_tell(self, report: dict[str, Any] | None) -> None:
+    def _try_to_report(self, report: dict[str, Any] | None) -> None:
         try:
             if report is not None:
-                self._tell(report)
+                self._report(report)
         except Exception as error:  # A failed save must not stop the training.
             log.warning("could not report a checkpoint part; training continues: %s", error)
 
@@ -128,7 +128,7 @@ def copy(value: Any) -> Any:
     return result
 
 
-def _demand_finite(part: Part) -> None:
+def _check_finite(part: Part) -> None:
     """Raise ValueError for non-finite weights. They are useless for resuming and would displace good checkpoints."""
     for name, tensor in part.tensors.items():
         index, colon, _ = name.partition(":")
@@ -139,7 +139,7 @@ def _demand_finite(part: Part) -> None:
 
 def write_part(part: Part, where: CheckpointPlace, ordinal: int) -> list[StoredFile]:
     """Write one process's part of one optimizer group. Raises ValueError for non-finite weights, or a storage error."""
-    _demand_finite(part)
+    _check_finite(part)
     name = f"ps-{ordinal}.{part.pair}"
     state = optimizer_state.tensors(part.optimizer)
     tensors = {n: storable(t) for n, t in part.tensors.items()}

@@ -35,7 +35,7 @@ class Restored:
         self.manifest = manifest
         self.passed_over = passed_over
         self._stored = {file.name: file for file in manifest.files}
-        self._known = set[str]()  # The files whose checksums have been verified.
+        self._verified = set[str]()  # The files whose checksums have been verified.
         self._root: CheckpointPlace | None = None  # The location of the training's other checkpoints.
         self.warns = True  # Only one of the resuming processes logs warnings.
         # The state for all workers if their number has changed and they were at different data positions.
@@ -57,7 +57,7 @@ class Restored:
                 return None
             restored = cls(*newest)
             restored._root = root
-            restored._known = set(restored._stored) if reads else set()
+            restored._verified = set(restored._stored) if reads else set()
             for problem in restored.passed_over:
                 log.warning("skipping a checkpoint: %s", problem)
         restored.warns = launch.ordinal == 0
@@ -67,7 +67,7 @@ class Restored:
         """Verify every file's checksum or, without `reads`, only its size. Raises CheckpointDamaged."""
         if problems := self.place.problems(self.manifest, reads):
             raise CheckpointDamaged("; ".join(problems))
-        self._known = set(self._stored) if reads else set()
+        self._verified = set(self._stored) if reads else set()
 
     def follow(self, step: int) -> None:
         """Switch to this step's checkpoint if it exists. Used when shard 0 skipped the one that looked newest here."""
@@ -77,7 +77,7 @@ class Restored:
             self.place = location
             self.manifest = manifest
             self._stored = {file.name: file for file in manifest.files}
-            self._known = set()
+            self._verified = set()
 
     def worker_state(self, worker: int) -> bytes:
         """Return a worker's saved state, or b"" if it saved none. Raises CheckpointDamaged.
@@ -106,9 +106,7 @@ class Restored:
         if difference := saved.difference(signature, ignore_values=True):
             raise ModelMismatch(f"the checkpoint {self.place} is for a different model: {difference}")
         if self.warns and (difference := saved.difference(signature)):
-            log.warning(
-                "%s: using the checkpoint's settings; to change them, set them in the training loop", difference
-            )
+            log.warning("%s: using the checkpoint's settings; to change them, set them in the loop", difference)
 
     def lacks(self, pair: int) -> bool:
         """Return True, and warn, if the checkpoint lacks this optimizer group. The group then starts fresh."""
@@ -141,13 +139,13 @@ class Restored:
 
     def demand_known(self, name: str, path: Path) -> None:
         """Verify a file's size and checksum unless it is already verified. Raises CheckpointDamaged."""
-        if name not in self._known:
+        if name not in self._verified:
             nbytes = path.stat().st_size
             where = self.inside(name)
             checksum = partial(checkpoint_manifest.sha256, path)
             if problem := checkpoint_manifest.difference(where, self._stored[name], nbytes, checksum):
                 raise CheckpointDamaged(problem)
-            self._known.add(name)
+            self._verified.add(name)
 
     def inside(self, name: str) -> str:
         """Return a file's path or URL, for messages."""

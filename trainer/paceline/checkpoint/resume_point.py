@@ -36,7 +36,7 @@ class Beginning:
         if place is not None and launch.ordinal == 0:
             if launch.resume is None:
                 _demand_own(place)
-            place.demand_usable()
+            place.check_usable()
             with suppress(OSError):  # Saving will report the error.
                 lookup.discard_unfinished(place)
         restored = Restored.of(launch)

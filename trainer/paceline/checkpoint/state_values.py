@@ -20,7 +20,7 @@ from paceline_core.errors import CheckpointDamaged
 
 SHAPE = "value"  # The name of the JSON entry.
 PLAIN = (type(None), bool, int, str)
-DEEPEST = 100
+MAX_DEPTH = 100
 DICTS: Mapping[type, str] = {Counter: "counter", OrderedDict: "ordered"}
 # Checkpoints store indices into this sequence, so never reorder it.
 DEFAULTS: Sequence[Callable[[], Any] | None] = (None, int, float, str, bool, list, dict)
@@ -62,8 +62,8 @@ class Tensors(dict[str, torch.Tensor]):
 
 
 def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
-    if depth > DEEPEST:
-        raise TypeError(f"{path}: is nested more than {DEEPEST} deep")
+    if depth > MAX_DEPTH:
+        raise TypeError(f"{path}: is nested more than {MAX_DEPTH} deep")
     if isinstance(value, PLAIN):
         return value
     if isinstance(value, float):

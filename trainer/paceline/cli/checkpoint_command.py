@@ -15,7 +15,7 @@ from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, Sto
 
 
 @contextmanager
-def told_as_problems() -> Iterator[None]:
+def as_spec_errors() -> Iterator[None]:
     """Convert object store errors to SpecError, since they concern a location that the user specified."""
     try:
         yield

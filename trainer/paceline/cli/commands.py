@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 FAILED = 1
 BAD_INPUT = 2
 INTERRUPTED = 130
-ELSEWHERE = "choose another folder with --run-dir"
+WRITE_HINT = "choose another folder with --run-dir"
 LONGEST = 2000  # Characters printed per message.
 EXAMPLES = (
     "examples:\n"
@@ -81,9 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     run = commands.add_parser("run", help="run a training on this machine")
     run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining in YAML; - reads standard input")
     run.add_argument("--replay", type=Path, metavar="RUN", help="folder of a run to reproduce exactly")
-    run.add_argument(
-        "--resume", metavar="RUN", help="resume from a checkpoint, or from a run's newest one (a folder or URL)"
-    )
+    run.add_argument("--resume", metavar="RUN", help="resume from a run or a checkpoint (a folder or URL)")
     run.add_argument(
         "--slow",
         action="append",
@@ -99,14 +97,9 @@ def _parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="NAME@TIME[+TIME]",
-        help=(
-            "kill a process: worker-1@45s+15s kills it 45 s after the first update and starts its replacement 15 s "
-            "later"
-        ),
+        help="kill a process: worker-1@45s+15s kills it 45 s after the first update and replaces it 15 s later",
     )
-    run.add_argument(
-        "-o", "--output", choices=("text", "json"), default="text", help="output format: text or JSON lines"
-    )
+    run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or JSON lines")
     run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
@@ -125,13 +118,9 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
     selector.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
     top = commands.add_parser("top", parents=[selector], help="show a training's progress and stragglers")
-    top.add_argument(
-        "--once", action="store_true", help="print once and exit (the default if the output is not a terminal)"
-    )
+    top.add_argument("--once", action="store_true", help="print once (the default without a terminal)")
     top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
-    top.add_argument(
-        "-o", "--output", choices=("text", "json"), default="text", help="output format; JSON is printed once"
-    )
+    top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or one JSON object")
     top.add_argument("--web", action="store_true", help="print the URL of the live page")
     top.set_defaults(command=_top)
     trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
@@ -160,9 +149,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         ("export", "export a checkpoint's weights as one safetensors file"),
     ):
         subcommand = checkpoint.add_parser(name, help=help_text)
-        subcommand.add_argument(
-            "run", metavar="RUN", help="path or URL of a run folder, a folder of checkpoints or a checkpoint"
-        )
+        subcommand.add_argument("run", metavar="RUN", help="path or URL of a run, a checkpoint folder or a checkpoint")
         if name == "export":
             subcommand.add_argument("to", type=Path, metavar="FILE")
         subcommand.set_defaults(command=_checkpoint, what=name)
@@ -186,7 +173,7 @@ def _validate(options: argparse.Namespace) -> int:
 
 def _run(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
-    from paceline.cli.checkpoint_command import checkpoint_of, told_as_problems
+    from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of
     from paceline.launcher.output.background_output import in_background
     from paceline.launcher.output.display import JsonDisplay, TextDisplay
     from paceline.launcher.planned_kills import PlannedKill
@@ -197,7 +184,7 @@ def _run(options: argparse.Namespace) -> int:
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))
-    with told_as_problems(), slow_work.told("reading existing checkpoints", standard_streams.say):
+    with as_spec_errors(), slow_work.announce("reading existing checkpoints", standard_streams.say):
         location = place_of(options.resume) if options.resume else None
         if location is None and options.replay is None:
             location = earlier_checkpoints(training)
@@ -222,7 +209,7 @@ def _run(options: argparse.Namespace) -> int:
     )
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
-        with told_as_problems(), in_background(on_lost):
+        with as_spec_errors(), in_background(on_lost):
             return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
     except SpecError:
         if options.run_dir is None:
@@ -238,11 +225,11 @@ def _top(options: argparse.Namespace) -> int:
 
     if options.web and (options.once or options.output != "text"):
         raise SpecError(["--web cannot be combined with --once or --output"])
-    source = find(options.training, options.namespace, going_on_first=True)
+    source = find(options.training, options.namespace, active_first=True)
     if options.web:
         web(source)
-        return 0
-    top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))
+    else:
+        top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))
     return 0
 
 
@@ -285,13 +272,13 @@ def _run_of(name: str | None = None) -> "Run":
 
 def _checkpoint(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
-    from paceline.cli import checkpoint_command as those
+    from paceline.cli import checkpoint_command as command
 
-    with those.told_as_problems():
+    with command.as_spec_errors():
         location = place_of(options.run)
         if options.what == "export":
-            return those.export(location, options.to)
-        return {"list": those.show_all, "verify": those.verify, "show": those.show}[options.what](location)
+            return command.export(location, options.to)
+        return {"list": command.show_all, "verify": command.verify, "show": command.show}[options.what](location)
 
 
 def _completion(options: argparse.Namespace) -> int:
@@ -311,10 +298,8 @@ def new_folder(name: str) -> Path:
             first.parent.mkdir(exist_ok=True)
             folder.mkdir(mode=private_writing.FOLDER)
             return folder
-        except FileExistsError as error:
-            if not first.parent.is_dir():
-                raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
+        except OSError as error:
+            if not isinstance(error, FileExistsError) or not first.parent.is_dir():
+                raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {WRITE_HINT}"]) from None
             number += 1
             folder = first.with_name(f"{first.name}-{number}")
-        except OSError as error:
-            raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None

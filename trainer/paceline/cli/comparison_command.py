@@ -20,8 +20,8 @@ PAGE = "comparison.html"
 
 def compare(runs: Sequence[Run], output: Path | None) -> None:
     """Write the comparison page and print its path. Raises SpecError."""
-    if len(runs) > comparison.MOST:
-        raise SpecError([f"cannot compare {len(runs)} runs: the maximum is {comparison.MOST}"])
+    if len(runs) > comparison.MAX_RUNS:
+        raise SpecError([f"cannot compare {len(runs)} runs: the maximum is {comparison.MAX_RUNS}"])
     report_command.write(page(runs), runs[0].folder / PAGE, output)
 
 
@@ -63,6 +63,6 @@ def _read(run: Run, letter: str) -> ComparedRun:
         formatting.size(training.spec) if training else "",
         result.duration_seconds,
         result.weights_sha256,
-        result.resumed_from is None and not result.begun_anew,
+        result.resumed_from is None and not result.full_restarts,
         report_command.facts_of(snapshot, result, training, run),
     )

@@ -21,7 +21,7 @@ def explain(run: Run) -> Iterator[str]:
     for name, estimate in estimates.items():
         yield f"{name:{width}}  {estimate.batches:16.1f}  {estimate.batches / current.batches:.2f}"
     yield formatting.advised(advice.best(estimates, spec.mode), spec.mode)
-    yield formatting.ONLY_BATCHES
+    yield formatting.ESTIMATE_CAVEAT
 
 
 def measured(run: Run) -> StepTimes:

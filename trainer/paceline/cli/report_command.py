@@ -33,15 +33,15 @@ def report(run: Run, output: Path | None) -> None:
     write(text, run.folder / PAGE, output)
 
 
-def write(text: str, place: Path, output: Path | None) -> None:
-    """Write a page to `output`, or by default to `place`, and print its path. Raises SpecError."""
-    path = output or place
+def write(text: str, default: Path, output: Path | None) -> None:
+    """Write a page to `output`, or by default to `default`, and print its path. Raises SpecError."""
+    path = output or default
     data = text.encode()
     try:
         if output is None:
             private_writing.replace(path, data)
         else:
-            private_writing.write_asked(output, data)
+            private_writing.write_output(output, data)
     except BrokenPipeError:
         raise  # The reader closed the pipe, which is not a write error.
     except OSError as error:
@@ -113,8 +113,8 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     seconds = result.duration_seconds
     after = "" if seconds is None else f" after {formatting.duration(seconds)}"
     sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
-    if restarts := result.begun_anew:
-        sentences.append(_since_anew(restarts))
+    if restarts := result.full_restarts:
+        sentences.append(_restart_note(restarts))
     if facts.status and facts.status.overall_verdict:
         sentences.append(formatting.waiting(facts.status.overall_verdict, past=True))
     elif not facts.waits_for_all and facts.status:
@@ -128,7 +128,7 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     return [formatting.sentence(text) for text in sentences]
 
 
-def _since_anew(restarts: Sequence[RestartAnswer]) -> str:
+def _restart_note(restarts: Sequence[RestartAnswer]) -> str:
     """Explain that the page shows only the steps since the last full restart."""
     since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
     times = formatting.counted(len(restarts), "time")
@@ -189,11 +189,12 @@ def _tail(folder: Path, name: str) -> str:
 
 def _environment(run: Run, result: RunResult, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
     machine = result.machine
+    cpus = machine.get("cpus")
     values = {
         "run folder": printable(run.name),
         "started": result.started,
         "transport": training.spec.security.transport if training else None,
-        "CPUs": _whole(machine.get("cpus")),
+        "CPUs": f"{cpus:g}" if isinstance(cpus, float) else cpus,
         "Python": machine.get("python"),
         "torch": machine.get("torch"),
         "Paceline": __version__,
@@ -202,10 +203,6 @@ def _environment(run: Run, result: RunResult, training: DistributedTraining | No
         "weights (SHA-256)": result.weights_sha256,
     }
     return [(name, str(value)) for name, value in values.items() if value]
-
-
-def _whole(value: Any) -> str | None:
-    return f"{value:g}" if isinstance(value, float) else value
 
 
 def training_of(run: Run) -> DistributedTraining | None:

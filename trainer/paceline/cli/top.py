@@ -12,7 +12,7 @@ from rich.text import Text
 
 from paceline.telemetry import json_text
 from paceline.telemetry.report import formatting
-from paceline.telemetry.report.status_answer import MOST_ROWS, Status, selection
+from paceline.telemetry.report.status_answer import MAX_ROWS, Status, selection
 from paceline.telemetry.sources.training_source import Snapshot, TrainingSource
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import printable
@@ -22,7 +22,7 @@ from paceline_core.errors import SpecError
 LONGEST = 2000  # Maximum characters in a message.
 LOST_SECONDS = 15.0  # Give up after this long without a response.
 AROUND = 13  # Terminal lines reserved for everything but the table's rows.
-FEWEST_ROWS = 4
+MIN_ROWS = 4
 COLOURS = {"Succeeded": "green", "Failed": "red", "Unknown": "red"}
 
 
@@ -55,7 +55,7 @@ def _follow(source: TrainingSource, options: Options, console: Console) -> None:
     last_response = time.monotonic()
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            rows = max(FEWEST_ROWS, min(MOST_ROWS, console.height - AROUND))
+            rows = max(MIN_ROWS, min(MAX_ROWS, console.height - AROUND))
             live.update(page(printable(source.name), snapshot, options, console.width, rows), refresh=True)
             if snapshot.ended:
                 return
@@ -74,7 +74,7 @@ def _next(source: TrainingSource, before: Snapshot) -> Snapshot:
         return replace(before, message=str(error), lost=True)
 
 
-def page(name: str, snapshot: Snapshot, options: Options, width: int, rows: int = MOST_ROWS) -> Group:
+def page(name: str, snapshot: Snapshot, options: Options, width: int, rows: int = MAX_ROWS) -> Group:
     """Render one snapshot as a full screen."""
     lines: list[RenderableType] = [_head(name, snapshot)]
     if snapshot.message:
@@ -104,7 +104,7 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
     if status.version:
         yield Text(_progress(status, ended))
         # During a stall without a verdict, the straggler is unknown, so do not claim that there is none.
-        if status.verdict or ended or not status.stands_still:
+        if status.verdict or ended or not status.is_stalled:
             yield _verdict(status, ended)
     non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
     for line in (*non_finite, *(quarantine.message for quarantine in status.quarantined)):
@@ -123,7 +123,7 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
 
 def _progress(status: Status, ended: bool) -> str:
     parts = [formatting.steps(status), f"{status.version} updates"]
-    if status.stands_still and not ended:
+    if status.is_stalled and not ended:
         parts.append("none in the last seconds")
     if status.eta_seconds and not ended:
         parts.append(formatting.time_left(status.eta_seconds))

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.progress import Progress
 
-from paceline.cli.trace_events import MOST_EVENTS, Timeline, TraceAnswer, timeline
+from paceline.cli.trace_events import MAX_EVENTS, Timeline, TraceAnswer, timeline
 from paceline.files import private_writing
 from paceline.telemetry import json_text
 from paceline.telemetry.sources.training_source import Process, TrainingSource
@@ -17,7 +17,7 @@ from paceline.terminal import standard_streams
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 
-AT_ONCE = 16  # Concurrent trace requests.
+CONCURRENCY = 16  # Concurrent trace requests.
 SHOWN = 5  # Maximum number of problems to print.
 
 
@@ -44,18 +44,18 @@ def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]
     problems = []
     console = Console(stderr=True)
     bar = Progress(console=console, transient=True, disable=not console.is_terminal)
-    with bar as progress, ThreadPoolExecutor(AT_ONCE) as pool:
-        answers = pool.map(_ask, processes)
+    with bar as progress, ThreadPoolExecutor(CONCURRENCY) as pool:
+        answers = pool.map(_fetch, processes)
         for answer in progress.track(answers, total=len(processes), description="collecting traces"):
             if isinstance(answer, TraceAnswer):
                 # Truncate each trace, because all of them are held in memory together.
-                traces.append(answer.newest(max(1, 2 * MOST_EVENTS // len(processes))))
+                traces.append(answer.newest(max(1, 2 * MAX_EVENTS // len(processes))))
             else:
                 problems.append(answer)
     return traces, problems
 
 
-def _ask(process: Process) -> TraceAnswer | str:
+def _fetch(process: Process) -> TraceAnswer | str:
     """Return a process's trace, or an error message."""
     try:
         return TraceAnswer.model_validate(process.trace())
@@ -74,7 +74,7 @@ def write(merged: Timeline, path: Path, asked: bool = True) -> int:
     data = gzip.compress(data, compresslevel=6) if path.suffix == ".gz" else data
     try:
         if asked:
-            private_writing.write_asked(path, data)
+            private_writing.write_output(path, data)
         else:
             private_writing.replace(path, data)
     except BrokenPipeError:

@@ -18,7 +18,7 @@ from paceline import __version__
 from paceline.telemetry.report.status_answer import Answer, Clean, Count
 from paceline_core.launch import Role
 
-MOST_EVENTS = 1_000_000  # About 100 MB, which the viewers can still open.
+MAX_EVENTS = 1_000_000  # About 100 MB, which the viewers can still open.
 Event = dict[str, Any]
 LATEST = 1e11  # Unix time thousands of years ahead, but still within the range of datetime.
 Time = Annotated[float, Field(ge=-LATEST, le=LATEST, allow_inf_nan=False)]
@@ -90,7 +90,7 @@ class Timeline:
         return ", ".join(parts)
 
 
-def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MOST_EVENTS) -> Timeline:
+def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MAX_EVENTS) -> Timeline:
     """Merge the traces into one timeline, keeping roughly the newest `most` events."""
     ordered = sorted(traces, key=lambda t: t.rank)
     times = sorted(time for trace in ordered for time in _times(trace))

@@ -16,7 +16,7 @@ def web(source: TrainingSource) -> None:
     """Print the URL. For a training in a cluster, forward a port until it ends or until Ctrl-C. Raises SpecError."""
     if isinstance(source, Run):
         address = source.watch()
-        if address is None or not source.goes_on():
+        if address is None or not source.is_active():
             raise SpecError([f"{source.name}: has ended; use `paceline report` to view it"])
         print(printable(f"watch  {address}"))
     elif isinstance(source, ClusterTraining):

@@ -19,11 +19,11 @@ MIB = 1 << 20
 CHUNK = 64 << 10
 FIRST_SECONDS = 1.0  # How long to wait for a writer to open a pipe.
 PIPE_SECONDS = 30.0  # How long to wait for a pipe's writer to finish; `helm template` can be slow.
-MOST_JSON = 64 * MIB
-MOST_VALUES = 600_000  # Values in a JSON file. They determine memory use: `[]` is 2 bytes on disk and 60 in memory.
-MOST_TRACED = 3 * MOST_VALUES  # Values in a process's trace of its steps.
+MAX_JSON = 64 * MIB
+MAX_VALUES = 600_000  # Values in a JSON file. They determine memory use: `[]` is 2 bytes on disk and 60 in memory.
+MAX_TRACED = 3 * MAX_VALUES  # Values in a process's trace of its steps.
 LAST_BYTES = 4 * CHUNK  # The most bytes shown from the end of a log.
-MOST_LINE = CHUNK  # Bytes per line of a CSV file.
+MAX_LINE = CHUNK  # Bytes per line of a CSV file.
 
 
 def given(path: Path, most: int) -> bytes:
@@ -84,9 +84,9 @@ def end(folder: Path, name: str, most: int = LAST_BYTES) -> str:
         return file.read(most).decode(errors="replace")
 
 
-def json_object(folder: Path, name: str, most: int = MOST_VALUES) -> dict[str, Any] | None:
+def json_object(folder: Path, name: str, most: int = MAX_VALUES) -> dict[str, Any] | None:
     """Return the JSON object in a run folder's file, or None if the file is missing. Raises SpecError."""
-    data = whole(folder, name, MOST_JSON)
+    data = whole(folder, name, MAX_JSON)
     if data is None:
         return None
     try:
@@ -98,7 +98,7 @@ def json_object(folder: Path, name: str, most: int = MOST_VALUES) -> dict[str, A
     return value
 
 
-def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
+def json_value(data: bytes, most: int = MAX_VALUES) -> Any:
     """Parse JSON. Raises ValueError if it is invalid or would use too much memory."""
     if sum(data.count(mark) for mark in (b",", b"[", b"{")) > most:
         raise ValueError(f"it holds more than {most:,} values")
@@ -110,12 +110,12 @@ def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
 
 def lines(file: BinaryIO) -> Iterator[str | None]:
     """Yield a text file's lines without line endings, and None for a line longer than any that Paceline writes."""
-    while line := file.readline(MOST_LINE):
-        if line.endswith(b"\n") or len(line) < MOST_LINE:
+    while line := file.readline(MAX_LINE):
+        if line.endswith(b"\n") or len(line) < MAX_LINE:
             yield line.decode(errors="replace").rstrip("\r\n")
             continue
         while line and not line.endswith(b"\n"):
-            line = file.readline(MOST_LINE)
+            line = file.readline(MAX_LINE)
         yield None
 
 

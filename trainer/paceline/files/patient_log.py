@@ -10,19 +10,19 @@ from typing import Any, TypeVar
 
 from paceline.terminal import standard_streams
 
-PATIENCE_SECONDS = 600.0  # How long to wait for a full disk.
-MOST_BYTES = 16 << 20  # The most data to buffer meanwhile.
+TIMEOUT_SECONDS = 600.0  # How long to wait for a full disk.
+MAX_BYTES = 16 << 20  # The most data to buffer meanwhile.
 PAUSE_SECONDS = 0.2  # The pause between attempts.
 FULL = errno.ENOSPC, errno.EDQUOT
 T = TypeVar("T")
 
 
 def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
-    """Return the result of `action`, retrying on a full disk for PATIENCE_SECONDS or until `is_over` returns True.
+    """Return the result of `action`, retrying on a full disk for TIMEOUT_SECONDS or until `is_over` returns True.
 
     Raises OSError.
     """
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     warned = False
     while True:
         try:
@@ -31,7 +31,7 @@ def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
             if error.errno not in FULL or time.monotonic() > deadline or is_over():
                 raise
             if not warned:
-                standard_streams.say(f"{error}; waiting up to {PATIENCE_SECONDS / 60:.0f} min for free space")
+                standard_streams.say(f"{error}; waiting up to {TIMEOUT_SECONDS / 60:.0f} min for free space")
         warned = True
         time.sleep(PAUSE_SECONDS)
 
@@ -51,7 +51,7 @@ class PatientLog:
         try:
             self._write_waiting()
         except OSError as error:
-            self._bear(error)
+            self._handle_error(error)
         else:
             self._since = 0.0
 
@@ -64,20 +64,20 @@ class PatientLog:
     def close(self) -> None:
         """Write the buffered data and close the file."""
         with self._file:
-            patiently(self._write_waiting, self._has_waited_enough)
+            patiently(self._write_waiting, self._has_timed_out)
 
-    def _has_waited_enough(self) -> bool:
-        return bool(self._since) and time.monotonic() - self._since > PATIENCE_SECONDS
+    def _has_timed_out(self) -> bool:
+        return bool(self._since) and time.monotonic() - self._since > TIMEOUT_SECONDS
 
     def _write_waiting(self) -> None:
         while self._waiting:
             del self._waiting[: self._file.write(self._waiting)]
 
-    def _bear(self, error: OSError) -> None:
+    def _handle_error(self, error: OSError) -> None:
         if not self._since:
             self._since = time.monotonic()
             standard_streams.say(
-                f"{self._path}: {error.strerror}; the run continues for up to {PATIENCE_SECONDS / 60:.0f} min"
+                f"{self._path}: {error.strerror}; the run continues for up to {TIMEOUT_SECONDS / 60:.0f} min"
             )
-        if error.errno not in FULL or self._has_waited_enough() or len(self._waiting) > MOST_BYTES:
+        if error.errno not in FULL or self._has_timed_out() or len(self._waiting) > MAX_BYTES:
             raise error

@@ -50,7 +50,7 @@ def is_plain_file(path: Path) -> bool:
     return path.is_file() and not (path.is_symlink() and path.readlink().is_relative_to("/proc"))
 
 
-def write_asked(path: Path, data: bytes) -> None:
+def write_output(path: Path, data: bytes) -> None:
     """Write to a path that the user chose, which may be a device or a pipe such as /dev/stdout. Raises OSError."""
     if path.exists() and not is_plain_file(path):
         path.write_bytes(data)

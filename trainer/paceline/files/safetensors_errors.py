@@ -12,7 +12,7 @@ NUMBER = re.compile(r"\(os error (\d+)\)")
 
 
 @contextmanager
-def as_system_errors(path: Path) -> Iterator[None]:
+def as_os_errors(path: Path) -> Iterator[None]:
     """Convert system errors from writing `path` to OSError, so that callers can recognise a full disk."""
     try:
         yield

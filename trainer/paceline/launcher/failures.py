@@ -11,7 +11,7 @@ from paceline_core import restart_policy
 def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
     """Return the earliest failure that no other failure caused, with the other failed replicas as its victims."""
     failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
-    failures = [(r, r.failure()) for r in failed if not r.stopped_by_us]
+    failures = [(r, r.failure()) for r in failed if not r.stopped_by_runner]
     if not failures:
         return None
     replica, failure = next(((r, f) for r, f in failures if not f["victim"]), failures[0])
@@ -28,6 +28,6 @@ def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
     }
 
 
-def own_failure(replica: str, message: str) -> dict[str, Any]:
+def runner_failure(replica: str, message: str) -> dict[str, Any]:
     """Return the record of a failure that the runner itself detected."""
     return {"replica": replica, "kind": "", "message": message, "traceback": "", "victims": [], "restart": False}

@@ -23,9 +23,7 @@ class PlannedKill:
         """Parse `worker-1@45s` or `worker-1@45s+15s`. Raises SpecError."""
         match = FORM.fullmatch(text)
         if match is None:
-            raise SpecError(
-                [f"--kill {text}: expected a process, a time and an optional duration, as in worker-1@45s+15s"]
-            )
+            raise SpecError([f"--kill {text}: expected NAME@TIME[+TIME], as in worker-1@45s+15s"])
         replica, after, away = match.groups()
         return cls(replica, float(after), float(away or 0))
 
@@ -52,10 +50,10 @@ class PlannedKills:
         self._back |= {kill.replica: now + kill.away for kill in due}
         return [kill.replica for kill in due]
 
-    def with_it(self, replica: str, other: str) -> None:
+    def share_delay(self, replica: str, other: str) -> None:
         """Delay the replacement of `other`, which exits with `replica`, at least as long as that of `replica`."""
         self._back[other] = max(self._back.get(other, 0.0), self._back[replica])
 
-    def keeps_away(self, replica: str) -> bool:
+    def delays_replacement(self, replica: str) -> bool:
         """Return True if the replica must not be replaced yet."""
         return time.monotonic() < self._back.get(replica, 0.0)

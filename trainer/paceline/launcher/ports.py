@@ -23,7 +23,7 @@ def bind(port: int, option: str) -> socket.socket:
     return listener
 
 
-def bind_again(port: int) -> socket.socket:
+def rebind(port: int) -> socket.socket:
     """Return a listening socket on a previously used port, or on any free port if that one is now taken."""
     try:
         return bind(port, "")

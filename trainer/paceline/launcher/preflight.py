@@ -242,7 +242,7 @@ def _checkpoint_problems(request: Request) -> list[str]:
         problems.append("--resume cannot be combined with --replay, which reproduces a run from its beginning")
     if spec.checkpoint is not None and spec.checkpoint.to is not None:
         location = lookup.place_of(spec.checkpoint.to).inside(request.training.metadata.name)
-        problems += _place_problems(location, own=request.resume is not None) or _newer_problems(location, request)
+        problems += _location_problems(location, own=request.resume is not None) or _newer_problems(location, request)
     return problems
 
 
@@ -267,14 +267,14 @@ def _newer_problems(location: CheckpointPlace, request: Request) -> list[str]:
     ]
 
 
-def _place_problems(location: CheckpointPlace, own: bool) -> list[str]:
+def _location_problems(location: CheckpointPlace, own: bool) -> list[str]:
     """Return the problems that prevent saving to `location`. `own` means that its checkpoints are this run's."""
     if isinstance(location, Folder):
         existing = next(path for path in (location.path, *location.path.parents) if os.path.exists(path))
         if not (own or os.path.isdir(existing)):
             return [f"spec.checkpoint.to: {existing} is not a folder"]
     try:
-        location.demand_usable()
+        location.check_usable()
         checkpoints = () if own else location.complete()
     except OSError as error:
         return [f"spec.checkpoint.to: {location} cannot be read: {error.strerror}"]
@@ -300,7 +300,7 @@ def _replay_problems(request: Request, run: Path) -> list[str]:
         return [f"--replay: only {names} runs need it; the others give the same weights each time"]
     if not (run / ARRIVALS).is_file() or not (run / MANIFEST).is_file():
         return [f"--replay {run}: is not a run folder (it has no {ARRIVALS} or no {MANIFEST})"]
-    recorded = manifest.decoded(bounded_reading.whole(run, MANIFEST, manifest.MOST_BYTES) or b"", run / MANIFEST)
+    recorded = manifest.decoded(bounded_reading.whole(run, MANIFEST, manifest.MAX_BYTES) or b"", run / MANIFEST)
     if _without_secrets(recorded, run / MANIFEST) != _without_secrets(request.written, request.file):
         return [f"--replay {run}: used a different spec (compare {run / MANIFEST})"]
     result = Run(run).result()

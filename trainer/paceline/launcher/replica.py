@@ -14,8 +14,8 @@ from typing import Any
 
 from paceline.files.patient_log import PatientLog
 from paceline.launcher import shadowed_modules
-from paceline.launcher.output.output_lines import UNENDED_SECONDS, OutputLines
-from paceline.launcher.stopped_processes import behind_shells
+from paceline.launcher.output.output_lines import PARTIAL_LINE_SECONDS, OutputLines
+from paceline.launcher.stopped_processes import command_pid
 from paceline.telemetry import failure
 from paceline.terminal import standard_streams
 from paceline_core import restart_policy
@@ -56,8 +56,8 @@ class Replica:
         self._start = start
         self._show = show
         self.ended: float | None = None
-        self.stopped_by_us = False
-        self.needs_nothing = False  # If set, the process needs no replacement, however it exits.
+        self.stopped_by_runner = False
+        self.exit_is_harmless = False  # If set, the process needs no replacement, however it exits.
         self._why_killed = ""
         self.log_problem: Exception | None = None
         self._shows = True
@@ -77,23 +77,23 @@ class Replica:
         return int(self.name.rpartition("-")[2])
 
     def code(self) -> int | None:
-        """Return the exit code (negative for a signal), or None while running. After `was_done`, any exit gives 0."""
+        """Return the exit code (negative for a signal), or None while running. After `mark_done`, any exit gives 0."""
         code = self.process.poll()
         if code is not None and self.ended is None:
             self.ended = time.monotonic()
-        return 0 if code and self.needs_nothing else code
+        return 0 if code and self.exit_is_harmless else code
 
-    def was_done(self, needless: bool = False) -> str:
+    def mark_done(self, needless: bool = False) -> str:
         """Mark the process's exit as harmless, because its work is complete. Return a message that says so."""
-        how = self._how_it_ended()
+        how = self._describe_exit()
         scripts = "its script had" if self.is_worker else "all scripts had"
-        self.needs_nothing = True
+        self.exit_is_harmless = True
         return f"{self.name} {how}" + ("" if needless else f", after {scripts} finished: nothing is lost")
 
     def signal(self, number: int, alone: bool = False) -> None:
         """Send a signal to the process group. With `alone`, signal only the process or, for a shell, its command."""
-        self.stopped_by_us = self.stopped_by_us or self.code() is None
-        self._send((lambda pid, number: os.kill(behind_shells(pid), number)) if alone else os.killpg, number)
+        self.stopped_by_runner = self.stopped_by_runner or self.code() is None
+        self._send((lambda pid, number: os.kill(command_pid(pid), number)) if alone else os.killpg, number)
 
     def kill(self, why: str) -> None:
         """Kill the process group. The run handles this like a kill from outside, and reports `why` as the reason."""
@@ -116,7 +116,7 @@ class Replica:
             raised = has_traceback and (code == 1 or code > SIGNALLED)
             last = output.rpartition("\n")[2] if raised else ""
             aborted = self.code() in (-signal.SIGABRT, restart_policy.ABORTED)
-            record = {"kind": "", "message": last or self._how_it_ended(), "traceback": output, "victim": aborted}
+            record = {"kind": "", "message": last or self._describe_exit(), "traceback": output, "victim": aborted}
         hint = shadowed_modules.hint(record["message"], self._start.folder, self._start.command)
         return {**record, "message": record["message"] + (f"; {hint}" if hint else "")}
 
@@ -126,7 +126,7 @@ class Replica:
         except (ProcessLookupError, PermissionError):
             pass  # The process has exited.
 
-    def _how_it_ended(self) -> str:
+    def _describe_exit(self) -> str:
         if self._why_killed:
             return self._why_killed
         code = self.code() or 0
@@ -153,25 +153,25 @@ class Replica:
     def _read(self) -> None:
         assert self.process.stdout is not None, "stdout is a pipe"
         try:
-            self._pass_on(self.process.stdout.fileno())
+            self._forward_output(self.process.stdout.fileno())
             self._log.close()
         except (OSError, ValueError) as error:  # The monitor fails the run for this.
             self.log_problem = self.log_problem or error
         finally:
             self.process.stdout.close()  # Otherwise the process would block forever on a full pipe.
 
-    def _pass_on(self, descriptor: int) -> None:
+    def _forward_output(self, descriptor: int) -> None:
         """Log the output as it arrives, and display it line by line."""
         poll = select.poll()
         lines = OutputLines(time.monotonic())
         poll.register(descriptor, select.POLLIN)
         while True:
             data = b""
-            if poll.poll(UNENDED_SECONDS * 1e3):
+            if poll.poll(PARTIAL_LINE_SECONDS * 1e3):
                 data = os.read(descriptor, CHUNK)
                 if not data:
                     break
-                self._keep(data)
+                self._write_log(data)
             self._show_lines(lines.feed(data, time.monotonic()))
         self._show_lines(lines.end())
 
@@ -184,7 +184,7 @@ class Replica:
             self._shows = False
             standard_streams.say(f"cannot display the output of {self.name}; see its log: {error!r}")
 
-    def _keep(self, data: bytes) -> None:
+    def _write_log(self, data: bytes) -> None:
         if self.log_problem:
             return
         try:

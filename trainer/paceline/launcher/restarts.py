@@ -30,6 +30,7 @@ from paceline.terminal.text import own_command
 from paceline_core import restart_policy
 from paceline_core.errors import PacelineError
 from paceline_core.goodput import Loss
+from paceline_core.restart_policy import NEEDS_REPLACEMENT
 
 LOGS = "logs"
 # The wording of torch's error.
@@ -78,7 +79,7 @@ class RunHistory:
         """Return the time since the start of the run."""
         return time.monotonic() - self.began
 
-    def may_lose(self, replica: Replica) -> bool:
+    def can_recover_from(self, replica: Replica) -> bool:
         """Return True if the run could continue, or resume from a checkpoint, if this process exited now."""
         alone = self._replaces_alone if replica.is_worker else self._spec.coordinator_returns
         return self._may_restart() and (self._can_resume or alone)
@@ -92,8 +93,8 @@ class RunHistory:
         # The member that caused the failure comes first.
         return sorted(members, key=lambda other: not other.code() or bool(other.failure()["victim"]))
 
-    def goes_on_alone(
-        self, replica: Replica, replicas: Sequence[Replica], ask_status: Callable[[], Mapping[str, Any] | None]
+    def should_replace_alone(
+        self, replica: Replica, replicas: Sequence[Replica], fetch_status: Callable[[], Mapping[str, Any] | None]
     ) -> bool:
         """Return True if `replica` should be replaced while the others continue or wait for the replacement."""
         ended = [other for other in self.together(replica, replicas) if other.code()]
@@ -102,14 +103,12 @@ class RunHistory:
             return False
 
         def servers_continue() -> bool:
-            terminating = (ask_status() or {}).get("servers_end", False)
+            terminating = (fetch_status() or {}).get("servers_end", False)
             return not terminating and all(other.is_worker or other.code() is None for other in replicas)
 
         def has_snapshot() -> bool:
-            workers = (ask_status() or {}).get("workers", ())
-            return any(
-                worker["worker"] == replica.ordinal and worker.get("kept_step") is not None for worker in workers
-            )
+            workers = (fetch_status() or {}).get("workers", ())
+            return replica.ordinal in (worker["worker"] for worker in workers if worker.get("kept_step") is not None)
 
         return restart_policy.replaces_worker_alone(
             self._spec,
@@ -122,7 +121,7 @@ class RunHistory:
     def _is_lost(self, replica: Replica) -> bool:
         """Return True if the process needs a replacement. In a multi-process learner, so does a failure's victim."""
         is_victim = self._spec.knobs.learner > 1 and bool(replica.failure()["victim"])
-        return is_victim or killed(replica) or is_to_be_replaced(replica)
+        return is_victim or killed(replica) or needs_replacement(replica)
 
     def has_replaced(self, replica: Replica) -> bool:
         """Return True if this process is a replacement that was started without restarting the others."""
@@ -145,14 +144,14 @@ class RunHistory:
         """Record the replacement of one replica, and return a message that describes it."""
         failure = replica.failure()
         self._enable_dry_run(failure["kind"])
-        count = self._record(Restart(replica.name, failure["message"], True, None, self.seconds()), failure["kind"])
+        count = self._record(replica.name, failure, alone=True)
         others = "continue" if self._spec.knobs.goes_on_without or not replica.is_worker else "wait for it"
         return f"{replica.name}: {failure['message']}. It is replaced ({count}); the others {others}"
 
-    def _record(self, restart: Restart, kind: str) -> str:
+    def _record(self, replica: str, failure: Mapping[str, Any], alone: bool, step: int | None = None) -> str:
         """Record a restart, and return a phrase that says how it counts against the limit."""
-        self.restarts.append(restart)
-        if not _is_counted(kind):
+        self.restarts.append(Restart(replica, failure["message"], alone, step, self.seconds()))
+        if not _is_counted(failure["kind"]):
             return "not counted as a restart"
         self._counted += 1
         return f"restart {self._counted} of {self._spec.run_policy.backoff_limit}"
@@ -161,11 +160,11 @@ class RunHistory:
         if kind == restart_policy.BATCH_NEEDED:
             self.first_request = replace(self.first_request, rehearses=True)
 
-    def goes_on(self, failure: Mapping[str, Any]) -> bool:
+    def should_restart_all(self, failure: Mapping[str, Any]) -> bool:
         """Return True if all processes should be restarted after this failure."""
         return bool(failure.get("restart")) and self._can_resume and self._may_restart(failure["kind"])
 
-    def begin_anew(
+    def prepare_restart(
         self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False
     ) -> str:
         """Prepare a full restart, and return a message that describes it.
@@ -183,11 +182,9 @@ class RunHistory:
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
         problems = newest[2] if newest else []
         step = self.request.resumed_step
-        count = self._record(
-            Restart(failure["replica"], failure["message"], False, step, self.seconds()), failure["kind"]
-        )
+        count = self._record(failure["replica"], failure, alone=False, step=step)
         self._account(status, step or 0)
-        patiently(lambda: set_aside(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
+        patiently(lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
         self._attempt += 1
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
@@ -213,23 +210,21 @@ class RunHistory:
             "lost": lost,
         }
 
-    def how_to_go_on(self) -> str | None:
+    def resume_hint(self) -> str | None:
         """Return a message with an interrupted run's last saved step and the command that resumes from it."""
         if self._spec.checkpoint is None:
             return None
         root = checkpoints_of(self.request)
         try:
-            checkpoints = [
-                checkpoint for checkpoint in root.at_once().complete() if step_of(checkpoint.name) >= self._begins_at
-            ]
+            newest = max((step_of(checkpoint.name) for checkpoint in root.at_once().complete()), default=-1)
         except (OSError, PacelineError) as error:  # The object store may be unreachable.
             return f"cannot list the saved checkpoints: {error}"
-        if not checkpoints:
+        if newest < self._begins_at:
             return "no checkpoint was saved"
         run = self.request.folder if self._spec.checkpoint.to is None else root
         file = self.request.file if is_plain_file(self.request.file) else self.request.folder / MANIFEST
         arguments = shlex.join(["run", str(file), "--resume", str(run)])
-        return f"saved: step {step_of(checkpoints[0].name)}; to resume: {own_command()} {arguments}"
+        return f"saved: step {newest}; to resume: {own_command()} {arguments}"
 
     def _account(self, status: Mapping[str, Any] | None, kept: int) -> None:
         """Record an attempt's goodput. Steps after the checkpoint at step `kept` must be redone, and count as lost."""
@@ -258,14 +253,12 @@ def killed(replica: Replica) -> bool:
     code = replica.code() or 0
     signalled = code < 0 or SIGNALLED < code <= SIGNALLED + signal.SIGRTMAX
     lost = replica.is_worker and code > 0 and LOADER_LOST.search(replica.failure()["message"])
-    return bool(signalled or lost) and not replica.stopped_by_us
+    return bool(signalled or lost) and not replica.stopped_by_runner
 
 
-def is_to_be_replaced(replica: Replica) -> bool:
+def needs_replacement(replica: Replica) -> bool:
     """Return True if a worker exited to be replaced: it was quarantined, declared lost, or needs dry-run batches."""
-    return (
-        bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in restart_policy.NEEDS_REPLACEMENT
-    )
+    return bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in NEEDS_REPLACEMENT
 
 
 def checkpoints_of(request: Request) -> CheckpointPlace:
@@ -276,7 +269,7 @@ def checkpoints_of(request: Request) -> CheckpointPlace:
     return Folder(request.folder / FOLDER)
 
 
-def set_aside(folder: Path, attempt: int, checkpoints: CheckpointPlace) -> None:
+def archive_attempt(folder: Path, attempt: int, checkpoints: CheckpointPlace) -> None:
     """Move an attempt's files into attempt-<n>, except for the checkpoints, wherever in `folder` they are.
 
     Raises OSError, after which it is safe to retry.

@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline.files import private_writing
 from paceline.files.patient_log import patiently
-from paceline.launcher.failures import own_failure
+from paceline.launcher.failures import runner_failure
 from paceline.launcher.output.display import Display
 from paceline.launcher.preflight import Request, check, cluster_only
 from paceline.launcher.restarts import LOGS, RunHistory
@@ -61,15 +61,15 @@ def _run(request: Request, display: Display, umask: int) -> int:
                     is_over=lambda: not history.restarts or interrupts.once(),
                 )
                 processes.start(display.line)
-                monitor.until_end()
+                monitor.wait_for_exit()
             except (SpecError, OSError) as error:  # Problems that the preflight checks cannot detect.
                 if isinstance(error, SpecError) and not history.restarts:
-                    display.failure(own_failure("paceline", str(error)))
+                    display.failure(runner_failure("paceline", str(error)))
                     return BAD_INPUT
                 monitor.fail(str(error))
             finally:
                 processes.close()
-            if not monitor.begin_anew():
+            if not monitor.prepare_restart():
                 return monitor.conclude()
             try:
                 processes = RunProcesses(history.request, umask, processes.ports, interrupts.once)

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files.patient_log import patiently
-from paceline.launcher.failures import own_failure, root_cause
+from paceline.launcher.failures import root_cause, runner_failure
 from paceline.launcher.machine_log import MachineLog
 from paceline.launcher.output.display import Display
 from paceline.launcher.replica import Replica
-from paceline.launcher.restarts import RunHistory, is_to_be_replaced, killed
+from paceline.launcher.restarts import RunHistory, killed, needs_replacement
 from paceline.launcher.run_processes import Interrupts, RunProcesses
 from paceline.launcher.stopped_processes import StoppedProcesses
 from paceline.telemetry import json_text
@@ -35,7 +35,7 @@ UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 NEVER_JOINED = "exited without calling paceline.distribute(): add the call to the script"
-NOT_TOLD = (
+EXIT_NOT_REPORTED = (
     "exited with code 0 without reporting that it finished: os._exit() and os.exec*() skip Python's exit handlers; "
     "let the script return, or call sys.exit()"
 )
@@ -56,12 +56,12 @@ class RunMonitor:
         self._over = threading.Event()
         self._failure: dict[str, Any] | None = None
         self._not_finite: str | None = None  # The name of a non-finite weight tensor.
-        self._not_renewed: str | None = None  # The latest certificate renewal error.
-        self._said = ""  # The latest error from displaying progress.
+        self._renewal_error: str | None = None  # The latest certificate renewal error.
+        self._display_error = ""  # The latest error from displaying progress.
         self._stopped = StoppedProcesses(self._request.timeouts.stopped)
-        self._told = set[int]()
+        self._warned_pids = set[int]()
 
-    def until_end(self) -> None:
+    def wait_for_exit(self) -> None:
         """Block until every process has exited or has been stopped."""
         poller = threading.Thread(target=self._poll, name="status", daemon=True)
         poller.start()
@@ -86,9 +86,9 @@ class RunMonitor:
 
     def _renew_certificates(self) -> None:
         problem = self._processes.renew_certificates()
-        if problem and problem != self._not_renewed:
+        if problem and problem != self._renewal_error:
             self._display.note(problem)
-        self._not_renewed = problem
+        self._renewal_error = problem
 
     def _stop(self) -> None:
         """Stop the processes. An interrupted run with checkpointing saves a checkpoint first."""
@@ -99,29 +99,29 @@ class RunMonitor:
             )
         self._processes.stop(self._interrupts, saves)
 
-    def begin_anew(self) -> bool:
+    def prepare_restart(self) -> bool:
         """Prepare a full restart and return True, or return False if there will be no further attempt."""
-        if self._interrupts.count or self._failure is None or not self._history.goes_on(self._failure):
+        if self._interrupts.count or self._failure is None or not self._history.should_restart_all(self._failure):
             return False
         try:
-            with slow_work.told("reading the checkpoints", self._display.note):
-                message = self._history.begin_anew(self._failure, self._last_status(), self._interrupts.once)
+            with slow_work.announce("reading the checkpoints", self._display.note):
+                message = self._history.prepare_restart(self._failure, self._last_status(), self._interrupts.once)
             self._display.note(message)
         except OSError as error:
-            self._failure = own_failure("paceline", f"{self._request.folder} cannot be written: {error}")
+            self._failure = runner_failure("paceline", f"{self._request.folder} cannot be written: {error}")
         except CheckpointDamaged as error:
             why = f"{self._failure['message']}; all checkpoints are corrupt: {error}"
-            self._failure = own_failure(self._failure["replica"], why)
+            self._failure = runner_failure(self._failure["replica"], why)
         except (StoreUnreachable, StoreRefused) as error:
             why = f"{self._failure['message']}; and checkpoints cannot be read: {error}"
-            self._failure = own_failure(self._failure["replica"], why)
+            self._failure = runner_failure(self._failure["replica"], why)
         else:
             return True
         return False
 
     def fail(self, message: str) -> None:
         """Record a failure that rules out a restart."""
-        self._failure = own_failure("paceline", message)
+        self._failure = runner_failure("paceline", message)
 
     def conclude(self) -> int:
         """Write result.json, display the result and return the exit code."""
@@ -132,7 +132,7 @@ class RunMonitor:
         weights = None
         if result != "Failed":
             try:
-                with slow_work.told("merging the servers' weight shards into one file", self._display.note):
+                with slow_work.announce("merging the servers' weight shards into one file", self._display.note):
                     weights, self._not_finite = patiently(
                         partial(_weights, self._request.folder), self._interrupts.once
                     )
@@ -142,8 +142,8 @@ class RunMonitor:
                     self._display.note(why)
                 else:
                     result = "Failed"
-                    self._failure = own_failure("paceline", why)
-        if result == "Interrupted" and (resume_hint := self._history.how_to_go_on()):
+                    self._failure = runner_failure("paceline", why)
+        if result == "Interrupted" and (resume_hint := self._history.resume_hint()):
             self._display.note(resume_hint)
         if self._failure and result == "Failed":
             self._display.failure(self._failure)
@@ -154,44 +154,46 @@ class RunMonitor:
             patiently(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
         except OSError as error:
             summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
-            self._display.failure(own_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
+            self._display.failure(runner_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
         self._display.result(summary)
         return int(summary["exit_code"])
 
     def _failed(self) -> bool:
         """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
-        self._end_stopped()
+        self._kill_stopped()
         replicas = self._processes.replicas
         kills = self._history.kills
         for name in kills.due():
             target = next(candidate for candidate in replicas if candidate.name == name)
             target.kill("was killed by --kill")
             for other in self._history.together(target, replicas):
-                kills.with_it(name, other.name)
+                kills.share_delay(name, other.name)
         for replica in replicas:
-            if replica.is_worker and self._is_needless(replica):
+            if replica.is_worker and self._is_unneeded(replica):
                 replica.kill("is no longer needed, because the other workers have finished training")
-                self._display.note(replica.was_done(needless=True))
+                self._display.note(replica.mark_done(needless=True))
         # A process that exits after this point is handled on the next call.
-        ended = [candidate for candidate in replicas if candidate.code() and not kills.keeps_away(candidate.name)]
+        ended = [
+            candidate for candidate in replicas if candidate.code() and not kills.delays_replacement(candidate.name)
+        ]
         for replica in ended:
             if replica not in replicas:
                 continue  # It was already replaced along with another member of its learner.
             if killed(replica) and self._was_done(replica):
-                self._display.note(replica.was_done())
+                self._display.note(replica.mark_done())
             if self._history.coordinator_returns(replica, replicas):
                 self._replace_coordinator(replica)
-            elif self._history.goes_on_alone(replica, replicas, self._ask_status):
+            elif self._history.should_replace_alone(replica, replicas, self._fetch_status):
                 lost = self._history.together(replica, replicas)
                 self._display.note(self._history.replaced(lost[0]))
                 for member in lost:
-                    self._processes.start_again(member, self._display.line)
+                    self._processes.start_replacement(member, self._display.line)
         if self._failure is None and any(
             self._history.coordinator_returns(candidate, replicas) for candidate in replicas
         ):
             return False  # Restart the just-lost coordinator first, because it is queried about lost workers.
         is_crash = any(candidate.code() for candidate in ended if candidate in replicas)
-        self._failure = self._failure or (self._crash() if is_crash else None) or self._broken_rule()
+        self._failure = self._failure or (self._crash() if is_crash else None) or self._check_run()
         return self._failure is not None
 
     def _replace_coordinator(self, replica: Replica) -> None:
@@ -199,22 +201,22 @@ class RunMonitor:
         self._display.note(self._history.replaced(replica))
         self._began = time.monotonic()
         try:
-            self._processes.start_again(replica, self._display.line)
+            self._processes.start_replacement(replica, self._display.line)
         except SpecError as error:  # Another process has taken the coordinator's port.
-            self._failure = own_failure(replica.name, str(error)) | {"restart": True}
+            self._failure = runner_failure(replica.name, str(error)) | {"restart": True}
 
     def _was_done(self, replica: Replica) -> bool:
         if not replica.is_worker:
             return self._request.training.spec.ring and all(
                 r.code() == 0 for r in self._processes.replicas if r.is_worker
             )
-        status = self._ask_status() or self._last_status() or {"workers": ()}
+        status = self._fetch_status() or self._last_status() or {"workers": ()}
         return any(worker["worker"] == replica.ordinal and worker.get("done") for worker in status["workers"])
 
-    def _is_needless(self, replica: Replica) -> bool:
+    def _is_unneeded(self, replica: Replica) -> bool:
         """Return True if this is a replacement, or is due for one, but the others have already finished training."""
         servers = [other.code() for other in self._processes.replicas if not other.is_worker]
-        replaces = self._history.has_replaced(replica) or is_to_be_replaced(replica)
+        replaces = self._history.has_replaced(replica) or needs_replacement(replica)
         if any(code != 0 for code in servers) or not replaces:
             return False
         workers = (self._last_status() or {}).get("workers", ())
@@ -222,17 +224,17 @@ class RunMonitor:
             worker["worker"] == replica.ordinal and worker["done"] and worker["state"] != "finished"
             for worker in workers
         )
-        return done and not replica.needs_nothing and replica.code() != 0
+        return done and not replica.exit_is_harmless and replica.code() != 0
 
-    def _end_stopped(self) -> None:
+    def _kill_stopped(self) -> None:
         """Kill processes that stay stopped (SIGSTOP) if the run can recover from that; otherwise warn once."""
         replicas = {r.process.pid: r for r in self._processes.replicas if r.code() is None}
         for group, pid in self._stopped.overdue(replicas, time.monotonic()).items():
             replica = replicas[group]
-            if self._history.may_lose(replica):
+            if self._history.can_recover_from(replica):
                 replica.kill(f"process {pid} was stopped (SIGSTOP) for {self._stopped.seconds:g} s and was killed")
-            elif pid not in self._told:
-                self._told.add(pid)
+            elif pid not in self._warned_pids:
+                self._warned_pids.add(pid)
                 self._display.note(
                     f"{replica.name} is stopped and is blocking the others; to continue it: kill -CONT {pid}"
                 )
@@ -249,21 +251,21 @@ class RunMonitor:
                 replica.drain(1)
         return root_cause(replicas)
 
-    def _broken_rule(self) -> dict[str, Any] | None:
+    def _check_run(self) -> dict[str, Any] | None:
         replicas = self._processes.replicas
         for replica in replicas:
             if replica.log_problem:
-                return own_failure("paceline", f"the log of {replica.name} cannot be written: {replica.log_problem}")
+                return runner_failure("paceline", f"the log of {replica.name} cannot be written: {replica.log_problem}")
         limit = self._request.training.spec.run_policy.active_deadline_seconds
         if limit and self._history.seconds() > limit:
             text = f"the training took longer than spec.runPolicy.activeDeadlineSeconds, {limit:g} s"
-            return own_failure("paceline", text)
-        silent = self._ended_in_silence()
+            return runner_failure("paceline", text)
+        silent = self._unreported_exit()
         if silent is not None:
-            return self._failure_on_its_way() or silent
+            return self._await_failure() or silent
         return self._servers_linger()
 
-    def _failure_on_its_way(self) -> dict[str, Any] | None:
+    def _await_failure(self) -> dict[str, Any] | None:
         """Wait for another process to fail, and return that failure.
 
         A failed server keeps answering requests for a few seconds before it exits.
@@ -274,7 +276,7 @@ class RunMonitor:
             time.sleep(TICK_SECONDS)
         return self._crash()
 
-    def _ended_in_silence(self) -> dict[str, Any] | None:
+    def _unreported_exit(self) -> dict[str, Any] | None:
         """Return a failure if a worker exited with code 0, but a later status does not show it as finished."""
         for replica in self._processes.replicas:
             if not replica.is_worker or replica.code() != 0 or replica.ended is None or self._status is None:
@@ -284,7 +286,7 @@ class RunMonitor:
             if state == "waiting" and self._processes.in_place:
                 continue  # It reported to the previous coordinator.
             if state != "finished":
-                return own_failure(replica.name, NEVER_JOINED if state == "waiting" else NOT_TOLD)
+                return runner_failure(replica.name, NEVER_JOINED if state == "waiting" else EXIT_NOT_REPORTED)
         return None
 
     def _servers_linger(self) -> dict[str, Any] | None:
@@ -292,20 +294,20 @@ class RunMonitor:
             r.ended for r in self._processes.replicas if r.is_worker and r.code() is not None and r.ended is not None
         ]
         workers = sum(r.is_worker for r in self._processes.replicas)
-        if len(ends) == workers and self._processes.in_place and self._nobody_came_back():
+        if len(ends) == workers and self._processes.in_place and self._kill_unused_coordinator():
             return None
         limit = SAVING_SECONDS if self._status and not self._status["missing"] else UNJOINED_SECONDS
         if len(ends) == workers and time.monotonic() - max(ends) > limit:
             names = ", ".join(r.name for r in self._processes.replicas if r.code() is None)
-            return own_failure(names, f"did not exit within {limit:g} s after the last worker")
+            return runner_failure(names, f"did not exit within {limit:g} s after the last worker")
         return None
 
-    def _nobody_came_back(self) -> bool:
+    def _kill_unused_coordinator(self) -> bool:
         """Kill the replacement coordinator and return True if no worker has connected to it.
 
         In that case, all workers had already reported their exit to the lost coordinator.
         """
-        status = self._ask_status()
+        status = self._fetch_status()
         all_missing = status is not None and len(status["missing"]) == len(status["workers"])
         for replica in self._processes.replicas if all_missing else ():
             if not replica.is_worker:
@@ -331,7 +333,7 @@ class RunMonitor:
                 self._history.kills.updated()
             self._show_progress(status)
 
-    def _ask_status(self) -> dict[str, Any] | None:
+    def _fetch_status(self) -> dict[str, Any] | None:
         """Fetch server 0's current status. Return None if a server has exited or the request times out."""
         servers = [r for r in self._processes.replicas if not r.is_worker]
         limit = time.monotonic() + STATUS_SECONDS
@@ -350,8 +352,8 @@ class RunMonitor:
         try:
             self._display.progress(status)
         except Exception as error:
-            if str(error) != self._said:
-                self._said = str(error)
+            if str(error) != self._display_error:
+                self._display_error = str(error)
                 self._display.note(f"the progress cannot be shown: {error!r}")
 
     def _last_status(self) -> dict[str, Any] | None:

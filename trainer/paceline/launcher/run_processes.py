@@ -29,7 +29,7 @@ from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
 LISTEN, METRICS = "port", "metrics-port"  # Socket purposes, named after their command-line options.
-ELSEWHERE = "set TMPDIR to a folder with free space"
+WRITE_HINT = "set TMPDIR to a folder with free space"
 
 
 class RunProcesses:
@@ -87,17 +87,17 @@ class RunProcesses:
         for role, ordinal in self._members:
             replica = Replica(self._plan(role, ordinal), show)
             self.replicas.append(replica)
-            self._tell_watchdog(str(replica.process.pid))
+            self._notify_watchdog(str(replica.process.pid))
         for _, _, listener in self._sockets():
             listener.close()  # The children have inherited them.
 
-    def start_again(self, replica: Replica, show: ShowLine) -> None:
+    def start_replacement(self, replica: Replica, show: ShowLine) -> None:
         """Start a replacement for a killed worker or coordinator.
 
         Raises SpecError if the coordinator's port is now taken, because the workers know only that port.
         """
         watchdog.end_group(replica.process.pid)  # Kill any children that it left behind.
-        self._tell_watchdog(f"-{replica.process.pid}")  # Its PID may be reused soon.
+        self._notify_watchdog(f"-{replica.process.pid}")  # Its PID may be reused soon.
         replica.drain(1)
         name = replica.name
         if replica.failure()["kind"] == BatchNeeded.__name__:
@@ -107,11 +107,11 @@ class RunProcesses:
         if name in self._listeners:
             (self.request.folder / "status.json").unlink(missing_ok=True)  # Left by a coordinator that got SIGTERM.
             self._listeners[name] = ports.bind(self.ports[LISTEN, name], "--port")
-        self._metrics[name] = ports.bind_again(self.ports[METRICS, name])
+        self._metrics[name] = ports.rebind(self.ports[METRICS, name])
         role = Role.WORKER if replica.is_worker else Role.COORDINATOR
         plan = replace(self._plan(role, replica.ordinal), appends=True)
         self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show)
-        self._tell_watchdog(str(replacement.process.pid))
+        self._notify_watchdog(str(replacement.process.pid))
         for listener in (self._metrics[name], self._listeners.get(name)):
             if listener is not None:
                 listener.close()
@@ -150,7 +150,7 @@ class RunProcesses:
         for _, _, listener in self._sockets():
             listener.close()
         if (watchdog_process := self._watchdog) is not None:
-            self._tell_watchdog("bye")
+            self._notify_watchdog("bye")
             watchdog_process.communicate()
         shutil.rmtree(self._private, ignore_errors=True)
         os.close(self._kept)
@@ -168,7 +168,7 @@ class RunProcesses:
     def _bind(self, before: Ports) -> None:
         def bound(kind: str, name: str, first: int, number: int) -> socket.socket:
             wanted = before.get((kind, name))
-            return ports.bind(first and first + number, f"--{kind}") if wanted is None else ports.bind_again(wanted)
+            return ports.bind(first and first + number, f"--{kind}") if wanted is None else ports.rebind(wanted)
 
         try:
             for index, (role, ordinal) in enumerate(self._members):
@@ -186,7 +186,7 @@ class RunProcesses:
             if self._certificates:
                 patiently(self._certificates.write, self._is_over)
         except OSError as error:
-            raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
+            raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {WRITE_HINT}"]) from None
 
     def _plan(self, role: Role, ordinal: int) -> Start:
         name = f"{role}-{ordinal}"
@@ -247,7 +247,7 @@ class RunProcesses:
             timeouts=request.timeouts,
         )
 
-    def _tell_watchdog(self, line: str) -> None:
+    def _notify_watchdog(self, line: str) -> None:
         if self._watchdog and self._watchdog.stdin:
             try:
                 self._watchdog.stdin.write(line + "\n")
@@ -281,7 +281,7 @@ def _private_folder(is_over: Callable[[], bool]) -> Path:
     try:
         return Path(patiently(lambda: tempfile.mkdtemp(prefix="paceline-"), is_over))
     except OSError as error:
-        raise SpecError([f"there is no folder for temporary files: {error.strerror}; {ELSEWHERE}"]) from None
+        raise SpecError([f"there is no folder for temporary files: {error.strerror}; {WRITE_HINT}"]) from None
 
 
 def _keep(folder: Path) -> int:

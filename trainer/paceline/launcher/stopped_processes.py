@@ -7,7 +7,7 @@ count as stopped. This module reads /proc, so it detects nothing on systems othe
 from collections.abc import Iterable
 from pathlib import Path
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 STOPPED = "T"  # See proc_pid_stat(5). "t" means stopped by a debugger.
 SHELLS = frozenset({"sh", "ash", "bash", "dash", "zsh"})  # A shell only waits for the process that does the work.
 
@@ -18,32 +18,32 @@ class StoppedProcesses:
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self._since: dict[int, float] = {}
-        self._looked = float("-inf")
+        self._polled_at = float("-inf")
 
     def overdue(self, pids: Iterable[int], now: float) -> dict[int, int]:
         """Map each PID that has been stopped for `seconds` to the stopped process: itself, or a child of its shell.
 
-        Polls at most once per LOOK_SECONDS. After a gap in polling, the timers restart, because the caller may have
+        Polls at most once per POLL_SECONDS. After a gap in polling, the timers restart, because the caller may have
         been stopped together with the processes.
         """
-        if now < self._looked + LOOK_SECONDS:
+        if now < self._polled_at + POLL_SECONDS:
             return {}
-        if now > self._looked + 2 * LOOK_SECONDS:
+        if now > self._polled_at + 2 * POLL_SECONDS:
             self._since.clear()
-        self._looked = now
+        self._polled_at = now
         stopped = {pid: stopped_pid for pid in pids if (stopped_pid := _stopped(pid)) is not None}
         self._since = {pid: self._since.get(pid, now) for pid in stopped}
         return {pid: stopped_pid for pid, stopped_pid in stopped.items() if now >= self._since[pid] + self.seconds}
 
 
-def behind_shells(pid: int) -> int:
+def command_pid(pid: int) -> int:
     """Return the PID itself or, for a shell, the PID of the first process that it runs, preferring Python."""
     try:
         children = _run_as_a_shell(pid, _stat(pid)[0])
     except OSError:
         return pid  # The process has exited.
     scripts = [child for child in children if _is_python(child)]  # Skip background jobs such as `tensorboard &`.
-    return behind_shells((scripts or children)[0]) if children else pid
+    return command_pid((scripts or children)[0]) if children else pid
 
 
 def _is_python(pid: int) -> bool:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline._torch import startup
-from paceline.launcher.stopped_processes import LOOK_SECONDS, StoppedProcesses, behind_shells
+from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, command_pid
 from paceline.telemetry import failure
 from paceline_core.errors import LaunchError, ProcessStopped
 from paceline_core.launch import PREFIX, SUPERVISOR, local_environments
@@ -53,8 +53,8 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
     def forward(number: int, _: object) -> None:
         received.append(number)
         # A signaled shell exits without waiting for its children.
-        awaited.update(inner_pid for pid in list(children) if (inner_pid := behind_shells(pid)) != pid)
-        _tell([*children, *awaited], number)
+        awaited.update(inner_pid for pid in list(children) if (inner_pid := command_pid(pid)) != pid)
+        _send_signal([*children, *awaited], number)
 
     for number in FORWARDED:
         signal.signal(number, forward)
@@ -66,28 +66,28 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
             )
             children[child.pid] = child
             for early in tuple(received):  # Forward the signals that arrived while the child was starting.
-                _tell([child.pid], early)
+                _send_signal([child.pid], early)
     except OSError as error:
         print(f"cannot run {command[0]}: {error.strerror}", file=sys.stderr)
         forward(signal.SIGTERM, None)
         return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
-    _look_for_stopped(children)
+    _watch_for_stopped(children)
     try:
         return _wait(children, awaited)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
+def _watch_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
     """Start a timer that interrupts `_wait` to kill or report processes that stay stopped."""
     stopped = StoppedProcesses(Timeouts.from_environment(os.environ).stopped)
     reported = set[int]()
-    can_recover = _goes_on_without(os.environ)
+    can_recover = _can_recover(os.environ)
 
     def look(*_: object) -> None:
         for pid in stopped.overdue(list(children), time.monotonic()).values():
             if can_recover:
-                _tell([pid], signal.SIGKILL)
+                _send_signal([pid], signal.SIGKILL)
                 error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s and was killed")
                 failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
             elif pid not in reported:
@@ -95,10 +95,10 @@ def _look_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None
                 print(f"process {pid} is stopped: training is blocked until it receives SIGCONT", file=sys.stderr)
 
     signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, LOOK_SECONDS, LOOK_SECONDS)
+    signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
 
 
-def _goes_on_without(environment: Mapping[str, str]) -> bool:
+def _can_recover(environment: Mapping[str, str]) -> bool:
     """Return True if the training can continue, or resume from a checkpoint, after losing this replica."""
     spec = json.loads(environment.get(PREFIX + "SPEC", "{}"))
     is_replaced = environment.get(PREFIX + "ROLE") == "worker" and environment.get(PREFIX + "REPLACED") == "1"
@@ -141,11 +141,11 @@ def _wait(children: dict[int, subprocess.Popen[bytes]], awaited: set[int]) -> in
         if code and not first:
             first = code
             if children:
-                _tell(children, signal.SIGKILL if _is_learner(os.environ) else signal.SIGTERM)
+                _send_signal(children, signal.SIGKILL if _is_learner(os.environ) else signal.SIGTERM)
     return first
 
 
-def _tell(children: Iterable[int], number: int) -> None:
+def _send_signal(children: Iterable[int], number: int) -> None:
     """Send a signal to the processes. Popen.send_signal is avoided because it may reap a child before `_wait` does."""
     for pid in list(children):
         with suppress(ProcessLookupError):

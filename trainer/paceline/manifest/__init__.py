@@ -13,7 +13,7 @@ from paceline_core import validation
 from paceline_core.errors import SpecError
 from paceline_core.spec import KIND, DistributedTraining
 
-MOST_BYTES = MIB  # File size limit. Kubernetes accepts little more than this.
+MAX_BYTES = MIB  # File size limit. Kubernetes accepts little more than this.
 Lines = dict[tuple[str | int, ...], int]  # The 1-based line number of each field path.
 
 
@@ -24,7 +24,7 @@ def read(path: Path) -> DistributedTraining:
 
 def text(path: Path) -> str:
     """Read the text of a file or pipe that the user named. Raises SpecError."""
-    return decoded(bounded_reading.given(path, MOST_BYTES), path)
+    return decoded(bounded_reading.given(path, MAX_BYTES), path)
 
 
 def decoded(data: bytes, path: Path) -> str:

@@ -12,9 +12,9 @@ import yaml
 
 from paceline.terminal.text import printable
 
-MOST_NODES = 20_000  # Keys, values, lists and mappings per file, with aliases expanded.
-MOST_DEPTH = 64
-MOST_DIGITS = 40  # Characters per number. Parsing a million digits is slow.
+MAX_NODES = 20_000  # Keys, values, lists and mappings per file, with aliases expanded.
+MAX_DEPTH = 64
+MAX_DIGITS = 40  # Characters per number. Parsing a million digits is slow.
 _TAG = "tag:yaml.org,2002:"
 _PLAIN = {_TAG + kind for kind in ("str", "int", "float", "bool", "null", "timestamp", "seq", "map", "merge")}
 _NUMBERS = (_TAG + "int", _TAG + "float")
@@ -104,10 +104,10 @@ class _Expansion:
             nodes = nodes + child_nodes
             depth = max(depth, child_depth)
         self._open.discard(id(node))
-        if nodes > MOST_NODES:
-            raise BadYaml(_line(node), f"its aliases expand to more than {MOST_NODES:,} values: shorten it")
-        if depth >= MOST_DEPTH:
-            raise BadYaml(_line(node), f"is nested deeper than {MOST_DEPTH} levels")
+        if nodes > MAX_NODES:
+            raise BadYaml(_line(node), f"its aliases expand to more than {MAX_NODES:,} values: shorten it")
+        if depth >= MAX_DEPTH:
+            raise BadYaml(_line(node), f"is nested deeper than {MAX_DEPTH} levels")
         self._sizes[id(node)] = nodes, depth + 1
         return self._sizes[id(node)]
 
@@ -116,14 +116,14 @@ def _check_events(text: str) -> None:
     depth = 0
     for count, event in enumerate(yaml.parse(text, Loader=_Loader)):
         line = event.start_mark.line + 1  # type: ignore[union-attr]
-        if count > 2 * MOST_NODES:
-            raise BadYaml(line, f"holds more than {MOST_NODES:,} values: is it a manifest?")
+        if count > 2 * MAX_NODES:
+            raise BadYaml(line, f"holds more than {MAX_NODES:,} values: is it a manifest?")
         if isinstance(event, yaml.CollectionStartEvent):
             depth += 1
         elif isinstance(event, yaml.CollectionEndEvent):
             depth -= 1
-        if depth > MOST_DEPTH:
-            raise BadYaml(line, f"is nested deeper than {MOST_DEPTH} levels")
+        if depth > MAX_DEPTH:
+            raise BadYaml(line, f"is nested deeper than {MAX_DEPTH} levels")
 
 
 def _check_nodes(document: yaml.Node) -> None:
@@ -131,8 +131,8 @@ def _check_nodes(document: yaml.Node) -> None:
     for node in nodes(document):
         if node.tag not in _PLAIN:
             raise BadYaml(_line(node), f"the tag {printable(node.tag, 60)} is not supported in a manifest; remove it")
-        if node.tag in _NUMBERS and len(node.value) > MOST_DIGITS:
-            raise BadYaml(_line(node), f"a number has more than {MOST_DIGITS} characters; quote it if it is a string")
+        if node.tag in _NUMBERS and len(node.value) > MAX_DIGITS:
+            raise BadYaml(_line(node), f"a number has more than {MAX_DIGITS} characters; quote it if it is a string")
         if isinstance(node, yaml.MappingNode):
             _check_keys(node)
 

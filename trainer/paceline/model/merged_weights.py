@@ -17,7 +17,7 @@ import numpy
 from safetensors import TensorSpec, serialize_file
 
 from paceline.files import private_writing
-from paceline.files.safetensors_errors import as_system_errors
+from paceline.files.safetensors_errors import as_os_errors
 from paceline.model.signature import Signature, TensorInfo
 from paceline.model.weight_files import FILE, file, shard_file, signature_file
 
@@ -112,7 +112,7 @@ def _save(tensors: Mapping[str, Stored], path: Path) -> None:
         )
         for name, tensor in tensors.items()
     }
-    with as_system_errors(path):
+    with as_os_errors(path):
         serialize_file(specs, temporary)
     private_writing.set_mode(temporary)
     os.replace(temporary, path)

@@ -31,8 +31,8 @@ OPTIMIZERS: Mapping[str, type[optim.Optimizer]] = {
         optim.Rprop,
     )
 }
-MOST_VALUES = 16  # Per list option.
-MOST_CHARACTERS = 200  # Per string option.
+MAX_VALUES = 16  # Per list option.
+MAX_CHARACTERS = 200  # Per string option.
 PLAIN = (float, int, bool, type(None))
 DEVICE_ONLY = {"capturable", "fused"}  # These select kernels on the worker's device; the server uses the default ones.
 
@@ -95,10 +95,10 @@ def same_options(now: Sequence[Mapping[str, Any]], agreed: Sequence[Mapping[str,
 def _is_plain(value: Any, nested: bool = False) -> bool:
     """Return True for a valid option value: None, a bool, a short string, a finite number, or a short list of these."""
     if isinstance(value, list | tuple):
-        return not nested and len(value) <= MOST_VALUES and all(_is_plain(v, nested=True) for v in value)
+        return not nested and len(value) <= MAX_VALUES and all(_is_plain(v, nested=True) for v in value)
     if isinstance(value, int | float):
         return abs(value) <= sys.float_info.max  # False for infinity and NaN.
-    return value is None or (isinstance(value, str) and len(value) <= MOST_CHARACTERS)
+    return value is None or (isinstance(value, str) and len(value) <= MAX_CHARACTERS)
 
 
 def build(name: str, groups: Sequence[dict[str, Any]], allowed: Sequence[str] = ()) -> optim.Optimizer:

@@ -13,7 +13,7 @@ ITEM_BYTES = {
     **dict.fromkeys(("int64", "float64", "complex64"), 8),
     "complex128": 16,
 }
-MOST_BYTES = 1 << 48  # Per tensor.
+MAX_BYTES = 1 << 48  # Per tensor.
 TRAINABLE = ("float64", "float32", "bfloat16", "float16")
 
 
@@ -115,7 +115,7 @@ class Signature:
 
 def _tensor(value: Mapping[str, Any]) -> TensorInfo:
     info = TensorInfo(str(value["name"]), tuple(map(int, value["shape"])), str(value["dtype"]))
-    if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MOST_BYTES:
+    if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MAX_BYTES:
         raise ValueError(f"{info.name[:40]} is not a valid tensor")
     return info
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from paceline.checkpoint.restore import Restored
 from paceline.files import private_writing
-from paceline.files.safetensors_errors import as_system_errors
+from paceline.files.safetensors_errors import as_os_errors
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import storable
 
@@ -31,7 +31,7 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
         )
         for name, tensor in cpu_tensors.items()
     }
-    with as_system_errors(path):
+    with as_os_errors(path):
         serialize_file(specs, temporary)
     private_writing.set_mode(temporary)
     os.replace(temporary, path)

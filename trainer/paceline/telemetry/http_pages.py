@@ -36,7 +36,7 @@ PATHS = {  # Content type by path. Each process serves a subset of these.
     "/status": "application/json",  # Shard 0 and the coordinator only.
     "/": HTML,  # Shard 0 and the coordinator only.
 }
-MOST_REQUESTS = 64  # Concurrent requests.
+MAX_REQUESTS = 64  # Concurrent requests.
 REQUEST_SECONDS = 1.0  # Above that limit, the oldest requests are dropped once they are this old.
 REQUEST_BYTES = 16 << 10  # Limit for the request line and all headers together.
 SILENT_SECONDS = 10  # Timeout for an idle client.
@@ -75,7 +75,7 @@ class Server(ThreadingHTTPServer):
         self.pages = pages
         self.texts = texts
         self._metrics = metrics
-        self._open = BoundedConnections(MOST_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
+        self._open = BoundedConnections(MAX_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
 
     def refused(self, why: str) -> None:
         """Count a rejected request."""

@@ -8,7 +8,7 @@ SECONDS = 1.0
 
 
 @contextmanager
-def told(message: str, tell: Callable[[str], None]) -> Iterator[None]:
+def announce(message: str, tell: Callable[[str], None]) -> Iterator[None]:
     """Call `tell` with the message if the block is still running after SECONDS."""
     timer = threading.Timer(SECONDS, tell, [message])
     timer.daemon = True

@@ -80,12 +80,9 @@ def _table(columns: Sequence[Column], workers: Sequence[WorkerAnswer], title: st
     for column in columns:
         result.add_column(column.title, justify="left" if column.left else "right", no_wrap=column.title != "note")
     for worker in workers:
-        result.add_row(*(_cell(column.value(worker)) for column in columns))
+        values = (column.value(worker) for column in columns)
+        result.add_row(*(Text(value) if isinstance(value, str) else value for value in values))
     return result
-
-
-def _cell(value: str | Text) -> Text:
-    return Text(value) if isinstance(value, str) else value  # Never parse markup, because the text may come from a pod.
 
 
 def _width(candidate: Table) -> int:

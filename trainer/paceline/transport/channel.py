@@ -115,7 +115,7 @@ class Channel:
         """
         if idle:
             wait_for_bytes(self)
-            self._demand_unbroken()
+            self._check_unbroken()
         self._fill(self._header, at_start=True)
         header = Header.unpack(self._header)
         if header.training != self.training:
@@ -126,8 +126,7 @@ class Channel:
                 raise ProtocolError("unexpected", f"unexpected {header.kind.name} from {self.peer} on this connection")
             if (header.worker, header.incarnation) != (ordinal, incarnation):
                 raise ProtocolError(
-                    "bad_worker",
-                    f"{self.peer} sent a frame as worker {header.worker}, incarnation {header.incarnation}",
+                    "bad_worker", f"{self.peer} claims to be worker {header.worker}, incarnation {header.incarnation}"
                 )
         return header
 
@@ -278,7 +277,7 @@ class Channel:
             # A ValueError means that the TLS socket was closed locally.
             raise self._lost(error) from _told_apart(error)
 
-    def _demand_unbroken(self) -> None:
+    def _check_unbroken(self) -> None:
         """Raise the socket's pending error, which TLS would report only as the end of the stream."""
         try:
             code = self.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)

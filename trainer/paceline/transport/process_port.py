@@ -17,7 +17,7 @@ import threading
 from contextlib import suppress
 
 ANSWER_SECONDS = 0.1  # The connect timeout for a machine in the same cluster.
-MOST_WAITING = 1024  # The listen backlog. No connection is ever accepted.
+MAX_WAITING = 1024  # The listen backlog. No connection is ever accepted.
 CLOSE_RANGE = 436  # The syscall number of close_range(2), which needs Linux 5.9.
 UNSHARE = 1 << 1  # CLOSE_RANGE_UNSHARE
 LAST = (1 << 31) - 1  # The highest file descriptor.
@@ -28,7 +28,7 @@ class ProcessPort:
 
     def __init__(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, 0), family=family, backlog=MOST_WAITING)
+        listener = socket.create_server((host, 0), family=family, backlog=MAX_WAITING)
         self.number: int = listener.getsockname()[1]
         # A forked child would keep the port open after this process exits.
         os.register_at_fork(after_in_child=listener.close)

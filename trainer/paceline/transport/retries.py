@@ -12,7 +12,7 @@ ATTEMPTS = 5  # The minimum, however short the timeout.
 # The exponential backoff between attempts, which starts at the second failure.
 FIRST_PAUSE_SECONDS = 0.05
 LONGEST_PAUSE_SECONDS = 1.0
-LASTED_SECONDS = 1.0  # A connection that lasted this long resets the count of failures.
+STABLE_SECONDS = 1.0  # A connection that lasted this long resets the count of failures.
 
 
 class Attempts:
@@ -58,7 +58,7 @@ def persist(
         try:
             return attempt()
         except (PeerLost, ProtocolError) as error:
-            if time.monotonic() > since() + LASTED_SECONDS:
+            if time.monotonic() > since() + STABLE_SECONDS:
                 attempts.succeeded()
             attempts.failed(error)
         failed()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 SOON_SECONDS = 5.0  # Longer-lived connections are free; the limit on open connections bounds them.
 PER_SECOND = 10.0  # Drops drained per second from each address's bucket.
 LONGEST_SECONDS = 5.0  # The longest delay. A client abandons a handshake after 10 s.
-MOST_ADDRESSES = 4096  # Addresses tracked; the oldest are dropped.
+MAX_ADDRESSES = 4096  # Addresses tracked; the oldest are dropped.
 
 
 class SourcePenalties:
@@ -38,7 +38,7 @@ class SourcePenalties:
             drops = min(self._left(address) + 1, most)
             self._ended.pop(address, None)
             self._ended[address] = drops, self._clock()
-            if len(self._ended) > MOST_ADDRESSES:
+            if len(self._ended) > MAX_ADDRESSES:
                 del self._ended[next(iter(self._ended))]
 
     def _left(self, address: str) -> float:

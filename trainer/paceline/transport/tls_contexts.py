@@ -24,7 +24,7 @@ class ServerContext:
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        self._said = ""
+        self._last_error = ""
         self._state, self._context = self._read()
 
     def newest(self) -> ssl.SSLContext:
@@ -32,10 +32,10 @@ class ServerContext:
         try:
             if self._seen() != self._state:
                 self._state, self._context = self._read()
-                self._said = ""
+                self._last_error = ""
         except (OSError, ValueError) as error:
-            if str(error) != self._said:
-                self._said = str(error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
                 log.warning("the new certificates in %s cannot be read: %s", self._folder, error)
         return self._context
 

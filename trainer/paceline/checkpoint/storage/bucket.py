@@ -18,7 +18,7 @@ from pathlib import Path
 from paceline.checkpoint import manifest as checkpoint_manifest
 from paceline.checkpoint.manifest import FILE, Manifest, StoredFile
 from paceline.checkpoint.storage.checkpoint_folder import NAME, step_of
-from paceline.checkpoint.storage.object_store import PATIENCE_SECONDS, ObjectStore
+from paceline.checkpoint.storage.object_store import TIMEOUT_SECONDS, ObjectStore
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
 
 URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
@@ -28,11 +28,11 @@ URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
 class ObjectFolder:
     """A key prefix in an object store that implements `CheckpointPlace`.
 
-    Failed operations raise StoreRefused, or StoreUnreachable after retrying for `patience` seconds.
+    Failed operations raise StoreRefused, or StoreUnreachable after retrying for `timeout` seconds.
     """
 
     url: str  # Without a trailing slash.
-    patience: float = PATIENCE_SECONDS
+    timeout: float = TIMEOUT_SECONDS
 
     def __str__(self) -> str:
         return self.url
@@ -49,13 +49,13 @@ class ObjectFolder:
 
     def inside(self, name: str) -> "ObjectFolder":
         """Return the child location with this name."""
-        return ObjectFolder(f"{self.url}/{name}", self.patience)
+        return ObjectFolder(f"{self.url}/{name}", self.timeout)
 
     def at_once(self) -> "ObjectFolder":
         """Return the same location, set to fail instead of waiting for an unreachable store."""
-        return replace(self, patience=0.0)
+        return replace(self, timeout=0.0)
 
-    def demand_usable(self) -> None:
+    def check_usable(self) -> None:
         """Check the permissions by listing objects, then writing and deleting one."""
         bucket = self._bucket()
         key = self._key(f".paceline-{os.getpid()}-{os.urandom(4).hex()}")
@@ -103,17 +103,17 @@ class ObjectFolder:
         sizes = bucket.sizes(self._key())
         for file in contents.files:
             if sizes.get(self._key(file.name)) != file.nbytes:
-                raise StoreRefused(f"{self}/{file.name}: was changed or deleted after it was written: {ALONE}")
+                raise StoreRefused(f"{self}/{file.name}: was changed or deleted after it was written: {LOCATION_HINT}")
         # An identical existing manifest means that our put succeeded and only its response was lost.
         if not bucket.create(key, data) and bucket.read(key, len(data)) != data:
-            raise StoreRefused(f"{self}: another process has completed this checkpoint: {ALONE}")
+            raise StoreRefused(f"{self}: another process has completed this checkpoint: {LOCATION_HINT}")
 
     def discard(self) -> None:
         """Remove this checkpoint if it is unfinished. Errors are ignored, because a later save removes the rest."""
         try:
-            keys = list(self._bucket(patience=0).sizes(self._key()))
+            keys = list(self._bucket(timeout=0).sizes(self._key()))
             if self._key(FILE) not in keys:
-                self._bucket(patience=0).remove(keys)
+                self._bucket(timeout=0).remove(keys)
         except (StoreRefused, StoreUnreachable):
             pass
 
@@ -121,7 +121,7 @@ class ObjectFolder:
         """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
         where = f"{self}/{FILE}"
         try:
-            data = self._bucket().read(self._key(FILE), checkpoint_manifest.MOST_BYTES)
+            data = self._bucket().read(self._key(FILE), checkpoint_manifest.MAX_BYTES)
         except ValueError as error:
             raise CheckpointDamaged(f"{where}: {error}") from error
         except FileNotFoundError:
@@ -172,14 +172,14 @@ class ObjectFolder:
                 keys_by_name.setdefault(name, []).append(key)
         return sorted(keys_by_name.items(), key=lambda item: step_of(item[0]), reverse=True)
 
-    def _bucket(self, patience: float | None = None) -> ObjectStore:
-        return ObjectStore(_parts(self.url)[0], self.patience if patience is None else patience)
+    def _bucket(self, timeout: float | None = None) -> ObjectStore:
+        return ObjectStore(_parts(self.url)[0], self.timeout if timeout is None else timeout)
 
     def _key(self, *names: str) -> str:
         return "/".join((*filter(None, [_parts(self.url)[1]]), *names))
 
 
-ALONE = "give trainings with the same name different checkpoint locations"
+LOCATION_HINT = "give trainings with the same name different checkpoint locations"
 
 
 def _parts(url: str) -> tuple[str, str]:

@@ -51,7 +51,7 @@ class Folder:
         """Return this folder unchanged, because folder operations are not retried."""
         return self
 
-    def demand_usable(self) -> None:
+    def check_usable(self) -> None:
         """Do nothing: the writers check a folder together, in paceline/checkpoint/storage/folder_probe.py."""
 
     def complete(self) -> Sequence["Folder"]:

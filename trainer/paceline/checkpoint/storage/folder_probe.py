@@ -2,7 +2,7 @@
 
 Shard 0 or the coordinator creates a probe folder with a random name and sends the name to the other writers. Each of
 them must see that folder and be able to write into it, as it will with the folder of a checkpoint. Object stores have
-their own check, `ObjectFolder.demand_usable`, so these functions ignore them.
+their own check, `ObjectFolder.check_usable`, so these functions ignore them.
 """
 
 import errno
@@ -35,9 +35,9 @@ FIX_REMOVE = "Choose a volume that allows removing files, so that old checkpoint
 log = logging.getLogger("paceline")
 
 
-def check_writable(place: CheckpointPlace | None, writer: str) -> None:
+def check_writable(location: CheckpointPlace | None, writer: str) -> None:
     """Write, rename and remove a file in the folder. Raises UsageError with the cause and the fix."""
-    if isinstance(place, Folder) and (probe := _create(place.path, writer)) is not None:
+    if isinstance(location, Folder) and (probe := _create(location.path, writer)) is not None:
         shutil.rmtree(probe, ignore_errors=True)
 
 
@@ -47,43 +47,43 @@ def publish(launch: Launch, resumes: bool) -> str | None:
     Returns None if they have nothing to check. Raises UsageError, unless the training `resumes` from a checkpoint:
     it has progress to keep, and each save that fails is reported.
     """
-    place = lookup.root(launch)
-    if not isinstance(place, Folder):
+    location = lookup.root(launch)
+    if not isinstance(location, Folder):
         return None
-    remove_probes(place)
+    remove_probes(location)
     if resumes:
         try:
-            check_writable(place, launch.name)
+            check_writable(location, launch.name)
         except UsageError as error:
             log.warning("%s", error)
         return None
     if not launch.spec.ring and launch.spec.server.replicas == 1:
-        check_writable(place, launch.name)
+        check_writable(location, launch.name)
         return None
-    probe = _create(place.path, launch.name)
+    probe = _create(location.path, launch.name)
     return None if probe is None else probe.name
 
 
 def check_shared(launch: Launch, name: str) -> None:
     """Check that this writer sees the published probe and can write into it. Raises UsageError."""
-    place = lookup.root(launch)
-    if not isinstance(place, Folder):
+    location = lookup.root(launch)
+    if not isinstance(location, Folder):
         return
-    probe = place.path / Path(name).name
-    with _explained(launch.name, "write to", place.path, FIX_WRITE):
+    probe = location.path / Path(name).name
+    with _explained(launch.name, "write to", location.path, FIX_WRITE):
         if visibility.wait_until_visible(probe, lambda: [] if probe.is_dir() else [name]):
             raise UsageError(
-                f"spec.checkpoint.to: {launch.name} does not see the file that {launch.first_server} wrote to {place} "
-                f"(waited {visibility.TIMEOUT_SECONDS:g} s). {visibility.SHARE_THE_FOLDER}"
+                f"spec.checkpoint.to: {launch.name} does not see the file that {launch.first_server} wrote to "
+                f"{location} (waited {visibility.TIMEOUT_SECONDS:g} s). {visibility.SHARE_THE_FOLDER}"
             )
         _try_file_operations(probe, launch.name)
 
 
-def remove_probes(place: CheckpointPlace) -> None:
+def remove_probes(location: CheckpointPlace) -> None:
     """Remove all probes from the folder, including those that killed processes left."""
-    if isinstance(place, Folder):
+    if isinstance(location, Folder):
         with suppress(OSError):
-            for probe in place.path.glob(f"{PREFIX}*"):
+            for probe in location.path.glob(f"{PREFIX}*"):
                 shutil.rmtree(probe, ignore_errors=True)
 
 

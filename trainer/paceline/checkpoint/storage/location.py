@@ -29,7 +29,7 @@ class CheckpointPlace(Protocol):
     def at_once(self) -> "CheckpointPlace":
         """Return the same location, set to fail instead of waiting for an unreachable store."""
 
-    def demand_usable(self) -> None:
+    def check_usable(self) -> None:
         """Check read and write access, for storage whose permissions can be found only by trying."""
 
     def complete(self) -> Sequence["CheckpointPlace"]:

@@ -23,16 +23,16 @@ from obstore.store import from_url
 from paceline.checkpoint.storage import store_errors
 from paceline_core.errors import StoreRefused, StoreUnreachable
 
-PATIENCE_SECONDS = 120.0  # How long to retry a store that is unreachable or temporarily unavailable.
-MOST_RENEWED = 3  # The most retry periods per operation; see LASTED_SECONDS.
-LASTED_SECONDS = 120.0  # An attempt that ran this long made progress, so its failure starts a new retry period.
+TIMEOUT_SECONDS = 120.0  # How long to retry a store that is unreachable or temporarily unavailable.
+MAX_RENEWED = 3  # The most retry periods per operation; see STABLE_SECONDS.
+STABLE_SECONDS = 120.0  # An attempt that ran this long made progress, so its failure starts a new retry period.
 PAUSE_SECONDS = 3.0
 REQUEST_SECONDS = 60.0  # Timeout of one request, which carries at most one chunk.
 LIBRARY_SECONDS = 10.0  # How long the library retries a request itself before it reports the error.
 TICK_SECONDS = 0.2
 PIECE = 8 << 20  # Bytes per request.
-PIECES_AT_ONCE = 4  # Chunks in memory during an upload or download.
-MOST_PIECES = 9_000  # Per file. S3 allows 10,000.
+CONCURRENT_PIECES = 4  # Chunks in memory during an upload or download.
+MAX_PIECES = 9_000  # Per file. S3 allows 10,000.
 ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT")
 ENDPOINT = re.compile(r"https?://[\w.:\[\]-]+(/[^\s?#]*)?")
 log = logging.getLogger("paceline")
@@ -42,21 +42,21 @@ T = TypeVar("T")
 class ObjectStore:
     """A thread-safe client for one bucket, such as `s3://NAME`. Keys are paths in the bucket.
 
-    Every method can raise StoreRefused, or StoreUnreachable after retrying for `patience` seconds.
+    Every method can raise StoreRefused, or StoreUnreachable after retrying for `timeout` seconds.
     """
 
-    def __init__(self, url: str, patience: float = PATIENCE_SECONDS) -> None:
+    def __init__(self, url: str, timeout: float = TIMEOUT_SECONDS) -> None:
         self._url = url
-        self._patience = patience
+        self._timeout = timeout
         self._scheme = url.partition(":")[0]
         self._store: Any = _opened(url)
 
     def send(self, key: str, path: Path) -> None:
         """Upload a file atomically."""
-        piece = max(PIECE, -(-path.stat().st_size // MOST_PIECES))
+        piece = max(PIECE, -(-path.stat().st_size // MAX_PIECES))
         self._do(
             key,
-            lambda: obstore.put(self._store, key, path, chunk_size=piece, max_concurrency=PIECES_AT_ONCE),
+            lambda: obstore.put(self._store, key, path, chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
         )
 
     def create(self, key: str, data: bytes) -> bool:
@@ -85,11 +85,11 @@ class ObjectStore:
         """Yield an object's bytes in chunks, prefetching the next ones. Raises FileNotFoundError if it is gone."""
         pending: deque[Future[bytes]] = deque()
         for start in range(0, size, PIECE):
-            pending.append(_begun(partial(self._piece, key, start, min(start + PIECE, size))))
-            if len(pending) == PIECES_AT_ONCE:
-                yield _answer(pending.popleft())
+            pending.append(_submit(partial(self._piece, key, start, min(start + PIECE, size))))
+            if len(pending) == CONCURRENT_PIECES:
+                yield _wait_for_result(pending.popleft())
         while pending:
-            yield _answer(pending.popleft())
+            yield _wait_for_result(pending.popleft())
 
     def _piece(self, key: str, start: int, end: int) -> bytes:
         return bytes(self._do(key, lambda: obstore.get_range(self._store, key, start=start, end=end)))
@@ -125,8 +125,8 @@ class ObjectStore:
                     raise StoreRefused(f"{where}: {reason}") from error
                 if isinstance(error, FileNotFoundError):
                     raise
-                if not deadline or (time.monotonic() - began > LASTED_SECONDS and renewed < MOST_RENEWED):
-                    deadline = time.monotonic() + self._patience
+                if not deadline or (time.monotonic() - began > STABLE_SECONDS and renewed < MAX_RENEWED):
+                    deadline = time.monotonic() + self._timeout
                     renewed = renewed + 1
                 remaining = deadline - time.monotonic()
                 reason = store_errors.failed(error)
@@ -138,10 +138,10 @@ class ObjectStore:
 
 def _interruptible(request: Callable[[], T]) -> T:
     """Run a request, in another thread if this is the main one, because the library ignores Ctrl-C while it waits."""
-    return _answer(_begun(request)) if threading.current_thread() is threading.main_thread() else request()
+    return _wait_for_result(_submit(request)) if threading.current_thread() is threading.main_thread() else request()
 
 
-def _begun(request: Callable[[], T]) -> "Future[T]":
+def _submit(request: Callable[[], T]) -> "Future[T]":
     """Start a request in a daemon thread, which does not keep the process from exiting."""
     future: Future[T] = Future()
 
@@ -155,7 +155,7 @@ def _begun(request: Callable[[], T]) -> "Future[T]":
     return future
 
 
-def _answer(future: "Future[T]") -> T:
+def _wait_for_result(future: "Future[T]") -> T:
     while not wait([future], TICK_SECONDS).done:
         pass  # Poll, because a signal that arrives just before a wait does not interrupt it.
     return future.result()

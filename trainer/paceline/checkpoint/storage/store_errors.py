@@ -34,15 +34,15 @@ def refused(error: Exception, scheme: str) -> str | None:
         return "there is no such bucket: create it, or name another in spec.checkpoint.to"
     if status in (401, 403):
         return (
-            f"access denied ({_said(status, code)}): allow the environment's credentials ({ENVIRONMENT[scheme]}, or "
-            "the service account) to list, read, write and delete objects there"
+            f"access denied ({_describe(status, code)}): allow the environment's credentials ({ENVIRONMENT[scheme]}, "
+            "or the service account) to list, read, write and delete objects there"
         )
     if "InvalidCertificate" in text:
         return "its certificate is not trusted: set SSL_CERT_FILE to a file with its CA certificate"
     missing = isinstance(error, FileNotFoundError) and code in NO_OBJECT
     if status is not None and 300 <= status < 500 and status not in RETRIED and not missing:
         return (
-            f"request rejected ({_said(status, code)}): check the bucket's name, its region (AWS_REGION) and the "
+            f"request rejected ({_describe(status, code)}): check the bucket's name, its region (AWS_REGION) and the "
             "endpoint"
         )
     return None
@@ -55,13 +55,13 @@ def failed(error: Exception) -> str:
     code = _code(text)
     system = SYSTEM.search(text)
     if status is not None:
-        return f"returned {_said(status, code)}"
+        return f"returned {_describe(status, code)}"
     if "TimedOut" in text or "kind: Timeout" in text:
         return "timed out"
     return f"cannot be reached ({system[1]})" if system else f"failed: {text.splitlines()[0][:300]}"
 
 
-def _said(status: int, code: str | None) -> str:
+def _describe(status: int, code: str | None) -> str:
     return f"{status} {code}" if code else str(status)
 
 

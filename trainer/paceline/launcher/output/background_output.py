@@ -9,8 +9,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-MOST_BYTES = 1 << 20  # Buffer limit for a slow reader; further output is dropped.
-PATIENT_SECONDS = 0.5  # A reader that takes longer is assumed to be a pager, such as `less`.
+MAX_BYTES = 1 << 20  # Buffer limit for a slow reader; further output is dropped.
+SLOW_SECONDS = 0.5  # A reader that takes longer is assumed to be a pager, such as `less`.
 ENDED = "the output cannot be written"
 SLOW = "the output is being read too slowly, so some of it is dropped"
 
@@ -21,11 +21,11 @@ class BackgroundOutput(io.TextIOBase):
     def __init__(self, descriptor: int, encoding: str, say: Callable[[str], None]) -> None:
         self._descriptor = descriptor
         self._encoding = encoding
-        self._say = say
-        self._news = threading.Condition()
+        self._warn = say
+        self._changed = threading.Condition()
         self._waiting = bytearray()
         self._over = self._slow = self._broken = False
-        self._thread = threading.Thread(target=self._pass_on, name="output", daemon=True)
+        self._thread = threading.Thread(target=self._forward, name="output", daemon=True)
         self._thread.start()
 
     @property
@@ -48,38 +48,38 @@ class BackgroundOutput(io.TextIOBase):
     def write(self, text: str) -> int:
         """Queue `text` for writing, or drop all of it if it does not fit in the buffer."""
         data = text.encode(self._encoding, "backslashreplace")
-        with self._news:
-            fits = len(self._waiting) + len(data) <= MOST_BYTES
+        with self._changed:
+            fits = len(self._waiting) + len(data) <= MAX_BYTES
             if fits and not self._broken:
                 self._waiting += data
             should_warn = not (fits or self._slow or self._broken)
             self._slow = self._slow or not fits
-            self._news.notify_all()
+            self._changed.notify_all()
         if should_warn:
-            self._say(SLOW)
+            self._warn(SLOW)
         return len(text)
 
     def finish(self, seconds: float | None = None) -> bool:
         """Wait up to `seconds` for all output to be written; return True if it was. KeyboardInterrupt ends the wait."""
-        with self._news:
+        with self._changed:
             self._over = True
-            self._news.notify_all()
+            self._changed.notify_all()
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
-    def _pass_on(self) -> None:
+    def _forward(self) -> None:
         try:
             while data := self._next():
                 self._write(data)
         except OSError as error:
-            with self._news:
+            with self._changed:
                 self._broken = True
                 self._waiting.clear()
-            self._say(f"{ENDED}: {error.strerror}")
+            self._warn(f"{ENDED}: {error.strerror}")
 
     def _next(self) -> bytes:
-        with self._news:
-            self._news.wait_for(lambda: self._waiting or self._over)
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting or self._over)
             data = bytes(self._waiting)
             self._waiting.clear()
         return data
@@ -112,7 +112,7 @@ def in_background(say: Callable[[str], None]) -> Iterator[None]:
         yield
     finally:
         with suppress(KeyboardInterrupt):
-            if not output.finish(PATIENT_SECONDS):
+            if not output.finish(SLOW_SECONDS):
                 previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
                 try:
                     output.finish()

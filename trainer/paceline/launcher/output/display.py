@@ -22,12 +22,12 @@ from paceline.terminal.worker_table import legend, table
 from paceline_core.errors import SpecError
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
-# every GROWS_SECONDS, up to MOST_PLAIN_SECONDS.
+# every GROWS_SECONDS, up to MAX_PLAIN_SECONDS.
 PLAIN_SECONDS = 1.0
-MOST_PLAIN_SECONDS = 60.0
+MAX_PLAIN_SECONDS = 60.0
 GROWS_SECONDS = 60.0
 LONGEST = 5000  # Maximum characters in a line that Paceline prints.
-MOST_ADDRESSES = 8  # Maximum number of metrics addresses to list.
+MAX_ADDRESSES = 8  # Maximum number of metrics addresses to list.
 
 
 class Display(Protocol):
@@ -74,9 +74,9 @@ class TextDisplay:
             self._print(f"resumed    from step {info['resumed_step']} of {_shown(info['resumed_from'])}")
         self._print(f"watch      {info['watch']}")
         self._print(f"status     {info['status']}")
-        for name, address in info["metrics"].items() if len(info["metrics"]) <= MOST_ADDRESSES else ():
+        for name, address in info["metrics"].items() if len(info["metrics"]) <= MAX_ADDRESSES else ():
             self._print(f"metrics    {address} ({name})")
-        if len(info["metrics"]) > MOST_ADDRESSES:
+        if len(info["metrics"]) > MAX_ADDRESSES:
             self._print(f"metrics    of all {len(info['metrics'])} processes: {_shown(info['folder'])}/endpoints.json")
         starting = f"starting {len(info['metrics'])} processes; each takes a few seconds to import torch"
         if not self._console.is_interactive:
@@ -103,7 +103,7 @@ class TextDisplay:
     def _is_due(self) -> bool:
         """Return True if a progress line is due. The interval grows, to keep the log of a long run short."""
         now = time.monotonic()
-        if now - self._shown < min(MOST_PLAIN_SECONDS, PLAIN_SECONDS + (now - self._began) / GROWS_SECONDS):
+        if now - self._shown < min(MAX_PLAIN_SECONDS, PLAIN_SECONDS + (now - self._began) / GROWS_SECONDS):
             return False
         self._shown = now
         return True
@@ -228,7 +228,7 @@ def one_line(status: Status) -> str:
     parts = [formatting.steps(status)]
     if losses:
         parts.append(f"loss {formatting.number(sum(losses) / len(losses))}")
-    if status.stands_still:
+    if status.is_stalled:
         parts.append("no update in the last seconds")
     parts += [f"{w.name} {formatting.note(w)}" for w in workers if formatting.note(w)]
     if rejected := sum(w.rejected for w in workers):

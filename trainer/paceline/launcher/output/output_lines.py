@@ -1,7 +1,7 @@
 """Split a process's output into lines to display, including progress bars that redraw an unterminated line."""
 
-LONGEST_BYTES = 64 << 10  # A longer unterminated line is shown in pieces.
-UNENDED_SECONDS = 5.0  # Interval at which an unterminated line is shown, if it has changed.
+MAX_LINE_BYTES = 64 << 10  # A longer unterminated line is shown in pieces.
+PARTIAL_LINE_SECONDS = 5.0  # Interval at which an unterminated line is shown, if it has changed.
 
 
 class OutputLines:
@@ -9,7 +9,7 @@ class OutputLines:
 
     def __init__(self, now: float) -> None:
         self._rest = b""
-        self._looked = now
+        self._checked_at = now
         self._seen = b""
 
     def feed(self, data: bytes, now: float) -> list[str]:
@@ -17,15 +17,15 @@ class OutputLines:
         *ended, rest = (self._rest + data).split(b"\n")
         lines = [_drawn(line) for line in ended]
         if ended:
-            self._looked = now
+            self._checked_at = now
             self._seen = b""
         self._rest = _drawn(rest) + b"\r" if rest.endswith(b"\r") else _drawn(rest)
-        if len(self._rest) > LONGEST_BYTES:
+        if len(self._rest) > MAX_LINE_BYTES:
             lines.append(self._rest)
             self._rest = b""
-        elif now - self._looked >= UNENDED_SECONDS:
+        elif now - self._checked_at >= PARTIAL_LINE_SECONDS:
             lines += self._unended()
-            self._looked = now
+            self._checked_at = now
         return [line.decode(errors="replace") for line in lines]
 
     def end(self) -> list[str]:

@@ -10,7 +10,7 @@ from paceline.telemetry.report.charts.svg_chart import Bar, Chart, Line
 from paceline.telemetry.report.sections import Facts, Section
 from paceline_core.attribution import PHASES
 
-MOST = 8  # Maximum number of runs; the stylesheet has this many colours.
+MAX_RUNS = 8  # Maximum number of runs; the stylesheet has this many colours.
 SAME_RATE = 0.02  # Relative difference below which two rates are reported as equal.
 
 
@@ -177,5 +177,5 @@ def _goodput(facts: Facts) -> str:
 def _waited_for(facts: Facts) -> str:
     if facts.named is not None:
         return f"worker-{facts.named}"
-    known = facts.status and formatting.is_nobody(facts.strategy, len(facts.status.workers), facts.steps.rounds)
+    known = facts.status and formatting.has_no_straggler(facts.strategy, len(facts.status.workers), facts.steps.rounds)
     return "nobody" if known else ""

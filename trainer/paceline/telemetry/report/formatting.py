@@ -12,7 +12,7 @@ from paceline_core.advice import Advice
 from paceline_core.attribution import FEWEST_ROUNDS
 from paceline_core.spec import TrainingSpec
 
-ONLY_BATCHES = (
+ESTIMATE_CAVEAT = (
     "These estimates count accepted batches and assume unchanged step times; workers that share CPUs slow down once "
     "none of them waits. Only a real run shows how well the model learns from stale gradients or local steps "
     "(docs/strategies.md)."
@@ -125,7 +125,7 @@ def waiting(verdict: VerdictAnswer, past: bool = False) -> str:
     return text
 
 
-def is_nobody(strategy: str, workers: int, rounds: int) -> bool:
+def has_no_straggler(strategy: str, workers: int, rounds: int) -> bool:
     """Return True if the lack of a verdict means that there is no straggler, and False if that is unknown.
 
     `rounds` is the number of rounds observed.
@@ -140,10 +140,10 @@ def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
     if workers == 1:
         return "a single worker never waits for others"
     if not modes.mode(strategy).knobs.waits_for_all:
-        if is_nobody(strategy, workers, rounds):
+        if has_no_straggler(strategy, workers, rounds):
             return f"nobody {verb} the others wait (asynchronous workers never wait for one another)"
         return f"stragglers are not identified in {strategy}; the wait phase shows how long workers wait"
-    if is_nobody(strategy, workers, rounds):
+    if has_no_straggler(strategy, workers, rounds):
         return f"nobody {verb} the others wait"
     return f"at least {FEWEST_ROUNDS} updates are needed to identify a straggler"
 
@@ -179,3 +179,14 @@ def advised(advice: Advice | None, mode: str) -> str:
     if advice is None:
         return f"No other strategy would be more than 10% faster than {mode} for this run."
     return f"{advice.strategy} would process {advice.times:.1f} times as many batches."
+
+
+def phase(status: Status) -> str:
+    """Return the phase of a running training."""
+    return "Finishing" if status.finished else "Starting" if status.missing else "Running"
+
+
+def missing(status: Status) -> str:
+    """Name the workers that have not joined yet, or return "" if all have."""
+    names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
+    return f"waiting for {names} to call paceline.distribute()" if names else ""

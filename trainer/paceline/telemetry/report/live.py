@@ -25,7 +25,7 @@ def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str]) 
         rendering.LIVE,
         name=status.training,
         kind=formatting.size(spec),
-        phase=_phase(status),
+        phase=formatting.phase(status),
         tone=_tone(status),
         headline=[formatting.sentence(text) for text in _headline(status, drawn.quiet_seconds)],
         tiles=list(_tiles(status)),
@@ -47,12 +47,7 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
         if facts.mode.knobs.rejects_late:
             if sections.has_curves(facts, "staleness"):
                 curves, cut = sections.over_time(facts, "staleness", "By worker, over time")
-                yield Section(
-                    "Staleness",
-                    "Updates applied since the parameters that a gradient was computed from.",
-                    [curves],
-                    note=cut,
-                )
+                yield Section("Staleness", "A gradient's age, in updates.", [curves], note=cut)
             yield sections.rejections(facts)
     yield sections.workers(facts)
     yield sections.time_spent(facts.goodput, "Available after the first update.")
@@ -83,17 +78,8 @@ def _newest(worker: WorkerAnswer) -> WorkerSteps:
     )
 
 
-def _phase(status: Status) -> str:
-    if status.finished:
-        return "Finishing"
-    return "Starting" if status.missing else "Running"
-
-
 def _headline(status: Status, quiet: float) -> list[str]:
-    sentences = [_phase(status)]
-    if status.missing:
-        names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
-        sentences = [f"waiting for {names} to call paceline.distribute()"]
+    sentences = [formatting.missing(status) or formatting.phase(status)]
     gone = [w.name for w in status.workers if w.away or w.state == "lost"]
     if gone:
         sentences.append(f"not connected: {', '.join(gone[:5])}{', ...' if len(gone) > 5 else ''}")
@@ -102,7 +88,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
     sentences += [
         f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
     ]
-    if status.stands_still:
+    if status.is_stalled:
         sentences.append(f"no update for {formatting.duration(quiet)}")
     if not (status.version or status.missing or status.finished):
         sentences.append("no update yet")
@@ -114,7 +100,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
 def _tone(status: Status) -> str:
     if any(w.away or w.state == "lost" for w in status.workers) or status.loss_not_finite or status.weights_not_finite:
         return "bad"
-    if any(w.verdicts for w in status.workers) or status.stands_still:
+    if any(w.verdicts for w in status.workers) or status.is_stalled:
         return "warn"
     return "plain" if status.missing or not status.version else "good"
 

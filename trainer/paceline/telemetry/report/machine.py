@@ -11,8 +11,8 @@ from paceline.telemetry.report.sections import Section
 from paceline.terminal.text import printable
 
 FILE = "machine.csv"
-MOST_SHOWN = 8  # Processes per chart; those with the highest usage are shown.
-MOST_NAMES = 1000  # Maximum number of distinct processes to track.
+MAX_SHOWN = 8  # Processes per chart; those with the highest usage are shown.
+MAX_NAMES = 1000  # Maximum number of distinct processes to track.
 GREATEST = 1e18
 WHAT = {  # column -> (caption, unit)
     "processors": ("CPU cores in use; for a GPU, the fraction of time it was busy", 1.0),
@@ -33,7 +33,7 @@ def section(folder: Path, began: float, seconds: float) -> Section | None:
         except (KeyError, ValueError):
             continue  # A killed run can leave a partial line.
         for column, value in used.items() if 0 <= at <= seconds else ():
-            if name in sums[column] or len(sums[column]) < MOST_NAMES:
+            if name in sums[column] or len(sums[column]) < MAX_NAMES:
                 curves.add((column, name), at, value)
                 sums[column][name] += value  # type: ignore[assignment]
     charts = [_chart(column, curves, totals, seconds) for column, totals in sums.items() if totals]
@@ -41,7 +41,7 @@ def section(folder: Path, began: float, seconds: float) -> Section | None:
 
 
 def _chart(column: str, curves: Curves, sums: Counter[str], seconds: float) -> Chart:
-    shown = sorted(name for name, _ in sums.most_common(MOST_SHOWN))
+    shown = sorted(name for name, _ in sums.most_common(MAX_SHOWN))
     lines = [Line(name, f"w{index}", curves.points((column, name))) for index, name in enumerate(shown)]
     up = axes.linear(max(point.mean for line in lines for point in line.points))
     rest = len(sums) - len(shown)

@@ -9,7 +9,7 @@ from paceline.terminal.text import printable
 
 NOT_SET = "not set"
 LONGEST = 200  # Maximum characters per value.
-MOST_ROWS = 200
+MAX_ROWS = 200
 
 
 def differences(manifests: Sequence[str]) -> list[tuple[str, ...]]:
@@ -21,7 +21,7 @@ def differences(manifests: Sequence[str]) -> list[tuple[str, ...]]:
     shown = [_fields_of(redacted(text)) for text in manifests]
     paths = dict.fromkeys(path for fields in written for path in fields)
     different = [path for path in paths if len({fields.get(path, NOT_SET) for fields in written}) > 1]
-    return [(path, *(fields.get(path, NOT_SET) for fields in shown)) for path in different[:MOST_ROWS]]
+    return [(path, *(fields.get(path, NOT_SET) for fields in shown)) for path in different[:MAX_ROWS]]
 
 
 def _fields_of(text: str) -> dict[str, str]:

@@ -22,7 +22,7 @@ from paceline_core.modes import Mode
 
 COLOURS = 8  # Number of worker colours in the stylesheet.
 WORST = 3  # Workers that keep their own line when there are more workers than colours.
-MOST_ROWS = 20
+MAX_ROWS = 20
 NEARLY_ALL = 0.98
 CUT_AT = 3.0  # With extreme outliers, the y axis ends at this multiple of the NEARLY_ALL quantile.
 COLUMNS = 60  # Maximum columns in a histogram.
@@ -104,7 +104,7 @@ def waiting(facts: Facts) -> Section | None:
             f"{formatting.duration(totals.lag)}, {totals.lag / total:.0%}",
             w == facts.named,
         )
-        for w, totals in facts.worst_first[:MOST_ROWS]
+        for w, totals in facts.worst_first[:MAX_ROWS]
     ]
     caption = "Mean of recent steps" if facts.is_now else f"Sum over {steps.rounds:,} steps"
     summed = svg_chart.rows(caption, bars, formatting.duration)
@@ -118,10 +118,10 @@ def waiting(facts: Facts) -> Section | None:
 
 def _own_work(facts: Facts) -> Section:
     """Return a section that ranks the workers by the time that their own work takes."""
-    title = "Slowest workers" if facts.is_now else "Slowest workers"
+    title = "Slowest workers"
     bars = [
         Bar(f"worker-{w}", {"compute": _own(totals)}, f"{formatting.duration(_own(totals))} per step", w == facts.named)
-        for w, totals in facts.worst_first[:MOST_ROWS]
+        for w, totals in facts.worst_first[:MAX_ROWS]
     ]
     chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration)
     text = "A worker's own work is the part of a step that does not depend on other processes."
@@ -184,7 +184,7 @@ def phases(facts: Facts) -> Section:
             f"{formatting.duration(totals.wall / totals.steps)} per step",
             w == facts.named,
         )
-        for w, totals in facts.worst_first[:MOST_ROWS]
+        for w, totals in facts.worst_first[:MAX_ROWS]
     ]
     legend = {phase: phase for phase in PHASES if any(bar.parts[phase] > 0 for bar in bars)}
     chart = svg_chart.rows(_mean_of(facts), bars, formatting.duration, legend)
@@ -226,7 +226,7 @@ def strategies(facts: Facts) -> Section | None:
     ]
     text = formatting.advised(advice.best(estimates, facts.strategy), facts.strategy)
     head = ("strategy", "batches per second", f"vs {facts.strategy}")
-    return Section("Would another strategy be faster?", text, head=head, rows=rows, note=formatting.ONLY_BATCHES)
+    return Section("Would another strategy be faster?", text, head=head, rows=rows, note=formatting.ESTIMATE_CAVEAT)
 
 
 def rejections(facts: Facts) -> Section:
@@ -251,7 +251,7 @@ def workers(facts: Facts) -> Section:
     """Return the table of the workers' current or final state."""
     if facts.status is None:
         return Section("Workers", "The training never reported its status.")
-    shown, rest = selection(facts.status.workers, by_lag=False, rows=MOST_ROWS)
+    shown, rest = selection(facts.status.workers, by_lag=False, rows=MAX_ROWS)
     head = ("worker", "state", "step", "loss", "lag", "last", "applied", "rejected", "note")
     rows = [
         (
@@ -345,5 +345,5 @@ def _other_shares(facts: Facts) -> str:
 
 
 def _not_shown(facts: Facts) -> str:
-    count = len(facts.steps.workers) - MOST_ROWS
-    return f" The worst {MOST_ROWS} workers are shown, {count:,} others are not." if count > 0 else ""
+    count = len(facts.steps.workers) - MAX_ROWS
+    return f" The worst {MAX_ROWS} workers are shown, {count:,} others are not." if count > 0 else ""

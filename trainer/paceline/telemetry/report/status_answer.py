@@ -9,10 +9,10 @@ from paceline.terminal.text import printable
 from paceline_core import modes
 from paceline_core.errors import SpecError
 
-MOST_ROWS = 40  # Maximum rows in the worker table.
+MAX_ROWS = 40  # Maximum rows in the worker table.
 # Limits on the size of a response.
-MOST_WORKERS = 50_000
-MOST_NAMES = 1000
+MAX_WORKERS = 50_000
+MAX_NAMES = 1000
 QUARANTINE_CHARACTERS = 2000
 # Larger than any real clock or counter value in a training.
 GREATEST = 1e12
@@ -28,7 +28,7 @@ Clean = Annotated[str, AfterValidator(printable)]
 Number = Annotated[float, Field(ge=-GREATEST, le=GREATEST, allow_inf_nan=False)]
 NumberOrNone = Annotated[Number | None, BeforeValidator(_known)]
 Count = Annotated[int, Field(ge=0, le=GREATEST_COUNT)]
-Names: Any = Field(default_factory=dict, max_length=MOST_NAMES)
+Names: Any = Field(default_factory=dict, max_length=MAX_NAMES)
 
 
 class Answer(BaseModel):
@@ -99,7 +99,7 @@ class WorkerAnswer(Answer):
     phases: dict[Clean, Number] = Names
     reported: dict[Clean, float | None] = Names  # None stands for a non-finite value.
     loss_not_finite: OddLossAnswer | None = None
-    verdicts: tuple[Clean, ...] = Field(default=(), max_length=MOST_NAMES)
+    verdicts: tuple[Clean, ...] = Field(default=(), max_length=MAX_NAMES)
     cause: Clean | None = None
 
     @property
@@ -123,16 +123,16 @@ class Status(Answer):
     updates_a_second: NumberOrNone = None  # The current rate.
     finished: bool = False
     uptime_seconds: Number = 0.0
-    missing: tuple[Count, ...] = Field(default=(), max_length=MOST_WORKERS)
+    missing: tuple[Count, ...] = Field(default=(), max_length=MAX_WORKERS)
     level: Clean | None = None
-    workers: tuple[WorkerAnswer, ...] = Field(min_length=1, max_length=MOST_WORKERS)
+    workers: tuple[WorkerAnswer, ...] = Field(min_length=1, max_length=MAX_WORKERS)
     verdict: VerdictAnswer | None = None
     overall_verdict: VerdictAnswer | None = None
     goodput: GoodputAnswer | None = None
     checkpoint: CheckpointAnswer | None = None
     loss_not_finite: OddLossAnswer | None = None
     weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
-    quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MOST_NAMES)  # Oldest first.
+    quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MAX_NAMES)  # Oldest first.
 
     @property
     def rounds(self) -> int:
@@ -140,14 +140,14 @@ class Status(Answer):
         return sum(w.last_arrivals or 0 for w in self.workers)
 
     @property
-    def stands_still(self) -> bool:
+    def is_stalled(self) -> bool:
         """Return True if the training is unfinished and has made no update for much longer than usual."""
         return self.updates_a_second == 0 and not self.finished
 
     @property
     def eta_seconds(self) -> float | None:
         """Return the estimated seconds until the slowest worker finishes, or None if that is unknown."""
-        if self.stands_still:
+        if self.is_stalled:
             return None
         left = [
             (w.total_steps - w.step) * pace
@@ -173,7 +173,7 @@ def read(data: Any, where: str) -> Status:
 
 
 def selection(
-    workers: Sequence[WorkerAnswer], by_lag: bool, rows: int = MOST_ROWS
+    workers: Sequence[WorkerAnswer], by_lag: bool, rows: int = MAX_ROWS
 ) -> tuple[list[WorkerAnswer], list[WorkerAnswer]]:
     """Split the workers into those to show and the rest. If not all fit, the worst are shown, in either sort order.
 

@@ -14,10 +14,10 @@ from paceline.telemetry.report.charts.downsampling import Curves
 from paceline.telemetry.report.steps_csv import StepCurves, for_axis
 from paceline_core.attribution import Tally
 
-MOST_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
-MOST_POINTS = 100  # Per curve; kept low because curves are redrawn every few seconds.
-MOST_NEWS = 5000  # Queued values are merged into the curves once there are more than this.
-MOST_REPORTED = 6  # Maximum number of curves for values that the script reports.
+MAX_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
+MAX_POINTS = 100  # Per curve; kept low because curves are redrawn every few seconds.
+MAX_PENDING = 5000  # Queued values are merged into the curves once there are more than this.
+MAX_REPORTED = 6  # Maximum number of curves for values that the script reports.
 RATE_SECONDS = 10.0  # The window over which the update rate is measured.
 QUIET = 3  # The training has stalled after this many times the usual interval without an update.
 LOSS = "loss"
@@ -37,12 +37,12 @@ class StepHistory:
     """The step history of a running training. Recording a value never blocks on a thread that is rendering."""
 
     def __init__(self, workers: int) -> None:
-        self._follows = workers <= MOST_FOLLOWED
+        self._follows = workers <= MAX_FOLLOWED
         self._began = 0.0  # Set on first use.
         self._curves = StepCurves(workers, rounds=False)
-        self._curves.curves = Curves(MOST_POINTS)
-        self._curves.loss = Curves(MOST_POINTS)
-        self._news = deque[tuple[Hashable, float, float]]()
+        self._curves.curves = Curves(MAX_POINTS)
+        self._curves.loss = Curves(MAX_POINTS)
+        self._pending = deque[tuple[Hashable, float, float]]()
         self._reported: dict[str, None] = {}
         self._lags = Counter[int]()
         self._rounds = 0
@@ -53,18 +53,18 @@ class StepHistory:
         """Record a worker's steps since its last report, and the values that its script reported."""
         now = self._now()
         if rows and self._follows:
-            self._news.append((("latency", worker), now, statistics.fmean(row["latency"] for row in rows)))
-            self._news.append((("staleness", worker), now, statistics.fmean(row["staleness"] for row in rows)))
+            self._pending.append((("latency", worker), now, statistics.fmean(row["latency"] for row in rows)))
+            self._pending.append((("staleness", worker), now, statistics.fmean(row["staleness"] for row in rows)))
         losses = [loss for row in rows if (loss := for_axis(row.get("loss"))) is not None]
         if losses:
-            self._news.append((LOSS, now, statistics.fmean(losses)))
-        for name, raw_value in islice(reported.items(), 2 * MOST_REPORTED):
-            is_known = name in self._reported or len(self._reported) < MOST_REPORTED
+            self._pending.append((LOSS, now, statistics.fmean(losses)))
+        for name, raw_value in islice(reported.items(), 2 * MAX_REPORTED):
+            is_known = name in self._reported or len(self._reported) < MAX_REPORTED
             if name != LOSS and is_known and (value := for_axis(raw_value)) is not None:
                 self._reported[name] = None
-                self._news.append(((REPORTED, name), now, value))
-        if len(self._news) > MOST_NEWS:
-            self._draw_news()
+                self._pending.append(((REPORTED, name), now, value))
+        if len(self._pending) > MAX_PENDING:
+            self._draw_pending()
 
     def updated(self, version: int, lags: Tally) -> None:
         """Record the update count and the workers' cumulative lags. Called about once a second."""
@@ -76,14 +76,14 @@ class StepHistory:
         rounds = lags.rounds - self._rounds
         if rounds > 0 and self._follows:
             for worker, lag in lags.lag.items():
-                self._news.append((("lag", worker), now, max(0.0, lag - self._lags[worker]) / rounds))
+                self._pending.append((("lag", worker), now, max(0.0, lag - self._lags[worker]) / rounds))
             self._lags = lags.lag.copy()
         self._rounds = lags.rounds
 
     @contextmanager
     def drawn(self) -> Iterator[Drawn]:
         """Yield the whole history. It does not change within the context."""
-        self._draw_news(waits=True)
+        self._draw_pending(waits=True)
         with self._drawing:
             self._curves.seconds = self._now()
             self._curves.rounds = self._rounds
@@ -110,12 +110,12 @@ class StepHistory:
         versions = list(self._versions)
         return self._now() - versions[-1][0] if versions else 0.0
 
-    def _draw_news(self, waits: bool = False) -> None:
+    def _draw_pending(self, waits: bool = False) -> None:
         if not self._drawing.acquire(blocking=waits):
             return
         try:
-            while self._news:
-                key, at, value = self._news.popleft()
+            while self._pending:
+                key, at, value = self._pending.popleft()
                 (self._curves.loss if key == LOSS else self._curves.curves).add(key, at, value)
         finally:
             self._drawing.release()

@@ -7,24 +7,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from paceline.files import bounded_reading
-from paceline.telemetry.report.charts.downsampling import MOST_BINS, Curves
+from paceline.telemetry.report.charts.downsampling import MAX_BINS, Curves
 from paceline.terminal.text import printable
 from paceline_core import advice
 from paceline_core.attribution import PHASES, WAITING, by_wait
 
 FILE = "steps.csv"
-MOST_POINTS = 200_000  # Limit for all workers' curves of one metric together.
-FEWEST_BINS = 50
+MAX_POINTS = 200_000  # Limit for all workers' curves of one metric together.
+MIN_BINS = 50
 LOSS_BINS = 250  # Few and wide, so that most bins hold a step of every worker.
 UNFINISHED = 10_000  # Maximum number of steps to buffer until every worker has made them.
-MOST_WORKERS = 20_000  # Maximum number of workers to track.
-MOST_UNKNOWN = 1000  # The same limit if the world size is unknown.
-MOST_REASONS = 20  # Maximum number of distinct rejection reasons.
+MAX_WORKERS = 20_000  # Maximum number of workers to track.
+MAX_UNKNOWN = 1000  # The same limit if the world size is unknown.
+MAX_REASONS = 20  # Maximum number of distinct rejection reasons.
 LATEST = 1e11  # Maximum Unix time.
 LONGEST = 1e9  # Maximum duration, in seconds.
 GREATEST_COUNT = 10**9
 LAST_STEPS = 1000  # Recent steps to keep per worker.
-GREATEST_LOSS = 1e100  # Larger values do not fit on an axis.
+MAX_LOSS = 1e100  # Larger values do not fit on an axis.
 Row = Mapping[str, str]
 
 
@@ -45,9 +45,9 @@ class StepCurves:
     """The aggregated steps of one run. `curves` is keyed by (metric, worker), for latency, lag and staleness."""
 
     def __init__(self, world_size: int | None, rounds: bool) -> None:
-        world_size = world_size or MOST_UNKNOWN
+        world_size = world_size or MAX_UNKNOWN
         self.workers: dict[int, WorkerSteps] = {}
-        self.curves = Curves(max(FEWEST_BINS, min(MOST_BINS, MOST_POINTS // max(1, world_size))))
+        self.curves = Curves(max(MIN_BINS, min(MAX_BINS, MAX_POINTS // max(1, world_size))))
         self.loss = Curves(LOSS_BINS)
         self.loss_by_step = Curves(LOSS_BINS, width=1.0)  # Indexed by worker step instead of time.
         self.began: float | None = None  # Unix time at which the first step began.
@@ -63,7 +63,7 @@ class StepCurves:
 
     def add(self, row: Row) -> None:
         """Add one row. For an invalid row, raise KeyError or ValueError before anything is counted."""
-        worker = _count(row["worker"], min(self._world_size, MOST_WORKERS) - 1)
+        worker = _count(row["worker"], min(self._world_size, MAX_WORKERS) - 1)
         step = _count(row["step"])
         staleness = _count(row["staleness"] or "0")
         version = _count(row.get("version") or "0")
@@ -98,7 +98,7 @@ class StepCurves:
 
     def _reason(self, text: str) -> str:
         reason = printable(text, 40)
-        if reason and len(self._reasons) < MOST_REASONS:
+        if reason and len(self._reasons) < MAX_REASONS:
             self._reasons.add(reason)
         return reason if not reason or reason in self._reasons else "other"
 
@@ -117,9 +117,9 @@ class StepCurves:
 
 def for_axis(value: float | None) -> float | None:
     """Return a value that is safe to plot: 0 if it is tiny, and None if it is huge or not finite."""
-    if value is None or not abs(value) < GREATEST_LOSS:  # This also rejects NaN.
+    if value is None or not abs(value) < MAX_LOSS:  # This also rejects NaN.
         return None
-    return value if abs(value) > 1 / GREATEST_LOSS else 0.0
+    return value if abs(value) > 1 / MAX_LOSS else 0.0
 
 
 def read(folder: Path, world_size: int | None, rounds: bool) -> StepCurves:

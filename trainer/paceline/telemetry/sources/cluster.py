@@ -91,7 +91,7 @@ class ClusterTraining:
             return Snapshot(resource.phase, str(resource), goodput=resource.goodput, ended=True)
         pod = self._first_pod(body)
         try:
-            status = status_answer.read(self._ask(pod, 0, "status"), pod)
+            status = status_answer.read(self._request(pod, 0, "status"), pod)
         except kubectl.KubectlError as error:
             if error.reason == "Forbidden":
                 raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
@@ -118,7 +118,7 @@ class ClusterTraining:
     def _tracing(self, spec: TrainingSpec, role: Role, ordinal: int) -> Callable[[], Any]:
         # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
         pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
-        return lambda: self._ask(f"{self.training}-{role}-{pod}", process, "trace")
+        return lambda: self._request(f"{self.training}-{role}-{pod}", process, "trace")
 
     def _first_pod(self, body: Mapping[str, Any]) -> str:
         ring = is_ring((body.get("spec") or {}).get("topology"))
@@ -149,7 +149,7 @@ class ClusterTraining:
         except ValidationError as error:
             raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
 
-    def _ask(self, pod: str, process: int, page: str) -> Any:
+    def _request(self, pod: str, process: int, page: str) -> Any:
         port = METRICS_PORT + process
         try:
             return kubectl.get(f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}")

@@ -9,7 +9,7 @@ from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 
 SECONDS = 20.0  # Timeout per request.
-MOST_VALUES = 20_000_000  # JSON values per response; enough for the trace of a server with thousands of workers.
+MAX_VALUES = 20_000_000  # JSON values per response; enough for the trace of a server with thousands of workers.
 FORWARDED = re.compile(r"Forwarding from 127\.0\.0\.1:(\d+) ")
 NO_KUBECTL = "kubectl is not on the PATH"
 ERROR = re.compile(r"Error from server \((?P<reason>\w+)\): (?P<message>.*)", re.DOTALL)
@@ -74,7 +74,7 @@ def get(path: str) -> Any:
     """Return the JSON at an API path. Raises KubectlError."""
     text = _output("get", "--raw", path)
     try:
-        return bounded_reading.json_value(text.encode(), MOST_VALUES)
+        return bounded_reading.json_value(text.encode(), MAX_VALUES)
     except ValueError:
         raise KubectlError("", f"{path}: returned invalid JSON") from None
 

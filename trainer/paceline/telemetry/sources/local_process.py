@@ -40,7 +40,7 @@ def get(url: str) -> Any:
         raise NoAnswer(f"{printable(url)} is not the address of a process of a run", silent=False)
     try:
         with _OPENER.open(url, timeout=SECONDS) as answer:
-            return bounded_reading.json_value(_whole(answer), bounded_reading.MOST_TRACED)
+            return bounded_reading.json_value(_whole(answer), bounded_reading.MAX_TRACED)
     except (OSError, ValueError, HTTPException) as error:
         reason = getattr(error, "reason", None) or error
         raise NoAnswer(f"{url}: {printable(str(reason))}", silent=isinstance(reason, TimeoutError)) from None
@@ -51,7 +51,7 @@ def _whole(answer: HTTPResponse) -> bytes:
     deadline = time.monotonic() + SECONDS
     while chunk := answer.read1(bounded_reading.CHUNK):
         data += chunk
-        if len(data) > bounded_reading.MOST_JSON:
+        if len(data) > bounded_reading.MAX_JSON:
             raise ValueError("the response is too large")
         if time.monotonic() > deadline:
             raise TimeoutError("the response timed out")

@@ -5,8 +5,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError
 
 from paceline.telemetry.report.status_answer import (
-    MOST_NAMES,
-    MOST_WORKERS,
+    MAX_NAMES,
+    MAX_WORKERS,
     Answer,
     Clean,
     Count,
@@ -16,7 +16,7 @@ from paceline.telemetry.report.status_answer import (
 )
 from paceline.terminal.text import printable, printable_lines
 
-LONGEST_MESSAGE = 2000  # characters
+MAX_MESSAGE = 2000  # characters
 TRACEBACK_LINES = 200
 
 
@@ -31,9 +31,9 @@ class RunFailure(Answer):
     """The root cause of a failed run."""
 
     replica: Clean
-    message: Annotated[str, AfterValidator(lambda text: printable(text, LONGEST_MESSAGE))] = ""
+    message: Annotated[str, AfterValidator(lambda text: printable(text, MAX_MESSAGE))] = ""
     traceback: Annotated[str, AfterValidator(lambda text: printable_lines(text, TRACEBACK_LINES))] = ""
-    victims: tuple[Clean, ...] = Field(default=(), max_length=MOST_WORKERS)
+    victims: tuple[Clean, ...] = Field(default=(), max_length=MAX_WORKERS)
 
 
 class RestartAnswer(Answer):
@@ -58,10 +58,10 @@ class RunResult(Answer):
     weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
     replay_of: Clean | None = None
     resumed_from: Clean | None = None  # The location of a checkpoint.
-    machine: dict[Clean, Number | Clean | None] = Field(default_factory=dict, max_length=MOST_NAMES)
+    machine: dict[Clean, Number | Clean | None] = Field(default_factory=dict, max_length=MAX_NAMES)
 
     @property
-    def begun_anew(self) -> list[RestartAnswer]:
+    def full_restarts(self) -> list[RestartAnswer]:
         """Return the full restarts, each of which starts a new step log."""
         return [restart for restart in self.restarts if not restart.alone]
 
@@ -76,4 +76,4 @@ class Endpoints(Answer):
 
     watch: str | None = None
     status: str | None = None
-    metrics: dict[Clean, str] = Field(default_factory=dict, max_length=MOST_WORKERS)
+    metrics: dict[Clean, str] = Field(default_factory=dict, max_length=MAX_WORKERS)

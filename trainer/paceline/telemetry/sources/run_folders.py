@@ -1,8 +1,9 @@
 """Find run folders, read their files, and query the runs that are still in progress."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -10,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from paceline import manifest
 from paceline.files import bounded_reading
-from paceline.telemetry.report import status_answer
+from paceline.telemetry.report import formatting, status_answer
 from paceline.telemetry.report.status_answer import Status
 from paceline.telemetry.sources import local_process
 from paceline.telemetry.sources.run_files import Endpoints, RunResult
@@ -51,7 +52,7 @@ class Run:
 
     def written(self) -> str:
         """Return the manifest's text. Raises SpecError."""
-        data = bounded_reading.whole(self.folder, MANIFEST, manifest.MOST_BYTES)
+        data = bounded_reading.whole(self.folder, MANIFEST, manifest.MAX_BYTES)
         return manifest.decoded(data or b"", self.folder / MANIFEST)
 
     def result(self) -> RunResult | None:
@@ -90,9 +91,9 @@ class Run:
                 return Snapshot("Starting", "its processes are listening but not responding yet")
             why = f"no response: the run is starting, is stopping or was killed ({error})"
             return Snapshot("Unknown", why, self.last_status(), lost=True)
-        return Snapshot(_phase(status), _missing(status), status)
+        return Snapshot(formatting.phase(status), "" if status.finished else formatting.missing(status), status)
 
-    def goes_on(self) -> bool:
+    def is_active(self) -> bool:
         """Return True if server 0 or the coordinator responds, or is listening and will respond."""
         url = self._endpoints().status
         if url is None or self.result() is not None:
@@ -109,13 +110,14 @@ class Run:
 
     def processes(self) -> Sequence[Process]:
         """Return the processes, whose traces come over HTTP during the run and from files after it."""
-        if self.goes_on():
-            metrics = self._endpoints().metrics
-            return [Process(name, _asking(url.removesuffix("/metrics") + "/trace")) for name, url in metrics.items()]
+        if self.is_active():
+            urls = {name: url.removesuffix("/metrics") + "/trace" for name, url in self._endpoints().metrics.items()}
+            return [Process(name, partial(local_process.get, url)) for name, url in urls.items()]
         files = sorted((self.folder / TRACES).glob("*.json"))
         if not files:
             raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they exit"])
-        return [Process(printable(file.stem), _reading(self.folder, f"{TRACES}/{file.name}")) for file in files]
+        read = partial(bounded_reading.json_object, self.folder, most=bounded_reading.MAX_TRACED)
+        return [Process(printable(file.stem), partial(read, f"{TRACES}/{file.name}")) for file in files]
 
     def _endpoints(self) -> Endpoints:
         data = bounded_reading.json_object(self.folder, ENDPOINTS)
@@ -130,41 +132,24 @@ def at(text: str) -> Run | None:
     return None
 
 
-def newest(going_on_first: bool = False) -> Run:
-    """Return the newest run in ./runs, preferring a running one if `going_on_first`.
+def newest(active_first: bool = False) -> Run:
+    """Return the newest run in ./runs, preferring a running one if `active_first`.
 
     Raises SpecError if there is no run.
     """
-    folders = sorted((m.parent for m in RUNS.glob(f"*/{MANIFEST}")), key=_made, reverse=True)
-    if not folders:
+    manifests = sorted(RUNS.glob(f"*/{MANIFEST}"), key=os.path.getmtime, reverse=True)
+    if not manifests:
         raise SpecError([f"there is no run in ./{RUNS}: name a run folder, or a training in the cluster"])
-    runs = [Run(folder) for folder in folders]
-    return next((run for run in runs if _goes_on(run)), runs[0]) if going_on_first else runs[0]
+    runs = [Run(path.parent) for path in manifests]
+    return next((run for run in runs if _is_active(run)), runs[0]) if active_first else runs[0]
 
 
-def _goes_on(run: Run) -> bool:
+def _is_active(run: Run) -> bool:
     """Return True if the run is in progress. An unreadable run counts as ended, so that it cannot hide the others."""
     try:
-        return run.goes_on()
+        return run.is_active()
     except SpecError:
         return False
-
-
-def _made(folder: Path) -> float:
-    return (folder / MANIFEST).stat().st_mtime
-
-
-def _phase(status: Status) -> str:
-    if status.finished:
-        return "Finishing"
-    return "Starting" if status.missing else "Running"
-
-
-def _missing(status: Status) -> str:
-    if not status.missing or status.finished:
-        return ""
-    names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
-    return f"waiting for {names} to call paceline.distribute()"
 
 
 def _read(model: type[T], data: Any, path: Path) -> T:
@@ -174,11 +159,3 @@ def _read(model: type[T], data: Any, path: Path) -> T:
         first = error.errors(include_url=False)[0]
         where = ".".join(printable(str(part)) for part in first["loc"])
         raise SpecError([f"{path}: cannot be read: {where}: {first['msg']}"]) from None
-
-
-def _asking(url: str) -> Callable[[], Any]:
-    return lambda: local_process.get(url)
-
-
-def _reading(folder: Path, name: str) -> Callable[[], Any]:
-    return lambda: bounded_reading.json_object(folder, name, bounded_reading.MOST_TRACED)

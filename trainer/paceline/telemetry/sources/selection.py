@@ -10,12 +10,12 @@ from paceline_core.errors import SpecError
 NAME = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")  # A valid training name.
 
 
-def find(named: str | None, namespace: str | None, going_on_first: bool = False) -> TrainingSource:
+def find(named: str | None, namespace: str | None, active_first: bool = False) -> TrainingSource:
     """Return the training that the name and namespace refer to. Raises SpecError."""
     if named is None and namespace is not None:
         raise SpecError([f"-n {namespace}: also give the name of a training in that namespace"])
     if named is None:
-        return run_folders.newest(going_on_first)
+        return run_folders.newest(active_first)
     run = run_folders.at(named) if namespace is None else None
     if run is not None:
         return run

@@ -4,7 +4,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-MOST_BINS = 500  # Per curve; about two pixels each.
+MAX_BINS = 500  # Per curve; about two pixels each.
 FINEST_SECONDS = 0.001
 
 
@@ -38,7 +38,7 @@ class Bin:
 class Curves:
     """A set of curves with a common bin width. Times are in seconds, and negative times count as 0."""
 
-    most: int = MOST_BINS
+    most: int = MAX_BINS
     width: float = FINEST_SECONDS
     _curves: dict[Hashable, dict[int, Bin]] = field(default_factory=dict)
 

@@ -23,7 +23,7 @@ STOPS = 120  # Tooltip columns per chart.
 ROW = 25  # Row height of a bar chart, in pixels.
 THICK = 15  # Bar thickness, in pixels.
 FEWEST_WHOLE = 1000  # From this many seconds on, times are shown without decimals.
-Tell = Callable[[float], str]
+Formatter = Callable[[float], str]
 
 
 @dataclass(frozen=True)
@@ -58,8 +58,10 @@ class Chart:
     legend: Sequence[tuple[str, str]] = ()  # (CSS class, name)
 
 
-def lines(caption: str, across: Scale, up: Scale, curves: Sequence[Line], tell: Tell, unit: str = "s") -> Chart:
-    """Return a line chart. `unit` is the unit of the x axis, and `tell` formats values for tooltips."""
+def lines(
+    caption: str, across: Scale, up: Scale, curves: Sequence[Line], formatter: Formatter, unit: str = "s"
+) -> Chart:
+    """Return a line chart. `unit` is the unit of the x axis, and `formatter` formats values for tooltips."""
     frame = _Frame(across, up, unit)
     stretched = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" overflow="visible">'
     elements = [
@@ -70,10 +72,10 @@ def lines(caption: str, across: Scale, up: Scale, curves: Sequence[Line], tell: 
         "</svg>",
     ]
     legend = [(c.style, c.name) for c in curves] if len(curves) > 1 else []
-    return _chart(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, tell)], legend)
+    return _chart(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, formatter)], legend)
 
 
-def rows(caption: str, bars: Sequence[Bar], tell: Tell, legend: Mapping[str, str] | None = None) -> Chart:
+def rows(caption: str, bars: Sequence[Bar], formatter: Formatter, legend: Mapping[str, str] | None = None) -> Chart:
     """Return a chart of horizontal bars on a common scale. `legend` maps their parts to labels."""
     longest = max(sum(bar.parts.values()) for bar in bars)
     scale = WIDTH / (longest or 1.0)
@@ -85,7 +87,7 @@ def rows(caption: str, bars: Sequence[Bar], tell: Tell, legend: Mapping[str, str
         elements.append(_text(0, top + 12, bar.name, text, "end", -BESIDE))
         for part, value in bar.parts.items():
             width = value * scale
-            elements.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {tell(value)}"))
+            elements.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {formatter(value)}"))
             left += width
         elements.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
     return _chart(
@@ -148,12 +150,12 @@ class _Frame:
         lower = [(p.time, p.least) for p in reversed(line.points)]
         return f'<polygon class="band {line.style}" points="{self._points([*upper, *lower])}"/>'
 
-    def stops(self, curves: Sequence[Line], tell: Tell) -> Iterator[str]:
+    def stops(self, curves: Sequence[Line], formatter: Formatter) -> Iterator[str]:
         """Yield columns whose tooltips show the values within them."""
         seconds = (self.across.high - self.across.low) / STOPS
         for stop in range(STOPS):
             begin = self.across.low + stop * seconds
-            labels = [t for c in curves if (t := _told(c, begin, begin + seconds, tell))]
+            labels = [t for c in curves if (t := _tooltip(c, begin, begin + seconds, formatter))]
             if labels:
                 x = self.x(begin)
                 title = "\n".join([f"{_at(begin)} to {_at(begin + seconds)} {self.unit}", *labels])
@@ -167,13 +169,13 @@ def _at(seconds: float) -> str:
     return f"{seconds:,.0f}" if seconds >= FEWEST_WHOLE else f"{seconds:.4g}"
 
 
-def _told(line: Line, begin: float, end: float, tell: Tell) -> str:
+def _tooltip(line: Line, begin: float, end: float, formatter: Formatter) -> str:
     first, after = (bisect_left(line.points, time, key=lambda p: p.time) for time in (begin, end))
     points = line.points[first:after]
     if not points:
         return ""
     mean = sum(p.mean for p in points) / len(points)
-    return f"{line.name}: {tell(mean)} (at most {tell(max(p.greatest for p in points))})"
+    return f"{line.name}: {formatter(mean)} (at most {formatter(max(p.greatest for p in points))})"
 
 
 def _chart(caption: str, kind: str, height: float, elements: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
