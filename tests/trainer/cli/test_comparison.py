@@ -31,7 +31,7 @@ def test_two_runs_are_shown_beside_each_other(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr().out.startswith(f"{slow}/comparison.html: ")
     read = Reader(Path(slow, "comparison.html").read_text())
     assert "slow and fast" in read.words
-    assert "B took 2.00 times as many batches per second as A." in read.words
+    assert "B processed 2.00 times as many batches per second as A." in read.words
     assert "batches per second 20.2 40.2" in read.words
     assert "final loss 0.01 0.02" in read.words
     assert "time to a loss of 0.02 9.8 s 10.0 s" in read.words

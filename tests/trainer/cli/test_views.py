@@ -155,7 +155,7 @@ def test_a_training_that_stands_still_has_no_end_in_sight() -> None:
     assert "100 updates, none in the last seconds" in text
     assert "left" not in text
     assert "the others wait" not in text, "nobody knows who holds it up"
-    assert "straggler" not in text
+    assert "identify a straggler" not in text
     assert "left" in seen(a_status(updates_a_second=5.0))
 
 

@@ -1,6 +1,7 @@
 """What the runner does about a process that ends at whatever moment it looks."""
 
 import json
+import re
 import signal
 import socket
 import sys
@@ -194,4 +195,4 @@ def test_a_server_that_was_ended_before_it_wrote_its_weights_hides_no_result(
     monitor._interrupts.count = interrupts
     assert monitor.conclude() == code
     assert json.loads((tmp_path / "result.json").read_text())["result"] == result
-    assert "the weights were not written: of " in str(told)
+    assert re.search(r"the weights were not written: \w+ has \d+ bytes", str(told))

@@ -50,8 +50,6 @@ class RunProcesses:
         self.began = time.time()
         self.replicas: list[Replica] = []
         self._members = replicas(self.spec)
-        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        self._threads = max(1, cpus // len(self._members))  # PyTorch threads per process.
         self._listeners: dict[str, socket.socket] = {}
         self._metrics: dict[str, socket.socket] = {}
         self._watchdog: subprocess.Popen[str] | None = None
@@ -159,6 +157,12 @@ class RunProcesses:
     def _grace(self) -> float:
         """Return the grace period: the seconds that a process has after SIGTERM to save its progress."""
         return self.spec.workers.template.spec.grace_seconds
+
+    @property
+    def _threads(self) -> int:
+        """Return the number of PyTorch threads per process."""
+        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return max(1, cpus // len(self._members))
 
     def _sockets(self) -> list[tuple[str, str, socket.socket]]:
         """Return (purpose, replica name, socket) for every socket."""
