@@ -87,7 +87,7 @@ PENDING = a_resource(phase="Pending", message="0 of 5 pods have started", step=N
         (None, None, 2, "team/digits: the cluster has no CRD for paceline.dev/v1alpha1: install Paceline's chart"),
         (api_error(403, "Forbidden", 'User "bob" cannot get'), None, 2,
          'team/digits: missing permission to get distributedtrainings.paceline.dev (User "bob" cannot get)'),
-        (a_resource(), FORBIDDEN, 2, "but missing permission to get pods/proxy in namespace team is missing"),
+        (a_resource(), FORBIDDEN, 2, "but missing permission to get pods/proxy in namespace team ("),
         (PENDING, NO_POD, 0, "0 of 5 pods have started; no worker table, because the pod digits-ps-0 does not exist"),
         (a_resource(), REFUSED, 0, "no worker table, because digits-ps-0 does not answer (error trying to reach service"),
         (a_resource(), TIMEOUT, 0, "the API server cannot reach digits-ps-0"),
