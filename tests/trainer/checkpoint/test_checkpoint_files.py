@@ -331,7 +331,9 @@ def test_tensors_and_arrays_come_back_as_they_were() -> None:
     assert found["odd"][1] != found["odd"][1]
 
 
-@pytest.mark.parametrize(("value", "where"), [(object(), "it: a object"), ({"a": [1, {2}]}, r"\['a'\]\[1\]: a set")])
+@pytest.mark.parametrize(
+    ("value", "where"), [(object(), "the state: a object"), ({"a": [1, {2}]}, r"\['a'\]\[1\]: a set")]
+)
 def test_what_cannot_be_saved_is_named(value: object, where: str) -> None:
     with pytest.raises(TypeError, match=where):
         state_values.encode(value)
