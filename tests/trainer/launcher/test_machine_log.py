@@ -45,7 +45,7 @@ def test_a_process_counts_with_those_that_it_started(tmp_path: Path, monkeypatch
     found = machine.section(tmp_path, time.time() - 100, 100.0)
     assert found is not None
     assert [chart.caption.split(",")[0] for chart in found.charts] == [
-        "CPU cores in use; for a GPU, the fraction of time it was busy", "Memory", "Network traffic of the whole machine",
+        "CPU cores in use; for a GPU the fraction of time it was busy", "Memory", "Network traffic of the whole machine",
     ]  # fmt: skip
 
 

@@ -15,7 +15,7 @@ MAX_SHOWN = 8  # Processes per chart; those with the highest usage are shown.
 MAX_NAMES = 1000  # Maximum number of distinct processes to track.
 GREATEST = 1e18
 WHAT = {  # column -> (caption, unit)
-    "processors": ("CPU cores in use; for a GPU, the fraction of time it was busy", 1.0),
+    "processors": ("CPU cores in use; for a GPU the fraction of time it was busy", 1.0),
     "memory": ("Memory, in GiB", 2.0**30),
     "network": ("Network traffic of the whole machine, in and out, in MB per second", 1e6),
 }
