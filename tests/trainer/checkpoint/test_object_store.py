@@ -38,7 +38,7 @@ from paceline.checkpoint.storage import object_store
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage.bucket import ObjectFolder
 object_store.PIECE = 5 << 20
-root = ObjectFolder(sys.argv[1], patience=5.0)
+root = ObjectFolder(sys.argv[1], timeout=5.0)
 where = lookup.of_step(root, 15)
 where.begin()
 sizes = {"ps-0.0.parameters.safetensors": 11 << 20, "worker-0.state": 10}
@@ -52,7 +52,7 @@ root.prune(1)
 def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectFolder:
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
-    return ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+    return ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
 
 
 def nothing(*_: object) -> None:
@@ -82,7 +82,7 @@ def test_killed_at_every_request_of_a_save_a_whole_checkpoint_stays(
 ) -> None:
     count, killed = 0, True
     while killed:
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 10)
         killed = killed_while_saving(s3_server, root, count, carried_out, tmp_path)
         found, wrong = newest(root)
@@ -133,7 +133,7 @@ def test_a_large_file_goes_in_pieces_and_a_byte_of_it_is_missed(
         assert path.read_bytes() == content
     assert not path.exists(), "it is removed"
     damage(on_disk(s3_server, step) / "large", object_store.PIECE)
-    with pytest.raises(CheckpointDamaged, match=f"{step}/large: is not as it was written"), step.local(stored):
+    with pytest.raises(CheckpointDamaged, match=f"{step}/large: is corrupt"), step.local(stored):
         pass
 
 
@@ -145,9 +145,11 @@ def test_only_one_completes_a_checkpoint(place: ObjectFolder) -> None:
     step = lookup.of_step(place, 5)
     step.commit(a_manifest())
     step.commit(a_manifest())  # the answer to it was lost
-    with pytest.raises(StoreRefused, match="another process has completed this checkpoint: let only one"):
+    with pytest.raises(
+        StoreRefused, match="another process has completed this checkpoint: give trainings with the same name"
+    ):
         step.commit(a_manifest(training="another"))
-    with pytest.raises(StoreRefused, match=r"worker-0\.state: is not there any more as it was written"):
+    with pytest.raises(StoreRefused, match=r"worker-0\.state: was changed or deleted after it was written"):
         lookup.of_step(place, 6).commit(a_manifest(StoredFile("worker-0.state", 1, "00" * 32)))
     assert [found.name for found in place.complete()] == ["step-000000005"]
 
@@ -163,21 +165,21 @@ def test_a_commit_whose_answer_is_lost_is_one(s3_server: S3Server, place: Object
 
     with proxy(s3_server, nothing, lose) as it, pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", it.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         lookup.of_step(root, 5).commit(a_manifest())
         assert [found.name for found in root.complete()] == ["step-000000005"]
     assert lost
 
 
 REFUSALS = [
-    ({"AWS_SECRET_ACCESS_KEY": "another"}, True, r"is not allowed \(403 SignatureDoesNotMatch\): let the environment's credentials"),
-    ({"AWS_ACCESS_KEY_ID": "nobody"}, True, r"is refused \(404 XAdminUserNotFound\)"),
+    ({"AWS_SECRET_ACCESS_KEY": "another"}, True, r"access denied \(403 SignatureDoesNotMatch\): allow the environment's credentials"),
+    ({"AWS_ACCESS_KEY_ID": "nobody"}, True, r"request rejected \(404 XAdminUserNotFound\)"),
     ({}, False, "there is no such bucket: create it, or name another in spec.checkpoint.to"),
     (
         {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None, "AWS_METADATA_ENDPOINT": "http://127.0.0.1:1"}, True,
         "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the pod a service account",
     ),
-    ({"AWS_ENDPOINT_URL": "nowhere"}, True, "AWS_ENDPOINT_URL is 'nowhere': write https://HOST:PORT"),
+    ({"AWS_ENDPOINT_URL": "nowhere"}, True, "AWS_ENDPOINT_URL is 'nowhere': use https://HOST:PORT"),
 ]  # fmt: skip
 
 
@@ -218,16 +220,16 @@ def test_a_server_whose_certificate_is_trusted_by_name_is_used(
     cert = s3.certificate(tmp_path)
     with s3.running(tmp_path, cert) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint)
-        with pytest.raises(StoreRefused, match="its certificate is not trusted: name a file"):
+        with pytest.raises(StoreRefused, match="its certificate is not trusted: set SSL_CERT_FILE"):
             ObjectFolder(f"s3://{server.bucket()}/digits").complete()
         monkeypatch.setenv("SSL_CERT_FILE", str(cert))
-        saved(ObjectFolder(f"s3://{server.bucket()}/digits", patience=0.0), 5)
+        saved(ObjectFolder(f"s3://{server.bucket()}/digits", timeout=0.0), 5)
 
 
 @pytest.mark.parametrize("url", ["ftp://bucket/x", "s3://", "s3:///x", "s3://KEY:SECRET@bucket/x", "memory:///x"])
 def test_what_is_no_place_of_checkpoints_is_said(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["checkpoint", "list", url]) == commands.BAD_INPUT
-    assert "is no place of checkpoints: write s3://BUCKET/PREFIX" in capsys.readouterr().err
+    assert "is not a valid checkpoint URL: use s3://BUCKET/PREFIX" in capsys.readouterr().err
 
 
 def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_guessed(
@@ -240,29 +242,29 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
     monkeypatch.setattr(object_store, "LIBRARY_SECONDS", 0.0)
     with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as it:
         monkeypatch.setenv("AWS_ENDPOINT_URL", it.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0)
+        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 5)
         away.set()
         for ask in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
-            with pytest.raises(StoreUnreachable, match="the store answers 503"):
+            with pytest.raises(StoreUnreachable, match="the store returned 503"):
                 ask()
         lookup.of_step(root, 10).discard()
-        writing = threading.Thread(target=lambda: saved(replace(root, patience=60.0), 15))
+        writing = threading.Thread(target=lambda: saved(replace(root, timeout=60.0), 15))
         writing.start()
-        eventually(lambda: "the store answers 503; it is tried again for up to" in caplog.text)
+        eventually(lambda: "the store returned 503; retrying for up to" in caplog.text)
         away.clear()
         writing.join(30)
         assert newest(root)[0].name == "step-000000015"
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     with pytest.raises(StoreUnreachable, match=r"the store cannot be reached \(Connection refused\)"):
-        ObjectFolder(f"s3://{s3_server.bucket()}/digits", patience=0.0).complete()
+        ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0).complete()
 
 
 def test_an_upload_that_breaks_late_is_tried_again_as_long_as_any(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patience begins with the first failure, and anew after an attempt in which there was an answer for long."""
-    monkeypatch.setattr(object_store, "LASTED_SECONDS", 0.2)
+    monkeypatch.setattr(object_store, "STABLE_SECONDS", 0.2)
     monkeypatch.setattr(object_store, "PAUSE_SECONDS", 0.05)
-    store = ObjectStore("s3://bucket", patience=0.3)
+    store = ObjectStore("s3://bucket", timeout=0.3)
     seconds = [0.4, 0.0, 0.5]
 
     def send() -> str:
@@ -278,7 +280,7 @@ def test_nothing_begins_beside_checkpoints_that_cannot_be_seen(
     place: ObjectFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
-    monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, patience=0.0))
+    monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, timeout=0.0))
     for resume in (None, NEWEST, f"{place}/test/step-000000004"):
         asked = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
         with pytest.raises(StoreUnreachable, match="Connection refused") as caught:

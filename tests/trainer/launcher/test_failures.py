@@ -42,8 +42,8 @@ def with_line(mark: str, line: str) -> str:
         ("raise RuntimeError('broken at import')", "RuntimeError: broken at import"),
         (with_line("STEP", "if step == 10: raise KeyError('at ten')"), "KeyError: 'at ten'"),
         (with_line("STEP", "if paceline.rank() == 1 and step == 3: raise ValueError('only me')"), "worker-1: ValueError: only me"),
-        (with_line("STEP", "if paceline.rank() == 1 and step == 3: import os; os.kill(os.getpid(), 9)"), "worker-1: was ended by signal SIGKILL"),
-        ("import time; print('hello'); time.sleep(1)", "ended without ever calling paceline.distribute()"),
+        (with_line("STEP", "if paceline.rank() == 1 and step == 3: import os; os.kill(os.getpid(), 9)"), "worker-1: was killed by signal SIGKILL"),
+        ("import time; print('hello'); time.sleep(1)", "exited without calling paceline.distribute()"),
         (with_line("AFTER", "paceline.distribute(model, optimizer)"), "UsageError: paceline.distribute() was already called"),
         (with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Linear(5, 2); optimizer = torch.optim.SGD(model.parameters(), lr=0.01)"),
          "ModelMismatch: worker-1 trains another model than worker-0: parameters: weight [2, 5] float32 instead of weight [2, 4] float32"),
@@ -148,8 +148,8 @@ def refused(tmp_path: Path, *arguments: str, cmd: list[str] | None = None, **ask
         ([], {"runPolicy": {"suspend": True}}, "the training is suspended"),
         (["--slow", "worker-7=30ms"], {}, "there are only 2 workers"),
         (["--slow", "worker-1=fast"], {}, "not a slowdown"),
-        (["--slow", "ps-0=1s"], {}, "write the worker's name"),
-        (["--replay", "nothing"], {"strategy": "Asynchronous"}, "is not the folder of a run"),
+        (["--slow", "ps-0=1s"], {}, "expected a worker and a slowdown"),
+        (["--replay", "nothing"], {"strategy": "Asynchronous"}, "is not a run folder"),
         (["--replay", "nothing"], {}, f"only {either(lambda it: it.knobs.order_matters)} runs need it"),
         (["--port", "70000"], {}, "70000 is not a port"),
     ],
@@ -163,8 +163,12 @@ def test_bad_input_is_refused_before_anything_starts(
 @pytest.mark.parametrize(
     ("cmd", "mode", "message"),
     [
-        (["train.sh"], 0o755, "there is no program 'train.sh' on PATH; for the one in the folder write './train.sh'"),
-        (["./train.sh"], 0o644, "'./train.sh' may not be executed: chmod +x it, or write what runs it before it"),
+        (
+            ["train.sh"],
+            0o755,
+            "there is no program 'train.sh' on PATH; for the one in the working directory, use './train.sh'",
+        ),
+        (["./train.sh"], 0o644, "'./train.sh' is not executable: chmod +x it, or put its interpreter first"),
         (["./gone.sh"], 0o755, "there is no program './gone.sh'"),
         (["./logs"], 0o755, "'./logs' is a folder"),
     ],
@@ -234,8 +238,8 @@ def test_what_has_no_meaning_on_one_machine_is_named() -> None:
         ("", "is empty"),
         ("[1, 2]", "should hold a DistributedTraining"),
         ("a: b: c", ":1: not valid YAML"),
-        ("a:\n \tb: c", ":2: not valid YAML: a tab stands before the text; write spaces"),
-        ("kind: A\nkind: B", ":2: `kind` is there twice"),
+        ("a:\n \tb: c", ":2: not valid YAML: the line is indented with a tab; use spaces"),
+        ("kind: A\nkind: B", ":2: duplicate key `kind`"),
         ("\x00\x01", "not valid YAML"),
         ("kind: Pod", "kind: 'Pod' is not allowed"),
     ],
@@ -261,7 +265,7 @@ def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, s
     file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))
     (tmp_path / "disk").mkdir()
     (tmp_path / "sitecustomize.py").write_text(
-        f"import paceline.files.patient_log as log; log.PATIENCE_SECONDS = {seconds}"
+        f"import paceline.files.patient_log as log; log.TIMEOUT_SECONDS = {seconds}"
     )
     ours = shlex.join(command(file, tmp_path / "disk/run"))
     mounted = f"mount -t tmpfs -o size={size} none {tmp_path}/disk && cd {tmp_path} && exec {ours}"

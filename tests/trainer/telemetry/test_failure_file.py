@@ -1,6 +1,7 @@
 """The failure file: whatever happened, it fits into what Kubernetes keeps, and still says whose fault it was."""
 
 import json
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -126,7 +127,7 @@ def test_who_is_killed_beside_a_file_that_tells_no_failure_was_killed(tmp_path: 
     replica = Replica(start, lambda *_: None)
     replica.process.wait(60)
     replica.drain(60)
-    assert replica.failure()["message"].startswith("was ended by signal SIGKILL")
+    assert replica.failure()["message"].startswith("was killed by signal SIGKILL")
     assert not replica.failure()["victim"]
 
 
@@ -134,7 +135,7 @@ def test_what_an_attempt_wrote_is_set_aside_and_its_checkpoints_stay_wherever_th
     for name in ("manifest.yaml", "status.json", "kept/here/digits/x", "logs/worker-0.log"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
-    restarts.set_aside(tmp_path, 1, Folder(tmp_path / "kept/here/digits"))
+    restarts.archive_attempt(tmp_path, 1, Folder(tmp_path / "kept/here/digits"))
     found = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     moved = {"attempt-1/manifest.yaml", "attempt-1/status.json", "attempt-1/logs/worker-0.log"}
     assert found == {"manifest.yaml", "kept/here/digits/x"} | moved
@@ -147,3 +148,12 @@ def test_who_aborts_is_taken_for_anothers_victim(tmp_path: Path) -> None:
     replica.process.wait(60)
     replica.drain(60)
     assert replica.failure()["victim"]
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGRTMIN"), reason="this system has no real-time signals")
+def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path: Path) -> None:
+    number = signal.SIGRTMIN + 1
+    command = ["/bin/sh", "-c", f"kill -{number} $$"]
+    replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)
+    replica.process.wait()
+    assert replica.failure()["message"] == f"was killed by signal {number}"

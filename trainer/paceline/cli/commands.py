@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 FAILED = 1
 BAD_INPUT = 2
 INTERRUPTED = 130
-ELSEWHERE = "choose another place with --run-dir"
+WRITE_HINT = "choose another folder with --run-dir"
 LONGEST = 2000  # Characters printed per message.
-EXAMPLES = """examples:
-  paceline run training.yaml     train on this machine, and print where to watch it
-  paceline top digits -n team    how a training in the cluster is now, and who makes whom wait
-  paceline report                the newest run in ./runs as one page
-"""
+EXAMPLES = (
+    "examples:\n"
+    "  paceline run training.yaml     train on this machine and print the live page's URL\n"
+    "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
+    "  paceline report                write an HTML report of the newest run in ./runs\n"
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -74,32 +75,31 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"paceline {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    validate = commands.add_parser("validate", help="check manifests")
-    validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="in YAML; - is standard input")
+    validate = commands.add_parser("validate", help="validate manifests")
+    validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="YAML files; - reads standard input")
     validate.set_defaults(command=_validate)
     run = commands.add_parser("run", help="run a training on this machine")
-    run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining, in YAML; - is standard input")
+    run.add_argument("file", type=_given, metavar="FILE", help="a DistributedTraining in YAML; - reads standard input")
     run.add_argument("--replay", type=Path, metavar="RUN", help="folder of a run to reproduce exactly")
-    run.add_argument(
-        "--resume", metavar="RUN", help="go on from the newest checkpoint of a run, or from one: a folder, or its URL"
-    )
+    run.add_argument("--resume", metavar="RUN", help="resume from a run or a checkpoint (a folder or URL)")
     run.add_argument(
         "--slow",
         action="append",
         default=[],
         metavar="WORKER=AMOUNT",
-        help="make a worker slow: worker-2=30ms adds to each step, worker-2=10x multiplies its computing; "
-        "worker-2=data:30ms and send:30ms slow down its data and its sending",
+        help=(
+            "slow down a worker: worker-2=30ms adds 30 ms to each step, worker-2=10x multiplies its compute time; "
+            "worker-2=data:30ms and send:30ms delay its data loading and sending"
+        ),
     )
     run.add_argument(
         "--kill",
         action="append",
         default=[],
         metavar="NAME@TIME[+TIME]",
-        help="kill a process on purpose: worker-1@45s+15s ends it 45 s after the first update, and starts another 15 s "
-        "later",
+        help="kill a process: worker-1@45s+15s kills it 45 s after the first update and replaces it 15 s later",
     )
-    run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON lines")
+    run.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or JSON lines")
     run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
@@ -116,46 +116,44 @@ def _given(name: str) -> Path:
 def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     selector = argparse.ArgumentParser(add_help=False)
     selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
-    selector.add_argument("-n", "--namespace", help="namespace of the training (default: that of kubectl's context)")
-    top = commands.add_parser("top", parents=[selector], help="how a training is now, and who makes whom wait")
-    top.add_argument("--once", action="store_true", help="print it once, as when the output is not a terminal")
+    selector.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
+    top = commands.add_parser("top", parents=[selector], help="show a training's progress and stragglers")
+    top.add_argument("--once", action="store_true", help="print once (the default without a terminal)")
     top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
-    top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="for people, or JSON once")
-    top.add_argument("--web", action="store_true", help="print where a browser shows it")
+    top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or one JSON object")
+    top.add_argument("--web", action="store_true", help="print the URL of the live page")
     top.set_defaults(command=_top)
-    trace = commands.add_parser("trace", parents=[selector], help="what every process did when, for Perfetto")
-    trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="where to write it; .gz compresses")
+    trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
+    trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
     trace.set_defaults(command=_trace)
-    report = commands.add_parser("report", help="a run as one HTML page, or several beside each other")
+    report = commands.add_parser("report", help="write an HTML report of a run, or compare several runs")
     report.add_argument("runs", nargs="*", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     report.add_argument(
         "-o",
         "--output",
         type=Path,
         metavar="FILE",
-        help="the page (default: RUN/report.html; for several runs comparison.html in the first)",
+        help="output file (default: RUN/report.html, or comparison.html in the first of several runs)",
     )
     report.set_defaults(command=_report)
-    explain = commands.add_parser("explain", help="what other strategies would bring a run")
+    explain = commands.add_parser("explain", help="estimate a run's throughput with other strategies")
     explain.add_argument("training", nargs="?", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     explain.set_defaults(command=_explain)
-    checkpoint = commands.add_parser("checkpoint", help="what a run has saved").add_subparsers(
+    checkpoint = commands.add_parser("checkpoint", help="inspect and export checkpoints").add_subparsers(
         required=True, metavar="WHAT"
     )
     for name, help_text in (
-        ("list", "every checkpoint of a run"),
-        ("verify", "read each file, and compare it with what was written"),
-        ("show", "what is in one"),
-        ("export", "its weights as one safetensors file"),
+        ("list", "list a run's checkpoints"),
+        ("verify", "verify the checksum of every file"),
+        ("show", "show a checkpoint's contents"),
+        ("export", "export a checkpoint's weights as one safetensors file"),
     ):
         subcommand = checkpoint.add_parser(name, help=help_text)
-        subcommand.add_argument(
-            "run", metavar="RUN", help="a run folder, a folder of checkpoints or a checkpoint, or one's URL"
-        )
+        subcommand.add_argument("run", metavar="RUN", help="path or URL of a run, a checkpoint folder or a checkpoint")
         if name == "export":
             subcommand.add_argument("to", type=Path, metavar="FILE")
         subcommand.set_defaults(command=_checkpoint, what=name)
-    completion = commands.add_parser("completion", help="the script with which a shell completes these commands")
+    completion = commands.add_parser("completion", help="print the shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(command=_completion)
 
@@ -175,7 +173,7 @@ def _validate(options: argparse.Namespace) -> int:
 
 def _run(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
-    from paceline.cli.checkpoint_command import checkpoint_of, told_as_problems
+    from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of
     from paceline.launcher.output.background_output import in_background
     from paceline.launcher.output.display import JsonDisplay, TextDisplay
     from paceline.launcher.planned_kills import PlannedKill
@@ -186,7 +184,7 @@ def _run(options: argparse.Namespace) -> int:
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))
-    with told_as_problems(), slow_work.told("reading the checkpoints that are there", standard_streams.say):
+    with as_spec_errors(), slow_work.announce("reading existing checkpoints", standard_streams.say):
         location = place_of(options.resume) if options.resume else None
         if location is None and options.replay is None:
             location = earlier_checkpoints(training)
@@ -210,8 +208,8 @@ def _run(options: argparse.Namespace) -> int:
         timeouts=timeouts,
     )
     try:
-        on_lost = lambda error: standard_streams.say(f"{error}; everything is in {printable(str(folder))}")  # noqa: E731
-        with told_as_problems(), in_background(on_lost):
+        on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
+        with as_spec_errors(), in_background(on_lost):
             return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
     except SpecError:
         if options.run_dir is None:
@@ -226,12 +224,12 @@ def _top(options: argparse.Namespace) -> int:
     from paceline.telemetry.sources.selection import find
 
     if options.web and (options.once or options.output != "text"):
-        raise SpecError(["--web prints an address: leave out --once and --output"])
-    source = find(options.training, options.namespace, going_on_first=True)
+        raise SpecError(["--web cannot be combined with --once or --output"])
+    source = find(options.training, options.namespace, active_first=True)
     if options.web:
         web(source)
-        return 0
-    top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))
+    else:
+        top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))
     return 0
 
 
@@ -268,19 +266,19 @@ def _run_of(name: str | None = None) -> "Run":
 
     run = run_folders.newest() if name is None else run_folders.at(name)
     if run is None:
-        raise SpecError([f"{name}: is not the folder of a run (there is no {run_folders.MANIFEST} in it)"])
+        raise SpecError([f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"])
     return run
 
 
 def _checkpoint(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
-    from paceline.cli import checkpoint_command as those
+    from paceline.cli import checkpoint_command as command
 
-    with those.told_as_problems():
+    with command.as_spec_errors():
         location = place_of(options.run)
         if options.what == "export":
-            return those.export(location, options.to)
-        return {"list": those.show_all, "verify": those.verify, "show": those.show}[options.what](location)
+            return command.export(location, options.to)
+        return {"list": command.show_all, "verify": command.verify, "show": command.show}[options.what](location)
 
 
 def _completion(options: argparse.Namespace) -> int:
@@ -300,10 +298,8 @@ def new_folder(name: str) -> Path:
             first.parent.mkdir(exist_ok=True)
             folder.mkdir(mode=private_writing.FOLDER)
             return folder
-        except FileExistsError as error:
-            if not first.parent.is_dir():
-                raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None
+        except OSError as error:
+            if not isinstance(error, FileExistsError) or not first.parent.is_dir():
+                raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {WRITE_HINT}"]) from None
             number += 1
             folder = first.with_name(f"{first.name}-{number}")
-        except OSError as error:
-            raise SpecError([f"{first.parent}: cannot be written: {error.strerror}; {ELSEWHERE}"]) from None

@@ -33,15 +33,15 @@ def report(run: Run, output: Path | None) -> None:
     write(text, run.folder / PAGE, output)
 
 
-def write(text: str, place: Path, output: Path | None) -> None:
-    """Write a page to `output`, or by default to `place`, and print its path. Raises SpecError."""
-    path = output or place
+def write(text: str, default: Path, output: Path | None) -> None:
+    """Write a page to `output`, or by default to `default`, and print its path. Raises SpecError."""
+    path = output or default
     data = text.encode()
     try:
         if output is None:
             private_writing.replace(path, data)
         else:
-            private_writing.write_asked(output, data)
+            private_writing.write_output(output, data)
     except BrokenPipeError:
         raise  # The reader closed the pipe, which is not a write error.
     except OSError as error:
@@ -79,14 +79,10 @@ def page(run: Run) -> tuple[str, int]:
 def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTraining | None, run: Run) -> Facts:
     """Collect the data for a run's report. Raises SpecError."""
     status = snapshot.status
-    strategy = status.strategy if status else result.strategy or _strategy(training)
+    strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
     size = training.spec.world_size if training else len(status.workers) if status else None
     steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
     return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
-
-
-def _strategy(training: DistributedTraining | None) -> str:
-    return training.spec.mode if training else "unknown"
 
 
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
@@ -117,8 +113,8 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     seconds = result.duration_seconds
     after = "" if seconds is None else f" after {formatting.duration(seconds)}"
     sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
-    if restarts := result.begun_anew:
-        sentences.append(_since_anew(restarts))
+    if restarts := result.full_restarts:
+        sentences.append(_restart_note(restarts))
     if facts.status and facts.status.overall_verdict:
         sentences.append(formatting.waiting(facts.status.overall_verdict, past=True))
     elif not facts.waits_for_all and facts.status:
@@ -132,12 +128,12 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     return [formatting.sentence(text) for text in sentences]
 
 
-def _since_anew(restarts: Sequence[RestartAnswer]) -> str:
+def _restart_note(restarts: Sequence[RestartAnswer]) -> str:
     """Explain that the page shows only the steps since the last full restart."""
     since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
     times = formatting.counted(len(restarts), "time")
-    shown = f"what is told of steps is since then, from {since}; attempt-{len(restarts)} has those before"
-    return f"everything was started again {times}: {shown}"
+    shown = f"step statistics cover the last attempt, from {since}; earlier steps are in attempt-{len(restarts)}"
+    return f"all processes were restarted {times}: {shown}"
 
 
 def _tone(snapshot: Snapshot, facts: Facts) -> str:
@@ -157,7 +153,7 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
     tiles = [("updates", f"{status.version:,}")]
     if facts.steps.seconds > 0:
         updates = max(0, status.version - facts.steps.before)
-        tiles.append(("updates a second", f"{updates / facts.steps.seconds:.1f}"))
+        tiles.append(("updates per second", f"{updates / facts.steps.seconds:.1f}"))
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         tiles.append(("loss", f"{sum(losses) / len(losses):.4g}"))
@@ -193,23 +189,20 @@ def _tail(folder: Path, name: str) -> str:
 
 def _environment(run: Run, result: RunResult, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
     machine = result.machine
+    cpus = machine.get("cpus")
     values = {
         "run folder": printable(run.name),
         "started": result.started,
         "transport": training.spec.security.transport if training else None,
-        "CPUs": _whole(machine.get("cpus")),
+        "CPUs": f"{cpus:g}" if isinstance(cpus, float) else cpus,
         "Python": machine.get("python"),
         "torch": machine.get("torch"),
         "Paceline": __version__,
         "reproduces": result.replay_of,
-        "went on from": result.resumed_from,
+        "resumed from": result.resumed_from,
         "weights (SHA-256)": result.weights_sha256,
     }
     return [(name, str(value)) for name, value in values.items() if value]
-
-
-def _whole(value: Any) -> str | None:
-    return f"{value:g}" if isinstance(value, float) else value
 
 
 def training_of(run: Run) -> DistributedTraining | None:

@@ -18,7 +18,7 @@ from paceline import __version__
 from paceline.telemetry.report.status_answer import Answer, Clean, Count
 from paceline_core.launch import Role
 
-MOST_EVENTS = 1_000_000  # About 100 MB, which the viewers can still open.
+MAX_EVENTS = 1_000_000  # About 100 MB, which the viewers can still open.
 Event = dict[str, Any]
 LATEST = 1e11  # Unix time thousands of years ahead, but still within the range of datetime.
 Time = Annotated[float, Field(ge=-LATEST, le=LATEST, allow_inf_nan=False)]
@@ -84,13 +84,13 @@ class Timeline:
         if self.arrows:
             parts.append(f"{self.arrows:,} arrows from push to update")
         if self.cut:
-            parts.append("older ones found no room")
+            parts.append("older events were dropped")
         if self.crossed:
-            parts.append(f"{self.crossed:,} arrows left out, because the clocks do not agree well enough")
+            parts.append(f"{self.crossed:,} arrows omitted because of clock skew")
         return ", ".join(parts)
 
 
-def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MOST_EVENTS) -> Timeline:
+def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MAX_EVENTS) -> Timeline:
     """Merge the traces into one timeline, keeping roughly the newest `most` events."""
     ordered = sorted(traces, key=lambda t: t.rank)
     times = sorted(time for trace in ordered for time in _times(trace))
@@ -156,7 +156,7 @@ class _Merge:
             begin, end = trace.micros(begin_), trace.micros(end_)
             if begin < self._since:
                 continue
-            arrivals = {f"worker-{w}": f"step {s}, here {begin_ - at:.6f} s before" for w, s, at in pushes}
+            arrivals = {f"worker-{w}": f"step {s}, arrived {begin_ - at:.6f} s earlier" for w, s, at in pushes}
             self._slice(process, f"update {version}", "update", begin, end, {"version": version, **arrivals})
             for worker, step, _ in pushes:
                 self._arrow(worker, step, process, begin)

@@ -19,11 +19,11 @@ MIB = 1 << 20
 CHUNK = 64 << 10
 FIRST_SECONDS = 1.0  # How long to wait for a writer to open a pipe.
 PIPE_SECONDS = 30.0  # How long to wait for a pipe's writer to finish; `helm template` can be slow.
-MOST_JSON = 64 * MIB
-MOST_VALUES = 600_000  # Values in a JSON file. They determine memory use: `[]` is 2 bytes on disk and 60 in memory.
-MOST_TRACED = 3 * MOST_VALUES  # Values in a process's trace of its steps.
+MAX_JSON = 64 * MIB
+MAX_VALUES = 600_000  # Values in a JSON file. They determine memory use: `[]` is 2 bytes on disk and 60 in memory.
+MAX_TRACED = 3 * MAX_VALUES  # Values in a process's trace of its steps.
 LAST_BYTES = 4 * CHUNK  # The most bytes shown from the end of a log.
-MOST_LINE = CHUNK  # Bytes per line of a CSV file.
+MAX_LINE = CHUNK  # Bytes per line of a CSV file.
 
 
 def given(path: Path, most: int) -> bytes:
@@ -49,13 +49,13 @@ def opened(folder: Path, name: str) -> BinaryIO | None:
         descriptor = _descend(folder, Path(name).parts)
     except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
         if any(folder.joinpath(*Path(name).parts[: i + 1]).is_symlink() for i in range(len(Path(name).parts))):
-            raise SpecError([f"{path}: is a link, and none is followed in a run folder"]) from None
+            raise SpecError([f"{path}: is a symbolic link, which is not followed in a run folder"]) from None
         if isinstance(error, FileNotFoundError | NotADirectoryError):
             return None
         raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise SpecError([f"{path}: is not a plain file"])
+        raise SpecError([f"{path}: is not a regular file"])
     return os.fdopen(descriptor, "rb")
 
 
@@ -84,9 +84,9 @@ def end(folder: Path, name: str, most: int = LAST_BYTES) -> str:
         return file.read(most).decode(errors="replace")
 
 
-def json_object(folder: Path, name: str, most: int = MOST_VALUES) -> dict[str, Any] | None:
+def json_object(folder: Path, name: str, most: int = MAX_VALUES) -> dict[str, Any] | None:
     """Return the JSON object in a run folder's file, or None if the file is missing. Raises SpecError."""
-    data = whole(folder, name, MOST_JSON)
+    data = whole(folder, name, MAX_JSON)
     if data is None:
         return None
     try:
@@ -98,7 +98,7 @@ def json_object(folder: Path, name: str, most: int = MOST_VALUES) -> dict[str, A
     return value
 
 
-def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
+def json_value(data: bytes, most: int = MAX_VALUES) -> Any:
     """Parse JSON. Raises ValueError if it is invalid or would use too much memory."""
     if sum(data.count(mark) for mark in (b",", b"[", b"{")) > most:
         raise ValueError(f"it holds more than {most:,} values")
@@ -110,12 +110,12 @@ def json_value(data: bytes, most: int = MOST_VALUES) -> Any:
 
 def lines(file: BinaryIO) -> Iterator[str | None]:
     """Yield a text file's lines without line endings, and None for a line longer than any that Paceline writes."""
-    while line := file.readline(MOST_LINE):
-        if line.endswith(b"\n") or len(line) < MOST_LINE:
+    while line := file.readline(MAX_LINE):
+        if line.endswith(b"\n") or len(line) < MAX_LINE:
             yield line.decode(errors="replace").rstrip("\r\n")
             continue
         while line and not line.endswith(b"\n"):
-            line = file.readline(MOST_LINE)
+            line = file.readline(MAX_LINE)
         yield None
 
 
@@ -126,14 +126,14 @@ def _all(descriptor: int, path: Path, most: int) -> bytes:
     poll.register(descriptor, select.POLLIN)
     while len(data) <= most:
         if time.monotonic() > deadline:
-            raise SpecError([f"{path}: is a pipe that has not ended within {PIPE_SECONDS:g} s"])
+            raise SpecError([f"{path}: is a pipe that was not closed within {PIPE_SECONDS:g} s"])
         ready = poll.poll(FIRST_SECONDS * 1e3)
         try:
             chunk = os.read(descriptor, CHUNK)
         except BlockingIOError:
             continue  # A writer has the pipe open.
         if not chunk and not ready:
-            raise SpecError([f"{path}: is a pipe that nobody writes to"])
+            raise SpecError([f"{path}: is a pipe with no writer"])
         if not chunk:
             return bytes(data)
         data += chunk
@@ -155,7 +155,7 @@ def _descend(folder: Path, parts: tuple[str, ...]) -> int:
 
 def _too_large(most: int) -> str:
     size = f"{most / MIB:g} MiB" if most >= MIB else f"{most >> 10} KiB"
-    return f"is larger than {size}, which is more than any file of its kind needs"
+    return f"is larger than {size}, the limit for this kind of file"
 
 
 def _reason(error: Exception) -> str:

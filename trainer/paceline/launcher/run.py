@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline.files import private_writing
 from paceline.files.patient_log import patiently
-from paceline.launcher.failures import own_failure
+from paceline.launcher.failures import runner_failure
 from paceline.launcher.output.display import Display
 from paceline.launcher.preflight import Request, check, cluster_only
 from paceline.launcher.restarts import LOGS, RunHistory
@@ -45,9 +45,12 @@ def _run(request: Request, display: Display, umask: int) -> int:
     display.start(_info(request, processes, own_path))
     ignored = cluster_only(request)
     if ignored:
-        display.note(f"has no meaning on one machine: {', '.join(ignored)}")
+        display.note(f"ignored in a local run: {', '.join(ignored)}")
     if request.working_folder != request.folders[0]:
-        display.note(f"what is to be run is not here: the workers run in {request.working_folder}, beside the file")
+        display.note(
+            f"the command was not found in the current directory: the workers run in {request.working_folder}, next "
+            "to the manifest"
+        )
     with Interrupts() as interrupts:
         while True:
             monitor = RunMonitor(history, processes, display, interrupts)
@@ -58,15 +61,15 @@ def _run(request: Request, display: Display, umask: int) -> int:
                     is_over=lambda: not history.restarts or interrupts.once(),
                 )
                 processes.start(display.line)
-                monitor.until_end()
+                monitor.wait_for_exit()
             except (SpecError, OSError) as error:  # Problems that the preflight checks cannot detect.
                 if isinstance(error, SpecError) and not history.restarts:
-                    display.failure(own_failure("paceline", str(error)))
+                    display.failure(runner_failure("paceline", str(error)))
                     return BAD_INPUT
                 monitor.fail(str(error))
             finally:
                 processes.close()
-            if not monitor.begin_anew():
+            if not monitor.prepare_restart():
                 return monitor.conclude()
             try:
                 processes = RunProcesses(history.request, umask, processes.ports, interrupts.once)

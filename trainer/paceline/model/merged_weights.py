@@ -17,7 +17,7 @@ import numpy
 from safetensors import TensorSpec, serialize_file
 
 from paceline.files import private_writing
-from paceline.files.safetensors_errors import as_system_errors
+from paceline.files.safetensors_errors import as_os_errors
 from paceline.model.signature import Signature, TensorInfo
 from paceline.model.weight_files import FILE, file, shard_file, signature_file
 
@@ -112,7 +112,7 @@ def _save(tensors: Mapping[str, Stored], path: Path) -> None:
         )
         for name, tensor in tensors.items()
     }
-    with as_system_errors(path):
+    with as_os_errors(path):
         serialize_file(specs, temporary)
     private_writing.set_mode(temporary)
     os.replace(temporary, path)
@@ -151,7 +151,7 @@ def _trained(signature: Signature, pieces: Mapping[str, memoryview]) -> dict[str
 def _joined(info: TensorInfo, pieces: Sequence[tuple[int, memoryview]]) -> Stored:
     data = pieces[0][1] if len(pieces) == 1 else b"".join(piece for _, piece in pieces)
     if len(data) != info.nbytes:
-        raise ValueError(f"of {info.name} there are {len(data)} bytes, and {info.nbytes} are wanted")
+        raise ValueError(f"{info.name} has {len(data)} bytes, expected {info.nbytes}")
     if info.dtype == "complex128":  # This matches `paceline.model.tensor_bytes.storable`.
         return Stored("float64", (*info.shape, 2), data)
     return Stored(info.dtype, tuple(info.shape), data)

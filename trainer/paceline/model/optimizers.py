@@ -31,8 +31,8 @@ OPTIMIZERS: Mapping[str, type[optim.Optimizer]] = {
         optim.Rprop,
     )
 }
-MOST_VALUES = 16  # Per list option.
-MOST_CHARACTERS = 200  # Per string option.
+MAX_VALUES = 16  # Per list option.
+MAX_CHARACTERS = 200  # Per string option.
 PLAIN = (float, int, bool, type(None))
 DEVICE_ONLY = {"capturable", "fused"}  # These select kernels on the worker's device; the server uses the default ones.
 
@@ -42,18 +42,16 @@ def check(optimizer: optim.Optimizer, allowed: Sequence[str] = ()) -> None:
     name = name_of(optimizer)
     if not (name in OPTIMIZERS or (name in allowed and not _is_torchs(name))):
         hint = (
-            "; one that treats each element by itself, in a module that the servers can import, may be allowed with "
+            "; an element-wise optimizer in a module that the servers can import can be allowed with "
             f"`parameterServer: {{optimizers: [{name}]}}`"
         )
         raise UsageError(
-            f"{type(optimizer).__module__}.{type(optimizer).__name__} cannot run on a parameter server, which knows "
-            f"torch.optim's {', '.join(OPTIMIZERS)}: use one of these, or topology {WITHOUT_SERVERS}, which takes any "
-            f"optimizer{'' if _is_torchs(name) else hint}"
+            f"{type(optimizer).__module__}.{type(optimizer).__name__} cannot run on a parameter server, which "
+            f"supports torch.optim's {', '.join(OPTIMIZERS)}: use one of these, or topology {WITHOUT_SERVERS}, which "
+            f"supports any optimizer{'' if _is_torchs(name) else hint}"
         )
     if any(group.get("differentiable") for group in optimizer.param_groups):
-        raise UsageError(
-            f"differentiable=True cannot run on a parameter server: leave it out, or use {WITHOUT_SERVERS}"
-        )
+        raise UsageError(f"differentiable=True cannot run on a parameter server: remove it, or use {WITHOUT_SERVERS}")
 
 
 def _is_torchs(name: str) -> bool:
@@ -97,10 +95,10 @@ def same_options(now: Sequence[Mapping[str, Any]], agreed: Sequence[Mapping[str,
 def _is_plain(value: Any, nested: bool = False) -> bool:
     """Return True for a valid option value: None, a bool, a short string, a finite number, or a short list of these."""
     if isinstance(value, list | tuple):
-        return not nested and len(value) <= MOST_VALUES and all(_is_plain(v, nested=True) for v in value)
+        return not nested and len(value) <= MAX_VALUES and all(_is_plain(v, nested=True) for v in value)
     if isinstance(value, int | float):
         return abs(value) <= sys.float_info.max  # False for infinity and NaN.
-    return value is None or (isinstance(value, str) and len(value) <= MOST_CHARACTERS)
+    return value is None or (isinstance(value, str) and len(value) <= MAX_CHARACTERS)
 
 
 def build(name: str, groups: Sequence[dict[str, Any]], allowed: Sequence[str] = ()) -> optim.Optimizer:

@@ -36,14 +36,14 @@ PATHS = {  # Content type by path. Each process serves a subset of these.
     "/status": "application/json",  # Shard 0 and the coordinator only.
     "/": HTML,  # Shard 0 and the coordinator only.
 }
-MOST_REQUESTS = 64  # Concurrent requests.
+MAX_REQUESTS = 64  # Concurrent requests.
 REQUEST_SECONDS = 1.0  # Above that limit, the oldest requests are dropped once they are this old.
 REQUEST_BYTES = 16 << 10  # Limit for the request line and all headers together.
 SILENT_SECONDS = 10  # Timeout for an idle client.
 REST_FACTOR = 10  # A response that took 1 s to render is cached for 10 s.
 HTML_FACTOR = 100  # HTML pages stay open for long, so rendering them may use only 1% of the time.
 FORBIDDEN = 403
-OTHER_NAME = "This page is shown under an IP address, or a name without a dot as localhost, and under no other."
+OTHER_NAME = "This page is served only at an IP address or at a host name without a dot, such as localhost."
 FOR_PEOPLE = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 log = logging.getLogger("paceline")
 
@@ -75,7 +75,7 @@ class Server(ThreadingHTTPServer):
         self.pages = pages
         self.texts = texts
         self._metrics = metrics
-        self._open = BoundedConnections(MOST_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
+        self._open = BoundedConnections(MAX_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
 
     def refused(self, why: str) -> None:
         """Count a rejected request."""
@@ -245,4 +245,4 @@ def _serve(server: Server) -> None:
     try:
         server.serve_forever()
     except Exception as error:
-        log.warning("metrics and status are not served any more: %r", error)
+        log.warning("stopped serving metrics and status: %r", error)
