@@ -51,7 +51,7 @@ def test_what_keeps_a_worker_alive_is_named_and_waited_for(run: Run) -> None:
 @pytest.mark.slow
 def test_ctrl_c_ends_a_run_that_waits_for_a_thread(tmp_path: Path) -> None:
     running = Running(tmp_path, SOON + script(3, 0) + "\n" + THREAD.replace("SECONDS", "1000") + "\n")
-    running.wait_for("waits for its thread 'uploader'")
+    running.wait_for("is waiting for its thread 'uploader'")
     training_id = running.training_id()
     running.process.send_signal(signal.SIGINT)
     assert running.process.wait(timeout=30) == 130

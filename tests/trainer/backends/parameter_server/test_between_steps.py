@@ -329,6 +329,7 @@ def test_what_a_worker_ends_with_does_not_replace_what_others_train_after_it(
         if worker.rank == 0:
             model.load_state_dict({k: v * 0 + 7 for k, v in model.state_dict().items()})
             worker.session.leave()
+            worker.session.leave = lambda: None  # `together` would leave a second time.
             ended.set()
         else:
             assert ended.wait(30)
