@@ -57,9 +57,9 @@ def launch(
 
 def end_at_once(process: ParameterService | Coordinator) -> None:
     """As two SIGTERMs do, a while after each other: the first may have it wait for a checkpoint."""
-    process.told_to_end.hear()
-    process.told_to_end._first -= limits.SAME_ORDER_SECONDS
-    process.told_to_end.hear()
+    process.termination.on_signal()
+    process.termination._first -= limits.SAME_ORDER_SECONDS
+    process.termination.on_signal()
 
 
 class Served:

@@ -20,8 +20,8 @@ from paceline._torch.gloo_sockets import SocketQueues
 from paceline.backends.parameter_server.client.shard_connection import ShardConnection
 from paceline.backends.parameter_server.replication.replica_sender import CopyConnection, PlaceSender
 from paceline.backends.parameter_server.server.followers import FollowerConnections
+from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.sequencer import Sequencer
-from paceline.backends.parameter_server.server.service import ParameterService
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.worker_connections import WorkerConnection
 from paceline.checkpoint.commit import Completion
@@ -66,16 +66,16 @@ def once(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def carry_out(self: ParameterService, *arguments: Any) -> None:
-    if not self.first:
+def execute(self: Ordering, *arguments: Any) -> None:
+    if self._leader:
         raises()
     ORIGINAL(self, *arguments)
 
 
-ORIGINAL = ParameterService._carry_out
+ORIGINAL = Ordering.execute
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(ParameterService, "_carry_out", carry_out), TOLD),
+    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(Ordering, "execute", execute), TOLD),
     ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
     ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
     ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
@@ -176,9 +176,9 @@ def test_what_a_server_cannot_order_ends_the_training(tmp_path: Path, monkeypatc
 
 def test_a_round_that_cannot_be_ended_ends_the_training(monkeypatch: Patch) -> None:
     server = Served(strategy="LocalSteps")
-    monkeypatch.setattr(Sequencer, "tell", raises)
-    assert server.service.round_calls is not None
-    server.service.round_calls.follow((Admit(0, 0, 0), RequestChanges(0)))
+    monkeypatch.setattr(Sequencer, "submit", raises)
+    assert server.service.ordering.round_calls is not None
+    server.service.ordering.round_calls.follow((Admit(0, 0, 0), RequestChanges(0)))
     server.thread.join(NOTICED_SECONDS)
     assert "broken on purpose" in str(server.error)
 

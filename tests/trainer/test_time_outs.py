@@ -62,7 +62,8 @@ START_LIMIT, STEP_LIMIT = Limit(0.01, START), Limit(0.01, STEP)
 
 
 def a_store() -> KeyValueStore:
-    return KeyValueStore(Membership(2, START_LIMIT), START_LIMIT, lambda *_: None, lambda _: None)
+    membership = Membership(2, START_LIMIT)
+    return KeyValueStore(membership, START_LIMIT, Gathering(membership, START_LIMIT, lambda _: None))
 
 
 def ask(value: dict[str, Any]) -> None:

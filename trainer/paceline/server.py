@@ -7,11 +7,14 @@ import os
 import resource
 import signal
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from paceline.telemetry import failure
 from paceline_core.errors import LaunchError, PacelineError
 from paceline_core.launch import Launch, Role
+
+if TYPE_CHECKING:
+    from paceline.control.server_shell import ServerShell
 
 # From malloc.h.
 M_MMAP_THRESHOLD = -3
@@ -31,10 +34,10 @@ def main() -> int:
     service = None
     try:
         service = _service(launch)
-        signal.signal(signal.SIGTERM, service.told_to_end.hear)
+        signal.signal(signal.SIGTERM, service.termination.on_signal)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
         service.run()
-        if service.told_to_end.is_replaced:
+        if service.termination.is_replaced:
             return TOLD
         if launch.ordinal == 0:
             _write_summary(service.training_status.summary(), launch.termination_log)
@@ -79,7 +82,7 @@ def _compact_heap() -> None:
     mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
 
 
-def _service(launch: Launch):  # type: ignore[no-untyped-def]
+def _service(launch: Launch) -> "ServerShell":
     if launch.role is Role.COORDINATOR:
         from paceline.backends.all_reduce.coordinator import Coordinator
 

@@ -12,6 +12,7 @@ from paceline.checkpoint import manifest
 from paceline.checkpoint.schedule import LONGEST_SECONDS, QUESTIONS, REST_UPDATES, SaveSchedule, StepEnds
 from paceline.checkpoint.storage import checkpoint_folder, object_store
 from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.control.gathering import Gathering
 from paceline.control.key_value_store import Asker, KeyValueStore
 from paceline.control.membership import Membership
 from paceline.telemetry import metrics
@@ -89,10 +90,10 @@ class Asked:
         where = {"output": str(root), "in_place": in_place}
         launch = Launch(Role.COORDINATOR, 0, "test", ID, asked, ("127.0.0.1:1",), **where)  # type: ignore[arg-type]
         self.membership = Membership(2, 10)
-        store = KeyValueStore(self.membership, 10, lambda *_: None, lambda _: None)
+        store = KeyValueStore(self.membership, 10, Gathering(self.membership, 10, lambda _: None))
         self.record = CheckpointRecord(metrics.of_server("test", 0, Level.DETAILED))
         self.checkpoints = RingCheckpoints(launch, self.membership, store, self.record)
-        self._operations = store._operations
+        self._operations = self.checkpoints.operations
 
     def ask(self, worker: int, op: str, **more: Any) -> Any:
         return self._operations[op](Asker(worker, 0, 0, None), more)  # type: ignore[arg-type]
@@ -143,7 +144,8 @@ def test_nothing_is_waited_for_without_a_step_or_without_who_makes_the_next(aske
     assert asked.checkpoints.may_end(), "nothing was made"
     asked.ask(0, "save", step=1)
     assert not asked.checkpoints.may_end()
-    asked.membership.lost[1] = 0.0
+    asked.membership.mark_overdue(1)
+    assert asked.membership.overdue() == [1]
     assert asked.checkpoints.may_end(), "worker-1 is gone, and all make each step together"
 
 
@@ -225,9 +227,9 @@ def test_in_a_lost_coordinators_place_what_cannot_be_read_is_not_known(
 
 
 def test_while_the_others_go_on_without_a_worker_a_checkpoint_stays_due(asked: Asked) -> None:
-    asked.membership.without.add(1)
+    asked.membership.dropped.add(1)
     assert not asked.ask(0, "save", step=4)["save"]
-    asked.membership.without.clear()
+    asked.membership.dropped.clear()
     assert asked.ask(0, "save", step=5)["save"]
 
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from paceline.backends.parameter_server.server.service import TICK_SECONDS
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control.membership import Membership
+from paceline.control.server_shell import TICK_SECONDS
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
@@ -53,11 +53,11 @@ def test_the_process_of_a_worker_that_says_goodbye_may_end() -> None:
     membership = Membership(2, patience=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        membership.listens(1, 0, *listener.getsockname())
+        membership.watch_process(1, 0, *listener.getsockname())
         eventually(lambda: "process-end" in {thread.name for thread in threading.enumerate()})
-        membership.ends(1)
+        membership.unwatch_process(1)
     eventually(lambda: "process-end" not in {thread.name for thread in threading.enumerate()})
-    assert membership.ended() == set()
+    assert membership.exited() == set()
     membership.leave(1, 0)
 
 
@@ -68,7 +68,7 @@ def test_a_process_that_has_ended_is_lost_at_once_and_one_that_was_cut_off_may_c
     worker = subprocess.Popen([sys.executable, "-c", text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     with worker:
         assert worker.stdout is not None
-        membership.listens(1, 0, "127.0.0.1", int(worker.stdout.readline()))
+        membership.watch_process(1, 0, "127.0.0.1", int(worker.stdout.readline()))
         if is_killed:
             worker.kill()
             worker.wait()
@@ -95,33 +95,33 @@ input()
         assert files == 3, "only one thread has the port, so that it closes when that thread ends"
         for other in (0, 1):
             membership.connected(other, 0)
-        membership.listens(1, 0, "127.0.0.1", port)
-        assert membership.ended() == set()
+        membership.watch_process(1, 0, "127.0.0.1", port)
+        assert membership.exited() == set()
         worker.kill()
-        eventually(lambda: membership.ended() == {1})
+        eventually(lambda: membership.exited() == {1})
     assert membership.overdue() == []
     assert membership.overdue(at_once={1}) == [1]
-    assert membership.ended() == set()
+    assert membership.exited() == set()
 
 
 def test_a_process_is_watched_on_when_only_the_connection_to_it_has_ended() -> None:
     membership = Membership(2, patience=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        membership.listens(1, 0, *listener.getsockname())
+        membership.watch_process(1, 0, *listener.getsockname())
         for _ in range(3):  # whether it listens, the connection that is cut, and whether it listens still
             listener.accept()[0].close()
         again, _ = listener.accept()
-        assert membership.ended() == set()
+        assert membership.exited() == set()
     again.close()
-    eventually(lambda: membership.ended() == {1})
+    eventually(lambda: membership.exited() == {1})
 
 
 def test_where_no_port_could_be_reached_before_nothing_follows_from_that_later() -> None:
     membership = membership_of((0, 0), (1, 0))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    membership.listens(1, 0, "127.0.0.1", port)
+    membership.watch_process(1, 0, "127.0.0.1", port)
     membership.disconnected(1)
     assert membership.overdue(at_once={1}) == []
 
@@ -269,7 +269,7 @@ def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(stra
         for server in servers:
             reset(server, "worker-1")
         threading.Event().wait(2 * grace)  # the long step
-        assert [s.service.membership.lost for s in servers] == [{}] * count
+        assert [s.service.membership.lost for s in servers] == [set()] * count
         list(pool.map(lambda w: w.steps(range(2, 4)), workers))
         list(pool.map(lambda w: w.weights(), workers))
     all_end_well(servers)
@@ -324,7 +324,7 @@ def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(tmp_path: 
     second.vanish()
     eventually(lambda: server.service.membership.absent() == {1})
     first.steps(range(3))
-    server.service.checkpointing.hear_worker(0, 3, b"a state")
+    server.service.checkpoints.hear_worker(0, 3, b"a state")
     eventually(lambda: bool(checkpoint_folder.complete(tmp_path / "test")))
     (saved,) = checkpoint_folder.complete(tmp_path / "test")
     assert (saved / "worker-1.state").read_bytes() == b"its place"
@@ -338,7 +338,7 @@ def test_in_the_place_of_one_that_had_trained_nobody_goes_on_from_the_old_checkp
     server = Served(**told)
     first = Trainee(server.address, width=4, **told)
     first.steps(range(3))
-    server.service.checkpointing.hear_worker(0, 3, b"a state")
+    server.service.checkpoints.hear_worker(0, 3, b"a state")
     eventually(lambda: bool(checkpoint_folder.complete(tmp_path / "test")))
     first.weights()
     server.stop()

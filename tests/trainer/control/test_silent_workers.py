@@ -34,13 +34,13 @@ def begun(incarnation: int = 1) -> Membership:
     membership = Membership(2, 600, replaced=True)
     for _ in range(2):
         membership.connected(0, incarnation)
-    membership.reports(0, incarnation)
+    membership.reports_opened(0, incarnation)
     return membership
 
 
 def test_who_reports_no_more_is_lost_though_another_connection_seems_open(now: list[float]) -> None:
     membership = begun()
-    membership.reports_no_more(0, 1, has_vanished=False)
+    membership.reports_closed(0, 1, has_vanished=False)
     membership.disconnected(0)
     now[0] += GRACE_SECONDS - 1
     assert membership.overdue() == []
@@ -56,7 +56,7 @@ def test_who_reports_no_more_is_lost_though_another_connection_seems_open(now: l
 def test_a_machine_that_has_vanished_has_had_its_time(now: list[float]) -> None:
     membership = begun()
     membership.disconnected(0)
-    membership.reports_no_more(0, 1, has_vanished=True)
+    membership.reports_closed(0, 1, has_vanished=True)
     assert membership.overdue() == [0]
     membership.connected(0, 1)
     assert membership.absent() == set(), "it was only cut off"
@@ -64,9 +64,9 @@ def test_a_machine_that_has_vanished_has_had_its_time(now: list[float]) -> None:
 
 def test_who_reports_again_is_there(now: list[float]) -> None:
     membership = begun()
-    membership.reports_no_more(0, 1, has_vanished=False)
+    membership.reports_closed(0, 1, has_vanished=False)
     now[0] += GRACE_SECONDS - 1
-    membership.reports(0, 1)
+    membership.reports_opened(0, 1)
     now[0] += 100
     assert membership.overdue() == []
 
@@ -74,11 +74,11 @@ def test_who_reports_again_is_there(now: list[float]) -> None:
 def test_an_old_connection_says_nothing_of_another_process(now: list[float]) -> None:
     membership = begun()
     membership.connected(0, 2)
-    membership.reports(0, 2)
-    membership.reports_no_more(0, 1, has_vanished=False)
+    membership.reports_opened(0, 2)
+    membership.reports_closed(0, 1, has_vanished=False)
     now[0] += 100
     assert membership.overdue() == []
-    membership.reports_no_more(0, 2, has_vanished=False)
+    membership.reports_closed(0, 2, has_vanished=False)
     now[0] += 100
     assert membership.overdue() == [0]
     membership.connected(0, 3)

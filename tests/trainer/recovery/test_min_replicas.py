@@ -199,13 +199,13 @@ def test_who_is_gone_without(monkeypatch: pytest.MonkeyPatch) -> None:
         membership.disconnected(worker)
     now[0] += 3
     assert sorted(membership.overdue()) == [1, 2]
-    assert membership.go_on_without(3, 60) == [], "for a minute another is waited for"
+    assert membership.drop_lost(3, 60) == [], "for a minute another is waited for"
     now[0] += 60
-    assert membership.go_on_without(3, 60) == [(1, 1)], "three are left, and with two they would not go on"
+    assert membership.drop_lost(3, 60) == [(1, 1)], "three are left, and with two they would not go on"
     assert membership.not_waited_for() == {1}
     now[0] += 600
     assert membership.not_replaced() == [2], "who is waited for too long ends the training"
     membership.connected(1, 2)
-    assert membership.go_on_without(3, 60) == [(2, 1)]
+    assert membership.drop_lost(3, 60) == [(2, 1)]
     membership.connected(2, 2)
     assert membership.not_waited_for() == set()

@@ -135,10 +135,10 @@ def test_before_all_begin_they_wait_for_each_other() -> None:
     meeting, together = a_meeting(2)
     together.ask("0", asker(0), {})
     eventually(lambda: 0 in meeting._come)
-    assert not meeting._membership.begun
+    assert not meeting._membership.started
     together.ask("1", asker(1), {})
     assert together.ended() == {"0": None, "1": None}
-    assert meeting._membership.begun == {0, 1}
+    assert meeting._membership.started == {0, 1}
 
 
 def test_one_that_was_lost_meanwhile_is_waited_for_again() -> None:
@@ -212,9 +212,9 @@ def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
     """Which process it was is not known here."""
     membership = Membership(2, 20.0, replaced=True, in_ring=True)
     membership.connected(0, 7)
-    membership.expected(1)
+    membership.mark_overdue(1)
     assert membership.overdue() == [1]
-    assert membership.go_on_without(1, 0.0) == [(1, 0)]
+    assert membership.drop_lost(1, 0.0) == [(1, 0)]
     membership.connected(1, 5)
     with pytest.raises(PeerLost, match="another process has taken the place of worker-1"):
         Regrouping(membership, 20.0).regroup(asker(1, 5), told(3))
@@ -251,11 +251,11 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     eventually(lambda: regrouping.waits_for() == {0, 2})
     membership.disconnected(0)
     membership.disconnected(2)
-    eventually(lambda: (membership.overdue(soon={0, 2}), membership.lost.keys() == {0, 2})[1])
-    assert sorted(membership.go_on_without(2, 0.0)) == [(0, 0), (2, 0)]
+    eventually(lambda: (membership.overdue(soon={0, 2}), membership.lost == {0, 2})[1])
+    assert sorted(membership.drop_lost(2, 0.0)) == [(0, 0), (2, 0)]
     regrouping.look()
     assert together.ended()["1"]["members"].keys() == {"1", "3"}
-    assert (membership.without, regrouping.another_has_come()) == ({0, 2}, False)
+    assert (membership.dropped, regrouping.another_has_come()) == ({0, 2}, False)
     membership.connected(2, 1)
     together = Together(regrouping.regroup)
     together.ask("2", asker(2, 1), NEWCOMER)
@@ -263,7 +263,7 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     for name, worker in (("1", 1), ("3", 3)):
         together.ask(name, asker(worker), divides | {"before": 1})
     assert together.ended()["2"]["members"].keys() == {"1", "2", "3"}
-    assert (membership.without, regrouping.another_has_come()) == ({0}, False)
+    assert (membership.dropped, regrouping.another_has_come()) == ({0}, False)
     assert [regrouping.takes_from(worker) for worker in (1, 2, 3)] == [1, 3, 3], (
         "who comes goes on from another's place, and not the first's, whose script may do more than the others'"
     )
@@ -280,7 +280,7 @@ def test_nobody_is_gone_without_before_all_others_have_come() -> None:
     assert not regrouping.lacks_only_lost(), "worker-2 may come with data that cannot be divided"
     together.ask("2", asker(2), divides)
     eventually(regrouping.lacks_only_lost)
-    assert membership.go_on_without(2, 0.0) == [(0, 0)]
+    assert membership.drop_lost(2, 0.0) == [(0, 0)]
     regrouping.look()
     assert together.ended()["1"]["members"].keys() == {"1", "2"}
 

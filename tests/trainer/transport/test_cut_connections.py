@@ -125,7 +125,7 @@ def trained(case: Case, output: Path, chance: random.Random | None = None, cuts:
             server.thread.join(30)
             assert not server.thread.is_alive(), "it ends by itself"
             assert server.error is None
-            assert server.service.membership.lost == {}, "nobody is retired"
+            assert server.service.membership.lost == set(), "nobody is retired"
     finally:
         for server in servers:
             server.stop()

@@ -135,7 +135,8 @@ def test_garbage_at_a_tls_port_changes_nothing(tmp_path: Path) -> None:
     for credentials in (None, tmp_path / "theirs/worker-0", tmp_path / "theirs/ps-0"):
         for data in (conversations[0][0], chance.randbytes(100)):
             send_over_tls(server.address, data, credentials)
-    assert (server.service.membership.signatures, server.service.membership.here) == ({}, set())
+    assert server.service.membership.signatures == {}
+    assert not any(member.has_connected for member in server.service.membership.members.values())
     eventually(lambda: refused(server) == len(garbage) + 6)
     trainee = Trainee(server.address, width=4, tls=str(tmp_path / "ours/worker-0"))
     trainee.steps(range(2))

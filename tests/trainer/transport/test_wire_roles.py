@@ -213,7 +213,7 @@ def test_an_older_process_of_a_worker_cannot_come_back(attacked: Attacked) -> No
             with pytest.raises((PacelineError, EOFError)):
                 attacked.hello("worker-0", name)
     finally:
-        attacked.served.service.membership.incarnations[0] = 0
+        attacked.served.service.membership.members[0].incarnation = 0
 
 
 def test_what_is_large_is_refused_before_it_is_built() -> None:

@@ -8,8 +8,6 @@ from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.location import CheckpointPlace
-from paceline.control.key_value_store import KeyValueStore
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable, UsageError
 from paceline_core.launch import NEWEST, Launch
 
@@ -46,11 +44,16 @@ class Beginning:
         probe = folder_probe.publish(launch, resumes=restored is not None) if launch.ordinal == 0 else None
         return cls(restored, seconds, probe=probe)
 
-    def tell(self, record: CheckpointRecord, store: KeyValueStore) -> None:
-        """Record the restored checkpoint, and restore worker 0's first values from it to the store."""
-        if self.restored is not None:
-            record.resumed(self.restored.manifest, self.seconds, len(self.restored.passed_over))
-            store.set_firsts(self.restored.manifest.store)
+    @property
+    def step(self) -> int:
+        """Return the step of the checkpoint that the training resumes from, or 0 on a fresh run."""
+        return self.restored.manifest.step if self.restored else 0
+
+    def align(self, step: int) -> int:
+        """Try to switch to shard 0's checkpoint of `step`, and return the step that this shard resumes from."""
+        if self.restored is not None and self.step != step:
+            self.restored.follow(step)
+        return self.step
 
 
 def _in_place(launch: Launch) -> Beginning:

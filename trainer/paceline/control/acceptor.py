@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from paceline.control.membership import superseded
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.transport import endpoint
@@ -19,7 +20,7 @@ from paceline.transport.connections import SERVER, WORKER, ConnectionKind, opene
 from paceline.transport.frames import FrameKind, Header
 from paceline.transport.source_penalties import SourcePenalties
 from paceline.transport.tls_contexts import ServerContext
-from paceline_core.errors import PacelineError, PeerLost, PlaceTaken, ProtocolError
+from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.launch import Launch
 
 Handler = Callable[[Channel, Header, dict[str, Any]], None]
@@ -179,7 +180,7 @@ class Acceptor:
         channel.peer = f"{kind.role}-{hello.worker}"
         channel.bind(kind.frames, hello)
         if kind.role == WORKER and not self._is_newest(hello.worker, hello.incarnation):
-            taken = PlaceTaken(f"another process has taken the place of {channel.peer}")
+            taken = superseded(hello.worker)
             tell(channel, taken)
             raise ProtocolError("outdated", str(taken))
         return kind, hello, request

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.recovery.call_results import MadeCalls
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
@@ -55,6 +55,8 @@ class Gathering:
     """The rounds of collective calls.
 
     `gathered` is called after each complete round, with True if a replacement could replay all calls so far.
+    `in_lockstep` means that all workers make each call at the same position. `stepped` returns when a worker that is
+    not waiting last made a step (time.monotonic), and `regrouping` the workers that wait for the ring to be rebuilt.
     """
 
     def __init__(
@@ -63,17 +65,19 @@ class Gathering:
         patience: float,
         gathered: Callable[[bool], None],
         waits: Callable[[Gathers | Gathered], None] = lambda _: None,
+        *,
+        in_lockstep: bool = False,
+        stepped: Callable[[], float] = lambda: -math.inf,
+        regrouping: Callable[[], Collection[int]] = lambda: (),
     ) -> None:
         self._membership = membership
         self._patience = patience
         self._gathered = gathered
         self._waits = waits
         self._first: dict[int, int] = {}  # The incarnation with which each worker made its first call.
-        self.are_alike = False  # All workers are always in lockstep, so they make each call at the same position.
-        # Returns when a worker that is not waiting last made a step (time.monotonic).
-        self.stepped: Callable[[], float] = lambda: -math.inf
-        # Returns the workers that are waiting for the ring to be rebuilt.
-        self.waiting_for_ring: Callable[[], Collection[int]] = lambda: ()
+        self._in_lockstep = in_lockstep
+        self._stepped = stepped
+        self._regrouping = regrouping
         self._open = GatherRound()
         self._last = GatherRound()
         self._made = MadeCalls()
@@ -108,7 +112,7 @@ class Gathering:
             for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
                 # The worker that made the newest call already has the answer to the previous one.
                 if numbers[sent] >= newest - 1:
-                    call = Call(self._membership.incarnations[sent.worker], sent.number, sent.place)
+                    call = Call(self._membership.incarnation(sent.worker), sent.number, sent.place)
                     self._enter(sent.worker, call, sent.what, sent.value)
 
     def gather(self, worker: int, call: Call, what: str, value: str, peer: Channel) -> Sequence[str]:
@@ -137,13 +141,13 @@ class Gathering:
     def _wait(self, round_: GatherRound, what: str, peer: Channel) -> list[str]:
         with self._membership.changed:
             while not self._membership.wait_for(lambda: self._decided(round_), self._patience, peer):
-                if time.monotonic() > self.stepped() + self._patience:
+                if time.monotonic() > self._stepped() + self._patience:
                     break
                 peer.send_json(Header(FrameKind.WAITING, peer.training), {})
             if not self._complete(round_) and self._membership.failure is not None:
                 raise self._membership.failure
             if not self._complete(round_) and round_.error is None:
-                names = ", ".join(f"worker-{w}" for w in self._missing(round_))
+                names = worker_names(self._missing(round_))
                 self._fail(round_, PeerLost(f"waited {limits.words(self._patience)} for {names} to call {what}()"))
             if round_.error is not None:
                 raise round_.error
@@ -178,7 +182,7 @@ class Gathering:
     def _is_elsewhere(self, worker: int, call: Call, round_: GatherRound) -> bool:
         """Return True if a replacement makes a call that matches neither the lost worker's nor the others' calls."""
         is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
-        differs = self.are_alike and any(other.place != call.place for other in round_.calls.values())
+        differs = self._in_lockstep and any(other.place != call.place for other in round_.calls.values())
         return not is_first and (differs or call.is_early)
 
     def _close_if_complete(self, round_: GatherRound) -> None:
@@ -199,7 +203,7 @@ class Gathering:
             return True
         away = self._membership.away()
         missing = self._missing(round_)
-        if stuck := {*missing} & {*self.waiting_for_ring()}:
+        if stuck := {*missing} & {*self._regrouping()}:
             text = (
                 f"worker-{min(stuck)} was lost while others waited for its value in {round_.what}(): "
                 "another cannot join"
@@ -216,7 +220,7 @@ class Gathering:
         return bool(round_.values) and not self._missing(round_)
 
     def _missing(self, round_: GatherRound) -> list[int]:
-        absent = self._membership.gone_without()
+        absent = self._membership.dropped_from_ring()
         return [w for w in range(self._membership.world_size) if w not in round_.values and w not in absent]
 
     def _fail(self, round_: GatherRound, error: PacelineError) -> None:

@@ -9,12 +9,11 @@ from itertools import accumulate
 from typing import Any
 
 from paceline.control.gathering import Call, Gathering
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
 from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError, RingMadeAnew, UsageError
-from paceline_core.events import Gathered, Gathers
 from paceline_core.limits import START, STEP, Limit
 
 KEY_LIMIT = 1024  # Maximum characters in a key.
@@ -84,7 +83,7 @@ class Keys:
             with self._membership.changed:
                 self._awaited -= Counter(keys)
         if not is_ready:
-            missing = ", ".join(self._membership.missing()) or "another worker"
+            missing = worker_names(self._membership.never_connected()) or "another worker"
             raise PeerLost(f"waited {limits.words(timeout)} for {missing} to call paceline.distribute()")
         for key in keys:
             self._demand_current(key)
@@ -188,9 +187,8 @@ class KeyValueStore:
         self,
         membership: Membership,
         patience: float,
-        left: Callable[[int, int], None],
-        gathered: Callable[[bool], None],
-        waits: Callable[[Gathers | Gathered], None] = lambda _: None,
+        gathering: Gathering,
+        left: Callable[[int, int], None] = lambda *_: None,
     ) -> None:
         self._membership = membership
         self._patience = patience
@@ -201,7 +199,7 @@ class KeyValueStore:
         self._changed: dict[int, tuple[int, int, Any]] = {}
         self._changing = threading.Lock()
         self._newest = Counter[str]()  # For each kind of numbered name, the highest number that worker 0 has used.
-        self.gathering = Gathering(membership, patience, gathered, waits)
+        self.gathering = gathering
         self._operations: dict[str, Operation] = {
             "set": lambda _, ask: self.keys.set(str(ask["key"]), base64.b64decode(ask["value"])),
             "get": self._get,
@@ -216,27 +214,24 @@ class KeyValueStore:
             "leave": self._leave,
         }
 
-    def offer(self, more: Mapping[str, Operation]) -> None:
-        """Register more operations. Must be called before any request arrives."""
-        self._operations |= more
-
-    def serve(self, channel: Channel, hello: Header, _: Ask) -> None:
-        """Serve one worker until its connection ends."""
+    def serve(self, channel: Channel, hello: Header, _: Ask, extra: Mapping[str, Operation]) -> None:
+        """Serve one worker until its connection ends. `extra` holds the operations that other components answer."""
         self._membership.connected(hello.worker, hello.incarnation)
         try:
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             while True:
                 header = channel.header(idle=True)
-                self._answer(Asker(header.worker, header.incarnation, header.step, channel), channel.json(header))
+                asker = Asker(header.worker, header.incarnation, header.step, channel)
+                self._answer(asker, channel.json(header), extra)
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 
-    def _answer(self, asker: Asker, ask: Ask) -> None:
+    def _answer(self, asker: Asker, ask: Ask, extra: Mapping[str, Operation]) -> None:
         try:
             if ask.get("op") == "gather":
                 self._gather(asker, ask)
                 return
-            operation = self._operations.get(str(ask["op"]))
+            operation = self._operations.get(str(ask["op"])) or extra.get(str(ask["op"]))
             if operation is None:
                 raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
             value = self._once(operation, asker, ask) if ask["op"] in CHANGES else operation(asker, ask)
@@ -299,7 +294,7 @@ class KeyValueStore:
         """Return the first value that worker 0 sent under a name. Its replacements get the same value."""
         name = str(ask["name"])
         value = _small(ask["value"])
-        if asker.worker == 0 or 0 in self._membership.without:
+        if asker.worker == 0 or 0 in self._membership.dropped:
             return self._say_first(name, value)
         kind, number = _numbered(name)
         if number <= self._newest[kind] - KEPT_FIRSTS:

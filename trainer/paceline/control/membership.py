@@ -3,8 +3,9 @@
 import math
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
 
 from paceline.model.signature import Signature
 from paceline.transport import process_port
@@ -17,6 +18,32 @@ PRESENCE_SECONDS = 1.0  # The interval between checks that a waiting peer is sti
 NOT_COME_SECONDS = 0.3  # The grace period for a disconnected worker once the rest of its broken ring has regrouped.
 LIVES_SECONDS = 0.5  # The interval between liveness probes. Each takes a slot in the backlog of the process's port.
 SILENT_END = "if it was neither killed nor cut off, its script ended by os._exit() or os.exec*(): let it return"
+
+
+class Status(Enum):
+    """Where a worker is in its life cycle."""
+
+    AWAITED = auto()  # It has not connected yet.
+    CONNECTED = auto()
+    DISCONNECTED = auto()  # Its last connection, or last report connection, broke, and its grace period is running.
+    LOST = auto()
+    LEFT = auto()  # It has finished.
+
+
+@dataclass
+class Member:
+    """The record of one rank, which successive processes (incarnations) may hold."""
+
+    status: Status = Status.AWAITED
+    since: float = 0.0  # When it was disconnected or declared lost (time.monotonic).
+    incarnation: int = 0  # The newest.
+    has_connected: bool = False
+    connections: int = 0
+    reports: tuple[int, int] = (-1, 0)  # The incarnation that reports, and its number of report connections.
+    port: tuple[str, int] | None = None  # Where its process listens for as long as it is alive.
+    seen_alive: float = -math.inf  # When that port was last seen open.
+    has_exited: bool = False  # Its process has exited, although connections may still be open.
+    has_vanished: bool = False  # Its machine stopped responding without closing a connection.
 
 
 class Membership:
@@ -35,24 +62,42 @@ class Membership:
         self.patience = patience
         self.replaced = replaced
         self.grace = grace
+        self.members = {worker: Member() for worker in range(world_size)}
+        # An index of `members`. Every waiting worker reads it on every change, so that must not scan all records.
+        self._by_status = {status: set[int]() for status in Status} | {Status.AWAITED: set(self.members)}
+        self.started = set[int]()  # Workers that may have done some work. In a ring, that starts once all have met.
+        self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
         self.signatures: dict[int, Signature] = {}  # Worker 0's, by optimizer group.
         self.failure: Exception | None = None
-        self.here: set[int] = set()  # Workers that have ever connected.
-        self.begun = set[int]()  # Those that may have done some work. In a ring, that starts once all have met.
-        self.left: set[int] = set()
-        self.lost: dict[int, float] = {}  # Lost workers, and when each was declared lost.
-        self.without: set[int] = set()  # Lost workers that the others continue without.
-        self.incarnations: dict[int, int] = {}  # The newest for each worker.
         self.changed = threading.Condition()
-        self._open: Counter[int] = Counter()  # Open connections by worker.
-        # By worker: its incarnation and its number of report connections.
-        self._reports: dict[int, tuple[int, int]] = {}
-        self._gone: dict[int, float] = {}  # When a worker's last connection, or last report connection, broke.
-        self._ports: dict[int, tuple[str, int]] = {}  # Where each worker's process listens for as long as it is alive.
-        self._lived = dict[int, float]()  # When each worker's process was last seen alive.
-        self._ended = set[int]()  # Workers whose process has exited, although connections may still be open.
-        self._vanished = set[int]()  # Workers whose machine stopped responding without closing a connection.
         self._news = threading.Event()
+
+    @property
+    def left(self) -> set[int]:
+        """Return the workers that have finished."""
+        return self._with_status(Status.LEFT)
+
+    @property
+    def lost(self) -> set[int]:
+        """Return the workers that are declared lost and have not been replaced."""
+        return self._with_status(Status.LOST)
+
+    def _with_status(self, *statuses: Status) -> set[int]:
+        with self.changed:
+            return set[int]().union(*(self._by_status[status] for status in statuses))
+
+    def _longer_than(self, status: Status, seconds: float) -> list[int]:
+        """Return the workers that have been disconnected or lost for at least `seconds`, the earliest first."""
+        limit = time.monotonic() - seconds
+        timeline = sorted((self.members[worker].since, worker) for worker in self._by_status[status])
+        return [worker for since, worker in timeline if since <= limit]
+
+    def _set_status(self, worker: int, status: Status, since: float = 0.0) -> None:
+        member = self.members[worker]
+        self._by_status[member.status].remove(worker)
+        self._by_status[status].add(worker)
+        member.status = status
+        member.since = since
 
     def wait_for(self, condition: Callable[[], bool], seconds: float, peer: Channel) -> bool:
         """Wait for a condition; return False after `seconds`. Raises PeerLost if the waiting `peer` disconnects."""
@@ -87,83 +132,105 @@ class Membership:
     def connected(self, worker: int, incarnation: int) -> None:
         """Record a new connection. A new incarnation counts as present even if the previous one had left."""
         with self.changed:
-            if incarnation > self.incarnations.get(worker, 0):
-                self.left.discard(worker)
-                self._ports.pop(worker, None)
-                self._ended.discard(worker)
-            self.incarnations[worker] = max(incarnation, self.incarnations.get(worker, 0))
-            self.lost.pop(worker, None)
+            member = self.members[worker]
+            is_replacement = incarnation > member.incarnation
+            if is_replacement:
+                member.incarnation = incarnation
+                member.port = None
+                member.has_exited = False
+            member.connections += 1
+            member.has_connected = True
+            member.has_vanished = False
             if not self._in_ring:
-                self.without.discard(worker)
-                self.begun.add(worker)
-            self._open[worker] += 1
-            self._vanished.discard(worker)
-            self.here.add(worker)
-            if self._reports.get(worker) != (incarnation, 0):
-                self._gone.pop(worker, None)
+                self.dropped.discard(worker)
+                self.started.add(worker)
+            has_left = member.status is Status.LEFT and not is_replacement
+            lacks_reports = member.status is Status.DISCONNECTED and member.reports == (incarnation, 0)
+            if not has_left and not lacks_reports:
+                self._set_status(worker, Status.CONNECTED)
             self.changed.notify_all()
 
     def disconnected(self, worker: int, has_vanished: bool = False) -> None:
         """Record a closed connection. The worker's last one starts its grace period."""
         with self.changed:
-            self._open[worker] -= 1
-            if has_vanished:
-                self._vanished.add(worker)
-            if self._open[worker] == 0:
-                self._has_gone(worker, time.monotonic())
+            member = self.members[worker]
+            member.connections -= 1
+            member.has_vanished |= has_vanished
+            if member.connections == 0:
+                self._start_grace(worker, time.monotonic())
 
-    def reports(self, worker: int, incarnation: int) -> None:
+    def reports_opened(self, worker: int, incarnation: int) -> None:
         """Record a new report connection of a connected worker."""
         with self.changed:
-            known, count = self._reports.get(worker, (incarnation, 0))
-            self._reports[worker] = incarnation, (count if known == incarnation else 0) + 1
-            self._gone.pop(worker, None)
+            member = self.members[worker]
+            known, count = member.reports
+            member.reports = incarnation, (count if known == incarnation else 0) + 1
+            if member.status is Status.DISCONNECTED:
+                self._set_status(worker, Status.CONNECTED)
 
-    def reports_no_more(self, worker: int, incarnation: int, has_vanished: bool) -> None:
+    def reports_closed(self, worker: int, incarnation: int, has_vanished: bool) -> None:
         """Record a closed report connection. The last one starts the grace period, or skips it if the machine vanished.
 
         The worker's other connections may appear open for many minutes if they had data in flight.
         """
         with self.changed:
-            known, count = self._reports[worker]
+            member = self.members[worker]
+            known, count = member.reports
             if known == incarnation:
-                self._reports[worker] = known, count - 1
+                member.reports = known, count - 1
                 if count == 1:
-                    self._has_gone(worker, -math.inf if has_vanished else time.monotonic())
+                    self._start_grace(worker, -math.inf if has_vanished else time.monotonic())
 
-    def listens(self, worker: int, incarnation: int, host: str, port: int) -> None:
+    def mark_overdue(self, worker: int) -> None:
+        """Mark as overdue a worker that trained before this process started and has not reconnected in time."""
+        with self.changed:
+            if self.members[worker].status in (Status.AWAITED, Status.CONNECTED):
+                self._set_status(worker, Status.DISCONNECTED, -math.inf)
+
+    def _start_grace(self, worker: int, since: float) -> None:
+        member = self.members[worker]
+        if member.status in (Status.LEFT, Status.LOST):
+            return
+        if member.status is Status.DISCONNECTED:
+            since = min(since, member.since)
+        self._set_status(worker, Status.DISCONNECTED, since)
+        if member.port:  # Without a port to probe, only the grace period can show that it is lost.
+            self._news.set()
+
+    def watch_process(self, worker: int, incarnation: int, host: str, port: int) -> None:
         """Record the port that a worker's process holds until it exits, if it is reachable from here."""
-        if process_port.is_open(host, port):
-            with self.changed:
-                known = self._ports.get(worker) == (host, port)
-                newest = self.is_newest(worker, incarnation)
-                if newest:
-                    self._ports[worker] = host, port
-            if self._in_ring and newest and not known:
-                arguments = worker, incarnation, host, port
-                threading.Thread(target=self._await_end, args=arguments, name="process-end", daemon=True).start()
+        if not process_port.is_open(host, port):
+            return
+        with self.changed:
+            if self.members[worker].port == (host, port) or not self.is_newest(worker, incarnation):
+                return
+            self.members[worker].port = host, port
+        if self._in_ring:
+            arguments = worker, incarnation, host, port
+            threading.Thread(target=self._await_end, args=arguments, name="process-end", daemon=True).start()
 
-    def ends(self, worker: int) -> None:
+    def unwatch_process(self, worker: int) -> None:
         """Stop watching a worker's process, because its script has finished and its exit is expected."""
         with self.changed:
-            self._ports.pop(worker, None)
+            self.members[worker].port = None
 
     def _await_end(self, worker: int, incarnation: int, host: str, port: int) -> None:
-        """Wait for a ring worker's process to exit, so that the others hear at once. They may notice it 0.1 s later."""
+        """Wait for a ring worker's process to exit, so that the others know at once. They may notice it 0.1 s later."""
+        member = self.members[worker]
         while not process_port.has_ended(host, port):  # Only the connection ended, not the process.
             time.sleep(PRESENCE_SECONDS)
-            if self._ports.get(worker) != (host, port):
+            if member.port != (host, port):
                 return
         with self.changed:
-            if self._ports.get(worker) == (host, port) and self.is_newest(worker, incarnation):
-                self._ended.add(worker)
-                self._has_gone(worker, time.monotonic())
+            if member.port == (host, port) and self.is_newest(worker, incarnation):
+                member.has_exited = True
+                self._start_grace(worker, time.monotonic())
                 self._news.set()
 
-    def ended(self) -> set[int]:
+    def exited(self) -> set[int]:
         """Return the workers whose process exited without leaving, and that are not declared lost yet."""
         with self.changed:
-            return self._ended - self.left - self.lost.keys()
+            return {worker for worker, member in self.members.items() if member.has_exited} - self.absent()
 
     def rest(self, seconds: float) -> None:
         """Sleep until the next membership check: for `seconds`, or until a worker may have exited."""
@@ -174,156 +241,144 @@ class Membership:
         """Trigger the next membership check now, because a worker is waiting for its result."""
         self._news.set()
 
-    def expected(self, worker: int) -> None:
-        """Mark as overdue a worker that trained before this process started and has not reconnected in time."""
-        with self.changed:
-            if worker not in self.lost:
-                self._gone.setdefault(worker, -math.inf)
-
-    def _has_gone(self, worker: int, since: float) -> None:
-        if worker not in self.left and worker not in self.lost:
-            self._gone[worker] = min(since, self._gone.get(worker, since))
-            if worker in self._ports:  # Without a port to probe, only the grace period can show that it is lost.
-                self._news.set()
+    def incarnation(self, worker: int) -> int:
+        """Return a worker's newest incarnation, or 0 if it has never connected."""
+        return self.members[worker].incarnation
 
     def is_newest(self, worker: int, incarnation: int) -> bool:
         """Return True unless this process has been replaced."""
         with self.changed:
-            return incarnation >= self.incarnations.get(worker, 0)
+            return incarnation >= self.incarnation(worker)
 
     def demand_newest(self, worker: int, incarnation: int) -> None:
         """Raise PlaceTaken if this process has been replaced."""
         if not self.is_newest(worker, incarnation):
-            raise PlaceTaken(f"another process has taken the place of worker-{worker}")
+            raise superseded(worker)
 
     def retire(self, worker: int, incarnation: int) -> bool:
         """Retire an incarnation, so that it is refused if it is still alive. Returns False if already replaced."""
         with self.changed:
             newest = self.is_newest(worker, incarnation)
-            self.incarnations[worker] = max(self.incarnations.get(worker, 0), incarnation + 1)
+            if newest:
+                self.members[worker].incarnation = incarnation + 1
             return newest
 
     def leave(self, worker: int, incarnation: int) -> None:
         """Mark a worker as finished, unless this process has been replaced."""
         with self.changed:
             if self.is_newest(worker, incarnation):
-                self.left.add(worker)
+                self._set_status(worker, Status.LEFT)
                 self.changed.notify_all()
 
     def away(self) -> dict[int, str]:
         """Return the workers that will not come back, each with the reason."""
         with self.changed:
-            lost = dict.fromkeys(self.without if self.replaced and self._in_ring else (), "was lost")
-            lost |= {} if self.replaced else dict.fromkeys(self.lost, "was lost")
-            return lost | dict.fromkeys(self.left, "has left")
+            lost = self.dropped_from_ring() if self.replaced else self.lost
+            return dict.fromkeys(lost, "was lost") | dict.fromkeys(self.left, "has left")
 
     def absent(self) -> set[int]:
         """Return the workers that have left or are currently lost, which nobody needs to wait for now."""
-        with self.changed:
-            return self.left | self.lost.keys()
+        return self._with_status(Status.LEFT, Status.LOST)
 
-    def go_on_without(self, minimum: int, seconds: float, here: Collection[int] = ()) -> list[tuple[int, int]]:
-        """Drop workers that have been lost for `seconds`, while `minimum` remain. Returns (worker, incarnation) pairs.
+    def drop_lost(self, minimum: int, seconds: float, ready: Collection[int] = ()) -> list[tuple[int, int]]:
+        """Drop workers that have been lost for `seconds`, while `minimum` remain. Returns (worker, incarnation) tuples.
 
-        `here` holds the workers that are ready to continue, including replacements for workers dropped earlier.
+        `ready` holds the workers that are ready to continue, including replacements for workers dropped earlier.
         """
         with self.changed:
-            limit = time.monotonic() - seconds
             dropped = list[tuple[int, int]]()
-            for worker, since in self.lost.items():
-                enough = self.world_size - len(self.without.difference(here)) > minimum
-                if since <= limit and worker not in self.without and worker not in self.left and enough:
-                    self.without.add(worker)
-                    # The default of 0 is for a worker that was lost with the previous coordinator.
-                    dropped.append((worker, self.incarnations.get(worker, 0)))
+            for worker in self._longer_than(Status.LOST, seconds):
+                if worker not in self.dropped and self.world_size - len(self.dropped.difference(ready)) > minimum:
+                    self.dropped.add(worker)
+                    dropped.append((worker, self.incarnation(worker)))
             return dropped
 
-    def gone_without(self) -> set[int]:
+    def dropped_from_ring(self) -> set[int]:
         """Return the workers that a ring continues without. Empty with parameter servers."""
-        return self.without if self._in_ring else set()
+        return self.dropped if self._in_ring else set()
 
-    def went_without(self, worker: int, incarnation: int) -> None:
+    def restore_dropped(self, worker: int, incarnation: int) -> None:
         """Record a worker that was dropped before this process started. Admit only `incarnation` or later."""
         with self.changed:
-            self.without.add(worker)
-            self.incarnations[worker] = max(incarnation, self.incarnations.get(worker, 0))
-            if not self._open[worker]:
-                self.lost.setdefault(worker, time.monotonic())
+            member = self.members[worker]
+            self.dropped.add(worker)
+            member.incarnation = max(incarnation, member.incarnation)
+            if member.status is Status.AWAITED:
+                self._set_status(worker, Status.LOST, time.monotonic())
 
     def not_waited_for(self) -> set[int]:
-        """Return the workers that have left, and those that the others continue without.
-
-        Any other lost worker is either replaced or ends the training.
-        """
+        """Return the workers that have left or are dropped. Any other lost worker is replaced or ends the training."""
         with self.changed:
-            return self.left | self.without
+            return self.left | self.dropped
 
-    def awaits_another(self) -> bool:
+    def awaits_replacement(self) -> bool:
         """Return True if a worker is disconnected and may still reconnect or be replaced."""
         with self.changed:
-            return bool((self._gone.keys() | self.lost.keys()) - self.left - self.without)
+            return bool(self._with_status(Status.DISCONNECTED, Status.LOST) - self.dropped)
 
     def presence(self, seconds: float) -> tuple[set[int], set[int]]:
         """Return the workers that may make further steps, and those that are lost or disconnected for `seconds`."""
         with self.changed:
             limit = time.monotonic() - seconds
-            absent = {w for w, since in self._gone.items() if since < limit} | self.lost.keys()
-            return set(range(self.world_size)) - self.left - absent, absent - self.left
+            absent = self.lost | {w for w in self._by_status[Status.DISCONNECTED] if self.members[w].since < limit}
+            return self.members.keys() - self.left - absent, absent
 
     def is_cut_off(self) -> bool:
         """Return True if all workers are gone without closing their connections, so this process lost its network."""
         with self.changed:
-            here, away = self.presence(0.0)
-            return not here and all(self._open[worker] or worker in self._vanished for worker in away)
+            present, absent = self.presence(0.0)
+            return not present and all(self.members[w].connections or self.members[w].has_vanished for w in absent)
 
     def overdue(
         self,
         soon: Collection[int] = (),
         at_once: Container[int] = (),
-        trains: Callable[[int, float], bool] = lambda *_: False,
+        is_training: Callable[[int, float], bool] = lambda *_: False,
     ) -> list[int]:
         """Declare the workers whose grace period has expired lost, and return them. Each is returned once.
 
         `soon` holds workers with a short grace period: they would have regrouped with the others if they were only cut
-        off. `at_once` holds workers that are lost as soon as their process is seen to have exited. `trains(worker,
-        since)` returns True if the others' progress shows that a disconnected worker is still training.
+        off. `at_once` holds workers that are lost as soon as their process is seen to have exited.
+        `is_training(worker, since)` returns True if the others' progress shows that a worker is still training.
         """
-        lives = self._lives()
+        alive = self._probe_processes()
+        expired = []
         with self.changed:
-            ended = {w for w, alive in lives.items() if alive is False and not self._open[w]} | self._ended
-            ended = {worker for worker in ended if worker in at_once}
-            now = time.monotonic()
-            soon = {worker for worker in soon if not lives.get(worker)}  # A live process may just be slow to reconnect.
-            waits = {w: 0.0 if w in ended else NOT_COME_SECONDS if w in soon else self.grace for w in self._gone}
-            late = [(w, since) for w, since in self._gone.items() if since <= now - waits[w] and w not in self.left]
-            expired = [w for w, since in late if not trains(w, since)]
-            for worker in expired:
-                del self._gone[worker]
-                self._ports.pop(worker, None)
-                self._ended.discard(worker)
-                self.lost[worker] = time.monotonic()
+            for worker in self._longer_than(Status.DISCONNECTED, 0.0):
+                member = self.members[worker]
+                grace = self.grace
+                if worker in at_once and (member.has_exited or (alive.get(worker) is False and not member.connections)):
+                    grace = 0.0
+                elif worker in soon and not alive.get(worker):  # A live process may just be slow to reconnect.
+                    grace = NOT_COME_SECONDS
+                if member.since <= time.monotonic() - grace and not is_training(worker, member.since):
+                    member.port = None
+                    member.has_exited = False
+                    self._set_status(worker, Status.LOST, time.monotonic())
+                    expired.append(worker)
             self.changed.notify_all()
-            return expired
+        return expired
 
-    def _lives(self) -> dict[int, bool | None]:
+    def _probe_processes(self) -> dict[int, bool]:
         """Probe the ports of disconnected workers, and return whether each process is alive, where that is known."""
-        with self.changed:
-            ports = {w: self._ports[w] for w in self._gone if w in self._ports}
         now = time.monotonic()
-        alive = dict[int, bool | None]()
-        for worker, (host, port) in ports.items():
-            if now < self._lived.get(worker, -math.inf) + LIVES_SECONDS:
+        alive = dict[int, bool]()
+        for worker in self._with_status(Status.DISCONNECTED):
+            member = self.members[worker]
+            if (port := member.port) is None:
+                continue
+            if now < member.seen_alive + LIVES_SECONDS:
                 alive[worker] = True
-            elif (is_open := process_port.is_open(host, port)) is not None:
+            elif (is_open := process_port.is_open(*port)) is not None:
                 alive[worker] = is_open
-                self._lived[worker] = now if is_open else -math.inf
+                member.seen_alive = now if is_open else -math.inf
         return alive
 
     def not_replaced(self) -> list[int]:
         """Return the lost workers whose replacement has not arrived within the startup timeout."""
         with self.changed:
             limit = time.monotonic() - self.patience
-            return [w for w, since in self.lost.items() if since < limit and w not in self.without]
+            return sorted(worker for worker in self.lost - self.dropped if self.members[worker].since < limit)
 
     def fail(self, error: Exception) -> None:
         """Mark the training as failed and wake every waiter."""
@@ -334,25 +389,34 @@ class Membership:
     def connected_workers(self) -> int:
         """Return the number of workers with an open connection."""
         with self.changed:
-            return sum(count > 0 for count in self._open.values())
+            return sum(member.connections > 0 for member in self.members.values())
 
     def finished(self) -> bool:
         """Return True if no worker is left to serve or to wait for. Raises PeerLost if all were lost."""
         with self.changed:
-            limit = time.monotonic() - (self.patience if self.replaced else 0)
-            gone = self.left | {w for w, since in self.lost.items() if since <= limit and w not in self.without}
-            if len(gone) == self.world_size and not self.left:
+            lost = set(self._longer_than(Status.LOST, self.patience if self.replaced else 0)) - self.dropped
+            if len(lost) == self.world_size:
                 raise PeerLost(f"every worker was lost; {SILENT_END}")
-            return len(gone) == self.world_size
+            return len(lost | self.left) == self.world_size
 
-    def missing(self) -> list[str]:
-        """Return the names of the workers that never connected."""
+    def never_connected(self) -> set[int]:
+        """Return the workers that have never connected."""
         with self.changed:
-            return [f"worker-{w}" for w in range(self.world_size) if w not in self.here]
+            return {worker for worker, member in self.members.items() if not member.has_connected}
 
 
 def _ordinal(number: int) -> str:
     return {2: "second", 3: "third"}.get(number, f"{number}th")
+
+
+def worker_names(workers: Iterable[int]) -> str:
+    """Return the workers' names in rank order, for a message."""
+    return ", ".join(f"worker-{worker}" for worker in sorted(workers))
+
+
+def superseded(worker: int) -> PlaceTaken:
+    """Return the error for a process that has been replaced."""
+    return PlaceTaken(f"another process has taken the place of worker-{worker}")
 
 
 def lost(worker: int) -> PacelineError:

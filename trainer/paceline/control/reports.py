@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from paceline.checkpoint.commit import LAST, REASON_LENGTH
+from paceline.checkpoint.controller import CheckpointController
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.control.membership import Membership, lost
 from paceline.model.signature import Signature
@@ -27,19 +28,6 @@ STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent 
 NAME_LENGTH = 500  # Maximum characters in a tensor's name.
 
 
-class WorkerStates(Protocol):
-    """The receiver of workers' checkpoint states, and the source of the states that they resume from."""
-
-    def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
-        """Accept a worker's state for the checkpoint of `step`. A string is the reason why there is none."""
-
-    def worker_state(self, worker: int) -> bytes:
-        """Return the state that a worker resumes from, or b"" if there is none."""
-
-    def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
-        """Handle a worker's replacement. `place` returns the worker's snapshot after a given number of updates."""
-
-
 class KeptElsewhere(Protocol):
     """A second location for workers' states: another server, or files in the run folder."""
 
@@ -57,12 +45,13 @@ class Reports:
         self,
         membership: Membership,
         training_status: TrainingStatus,
+        *,
         left: Callable[[int, int], None],
         fail: Callable[[Exception], None],
-        states: WorkerStates | None = None,
-        places: Places | None = None,
-        decided_steps: Callable[[int], int] = lambda _: 0,
-        kept_elsewhere: KeptElsewhere | None = None,
+        states: CheckpointController,
+        places: Places | None,
+        decided_steps: Callable[[int], int],
+        kept_elsewhere: KeptElsewhere | None,
         takes_from: Callable[[int], int] = lambda worker: worker,
     ) -> None:
         self._takes_from = takes_from  # Returns the rank whose snapshot a worker resumes from.
@@ -91,7 +80,7 @@ class Reports:
             raise ProtocolError("bad_payload", f"a HELLO without a signature: {error}") from error
         worker = hello.worker
         self._membership.connected(worker, hello.incarnation)
-        self._membership.reports(worker, hello.incarnation)
+        self._membership.reports_opened(worker, hello.incarnation)
         if self._membership.replaced:
             channel.notice_soon()
         try:
@@ -100,11 +89,11 @@ class Reports:
             self._training_status.state(worker, "training", total_steps)
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             if port:
-                self._membership.listens(worker, hello.incarnation, channel.peer_host(), port)
+                self._membership.watch_process(worker, hello.incarnation, channel.peer_host(), port)
             self._listen(channel, worker)
         finally:
             is_lost = channel.has_vanished and self._training_status.replaceable(worker)
-            self._membership.reports_no_more(worker, hello.incarnation, is_lost)
+            self._membership.reports_closed(worker, hello.incarnation, is_lost)
             self._membership.disconnected(worker)
 
     def compare_weights(self, worker: int, checksums: Mapping[str, Any]) -> None:
@@ -118,7 +107,7 @@ class Reports:
         """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
         if self._places is None or not self._places.begins(worker, incarnation):
             return
-        if worker not in self._membership.begun:  # The previous process had not started either.
+        if worker not in self._membership.started:  # The previous process had not started either.
             return
         updates = self._made(worker) or self._training_status.version
         has_place = bool(self._places.of(worker, incarnation, updates))
@@ -129,8 +118,7 @@ class Reports:
             self._fail(lost(worker))
             return
         self._training_status.replaced()
-        if self._states is not None:
-            self._states.replaced(worker, lambda step: self._places.at(worker, step) if self._places else None)
+        self._states.replaced(worker, lambda step: self._places.at(worker, step) if self._places else None)
 
     def _listen(self, channel: Channel, worker: int) -> None:
         while True:
@@ -161,10 +149,9 @@ class Reports:
         channel.send_json(Header(FrameKind.READY, channel.training), {})
 
     def _hear_state(self, header: Header, state: bytes | memoryview | str) -> None:
-        if self._states is not None:
-            self._states.hear_worker(header.worker, header.step, state)
-            if self._kept_elsewhere is not None and header.step == LAST and isinstance(state, bytes):
-                self._kept_elsewhere.left(header.worker, state)
+        self._states.hear_worker(header.worker, header.step, state)
+        if self._kept_elsewhere is not None and header.step == LAST and isinstance(state, bytes):
+            self._kept_elsewhere.left(header.worker, state)
 
     def keep_place(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
@@ -184,7 +171,7 @@ class Reports:
         before = self._training_status.workers[header.worker]
         with self._states_at_once:
             try:
-                saved = self._states.worker_state(header.worker) if self._states is not None else b""
+                saved = self._states.worker_state(header.worker)
             except CheckpointDamaged:  # The checkpoint may have been pruned since.
                 if not (before.applied or before.rejected):
                     raise
@@ -215,7 +202,7 @@ class Reports:
     def _take_leave(self, channel: Channel, worker: int, incarnation: int, done: bool) -> None:
         newest = self._membership.is_newest(worker, incarnation)
         if newest:
-            self._membership.ends(worker)
+            self._membership.unwatch_process(worker)
             self._training_status.finishes(worker, done)
             self._check_finite()
         channel.send_json(Header(FrameKind.READY, channel.training), {})
@@ -241,7 +228,7 @@ class Reports:
                 self._training_status.gradient_not_finite(worker, *gradient)
             for name in value.get("not_finite", ()):
                 self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
-            self._checksums.hear(worker, value.get("weights", ()), self._membership.without)
+            self._checksums.hear(worker, value.get("weights", ()), self._membership.dropped)
             self._training_status.demand_finite()
         except (OSError, WeightsDiffer, NotFinite) as error:  # OSError means that the step log cannot be written.
             self._fail(error)

@@ -31,11 +31,12 @@ class ToldToEnd:
         """Return True once a second SIGTERM has been received."""
         return self._signals > 1
 
-    def hear(self, *_: object) -> None:
+    def on_signal(self, *_: object) -> None:
         """Handle SIGTERM. Takes no lock, because the interrupted code may hold it."""
         now = time.monotonic()
         if not self._signals or now > self._first + limits.SAME_ORDER_SECONDS:
-            self._signals, self._first = self._signals + 1, self._first or now
+            self._first = self._first or now
+            self._signals += 1
 
     def ends_now(self) -> bool:
         """Return True if the process should exit now. Must be polled regularly, from one thread only."""

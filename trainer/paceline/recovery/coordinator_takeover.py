@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from paceline.control.acceptor import Handler
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.model.signature import Signature
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
@@ -41,15 +41,15 @@ class ReturningWorkers:
         self.without: dict[int, int] = {}  # Workers missing from that ring, each with the first incarnation to admit.
         self._met: float | None = None  # When the first worker that had completed the rendezvous reconnected.
 
-    def first(self, handler: Handler, asks: bool = False) -> Handler:
-        """Wrap `handler` so that a worker first replays its journal and, with `asks`, waits for the others' too."""
+    def after_journal(self, handler: Handler, waits_for_all: bool = False) -> Handler:
+        """Wrap `handler` so that a worker first replays its journal and, optionally, waits for the others' too."""
 
         def serve(channel: Channel, hello: Header, request: Entry) -> None:
             if self._waits:
                 self._membership.connected(hello.worker, hello.incarnation)
                 try:
                     self._hear(hello, _told(channel), request)
-                    if asks:
+                    if waits_for_all:
                         self._wait_for_all(channel)
                 finally:
                     self._membership.disconnected(hello.worker)
@@ -62,7 +62,7 @@ class ReturningWorkers:
         with self._membership.changed:
             if self._met is None or time.monotonic() < self._met + self._membership.grace:
                 return set()
-            return set(range(self._membership.world_size)) - self._membership.here
+            return self._membership.never_connected()
 
     def look(self) -> None:
         """Apply the journals once no more workers are expected. Must be called regularly."""
@@ -110,7 +110,7 @@ class ReturningWorkers:
         if membership.failure is not None:
             raise membership.failure
         if self._waits:
-            names = ", ".join(membership.missing())
+            names = worker_names(membership.never_connected())
             raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to come back")
 
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from paceline.control.key_value_store import Asker
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, superseded, worker_names
 from paceline_core import limits
-from paceline_core.errors import PeerLost, PlaceTaken
+from paceline_core.errors import PeerLost
 
 
 class Come(NamedTuple):
@@ -76,7 +76,7 @@ class FirstMeeting:
             if membership.failure is not None:
                 raise membership.failure
             if not over:
-                missing = ", ".join(f"worker-{w}" for w in range(membership.world_size) if w not in self._come)
+                missing = worker_names(membership.members.keys() - self._come.keys())
                 waited = f"waited {limits.words(self._patience)} for {missing or 'another worker'}"
                 raise PeerLost(f"{waited} to call paceline.distribute()")
 
@@ -84,7 +84,7 @@ class FirstMeeting:
         """Open the barrier, because all workers have arrived, here or at a previous coordinator."""
         with self._membership.changed:
             self._is_over = True
-            self._membership.begun.update(range(self._membership.world_size))
+            self._membership.started.update(range(self._membership.world_size))
             self._membership.changed.notify_all()
 
 
@@ -115,7 +115,7 @@ class Regrouping:
     def go_on(self, generation: int) -> None:
         """Restore a generation that a worker reports to a replacement coordinator. All workers had already met."""
         self._meeting = Meeting(max(generation, self._meeting.generation), whole=True)
-        self._ring = set(range(self._membership.world_size)) - self._membership.without
+        self._ring = set(range(self._membership.world_size)) - self._membership.dropped
         self._first = dict.fromkeys(range(self._membership.world_size), 0)
 
     def takes_place(self, asker: Asker, _: Mapping[str, Any]) -> bool:
@@ -164,12 +164,12 @@ class Regrouping:
             arrived = self._meeting.come
             if self._meeting.whole or not all(member.divides for member in arrived.values() if not member.is_new):
                 return set()
-            return set(range(self._membership.world_size)) - arrived.keys() - self._membership.without
+            return set(range(self._membership.world_size)) - arrived.keys() - self._membership.dropped
 
     def is_needless(self, worker: int) -> bool:
         """Return True if the others can finish without this lost worker, which is not so if it writes the weights."""
         with self._membership.changed:
-            return worker in self._membership.without and worker != min(self._ring)
+            return worker in self._membership.dropped and worker != min(self._ring)
 
     @property
     def generation(self) -> int:
@@ -180,7 +180,7 @@ class Regrouping:
     def is_in_ring(self, worker: int) -> bool:
         """Return True if the worker is in the newest complete group and has not been dropped."""
         with self._membership.changed:
-            return worker in self._ring and worker not in self._membership.without
+            return worker in self._ring and worker not in self._membership.dropped
 
     def members(self) -> set[int]:
         """Return the workers of the newest rendezvous, or an empty set while it is incomplete."""
@@ -231,23 +231,24 @@ class Regrouping:
 
     def _demand_newest(self, asker: Asker, is_new: bool) -> None:
         """Raise PlaceTaken for a replaced process, or a former member that was dropped and so has outdated state."""
-        gone_without = asker.worker in self._membership.without and not is_new
+        gone_without = asker.worker in self._membership.dropped and not is_new
         if gone_without or not self._membership.is_newest(asker.worker, asker.incarnation):
-            raise PlaceTaken(f"another process has taken the place of worker-{asker.worker}")
+            raise superseded(asker.worker)
 
     def _look_whether_whole(self, meeting: Meeting) -> None:
         arrived = meeting.come
         everyone = set(range(self._membership.world_size))
-        if everyone <= arrived.keys() | self._membership.without:
+        if everyone <= arrived.keys() | self._membership.dropped:
             for worker in [
                 w for w, member in arrived.items() if member.asker is not None and member.asker.channel.is_broken()
             ]:
                 del arrived[worker]  # It disconnected while waiting, and must arrive again.
         here = [w for w, member in arrived.items() if self._membership.is_newest(w, member.incarnation)]
-        if here and everyone <= {*here, *self._membership.without}:
-            meeting.whole, self._ring = True, {*arrived}
-            self._membership.without -= arrived.keys()
-            meeting.without = {w: self._membership.incarnations[w] for w in self._membership.without}
+        if here and everyone <= {*here, *self._membership.dropped}:
+            meeting.whole = True
+            self._ring = {*arrived}
+            self._membership.dropped -= arrived.keys()
+            meeting.without = {w: self._membership.incarnation(w) for w in self._membership.dropped}
             self.updates = max((_updates(member.told) for member in arrived.values() if not member.is_new), default=0)
             for worker, member in arrived.items():
                 if member.is_new:
@@ -267,9 +268,11 @@ class Regrouping:
             return
         missing = set(range(membership.world_size)) - meeting.come.keys()
         if left := missing & membership.left:
-            raise PeerLost(f"{_names(left)} left before the others: in a ring every worker must make the same steps")
+            raise PeerLost(
+                f"{worker_names(left)} left before the others: in a ring every worker must make the same steps"
+            )
         raise PeerLost(
-            f"the ring broke, and {_names(missing)}, or another in its place, did not come within "
+            f"the ring broke, and {worker_names(missing)}, or another in its place, did not come within "
             f"{limits.words(self._patience)}"
         )
 
@@ -277,7 +280,3 @@ class Regrouping:
 def _updates(progress: Mapping[str, Any]) -> int:
     updates = [int(number) for number in progress["updates"]]
     return sum(updates) + (len(updates) if progress.get("between_steps") else 0)
-
-
-def _names(workers: set[int]) -> str:
-    return ", ".join(f"worker-{worker}" for worker in sorted(workers))

@@ -5,7 +5,6 @@ whereas this store is reachable only over the authenticated wire protocol.
 """
 
 import base64
-import logging
 import math
 import time
 from collections.abc import Callable, Mapping
@@ -17,142 +16,121 @@ from paceline.backends.all_reduce.coordinator_checkpoints import RingCheckpoints
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.backends.all_reduce.non_finite_steps import RingGradients, Told
 from paceline.control.acceptor import Acceptor, Handler
-from paceline.control.gathering import ToldCall
+from paceline.control.gathering import Gathering, ToldCall
 from paceline.control.key_value_store import Asker, KeyValueStore
-from paceline.control.membership import Membership, lost
+from paceline.control.membership import lost
 from paceline.control.reports import Reports
+from paceline.control.server_shell import ServerShell, for_peers
 from paceline.control.termination import ToldToEnd
-from paceline.files.patient_log import patiently
 from paceline.recovery.coordinator_takeover import Entry, Retold, ReturningWorkers
 from paceline.recovery.regrouping import FirstMeeting, Regrouping
 from paceline.recovery.snapshot_files import PlaceFiles
-from paceline.recovery.snapshot_store import Places
-from paceline.telemetry import json_text, metrics
-from paceline.telemetry.http_pages import serve
-from paceline.telemetry.process_trace import ProcessTrace
-from paceline.telemetry.server.training_status import TrainingStatus
-from paceline.telemetry.server.watch_page import WatchPage
-from paceline_core import metric_series
-from paceline_core.errors import NotFinite, PacelineError, PeerLost, WeightsDiffer, WorkerQuarantined
+from paceline_core.errors import NotFinite, PeerLost, WeightsDiffer, WorkerQuarantined
 from paceline_core.launch import Launch
 
-TICK_SECONDS = 0.1
-log = logging.getLogger("paceline")
 
-
-class Coordinator:
+class Coordinator(ServerShell):
     """The coordinator process of an all-reduce training."""
 
+    checkpoints: RingCheckpoints
+
     def __init__(self, launch: Launch) -> None:
-        self.launch = launch
-        self.metrics = metrics.of_server(launch.training, 0, metric_series.level(launch.spec))
-        self.trace = ProcessTrace(launch.name, time.monotonic())
-        self.patience = launch.start_limit
-        self.membership = Membership(
-            launch.world_size, self.patience, launch.replaced, launch.timeouts.worker_grace, in_ring=True
-        )
-        self.training_status = TrainingStatus(launch, self.metrics, self.membership.begun)
-        self.diagnosis = RingDiagnosis(launch, self.membership)
+        super().__init__(launch, grace=launch.timeouts.worker_grace, in_ring=True)
+        membership = self.membership
+        status = self.training_status
         self._is_broken = False  # A worker has reported that the ring is broken.
         self._known_to_have_ended = set[int]()  # Exited workers that the others have been told about.
-        timeout = max(self.patience, launch.step_limit)
-        self.store = KeyValueStore(self.membership, timeout, lambda *_: None, self.training_status.gathered)
-        self.store.gathering.are_alike = launch.spec.knobs.minimum is None
-        self.regrouping = Regrouping(
-            self.membership,
-            self.patience,
-            lambda generation: self.store.keys.retire(f"generation-{generation}/"),
-            self._joined_again,
-        )
-        self.store.gathering.waiting_for_ring = self.regrouping.come
-        self.places = Places() if launch.replaced else None
+        self._goes_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
         self._place_files = PlaceFiles(launch.output) if launch.output and launch.replaced else None
-        self.first_meeting = FirstMeeting(self.membership, self.patience)
-        self.store.offer({"broken": self._broken, "meet": self.first_meeting.meet})
-        self.gradients = RingGradients(self.membership, launch.step_limit, self._decide_gradients)
-        if self.places is not None:
-            self.store.offer({"gradients": self.gradients.hear})
-            self.store.offer({"takes_place": self._takes_place, "regroup": self._regroup})
-        self.checkpoints = RingCheckpoints(
-            launch, self.membership, self.store, self.training_status.checkpoints, self.regrouping.another_has_come
+        self.diagnosis = RingDiagnosis(launch, membership)
+        self.first_meeting = FirstMeeting(membership, launch.start_limit)
+        self.regrouping = Regrouping(
+            membership,
+            launch.start_limit,
+            retire=lambda generation: self.store.keys.retire(f"generation-{generation}/"),
+            joined=self._joined_again,
         )
-        self.told_to_end = ToldToEnd(launch.end_limit, self.checkpoints.may_end)
+        gathering = Gathering(
+            membership,
+            self._store_timeout,
+            gathered=status.gathered,
+            in_lockstep=self.knobs.minimum is None,
+            regrouping=self.regrouping.come,
+        )
+        self.store: KeyValueStore = KeyValueStore(membership, self._store_timeout, gathering)
+        self.gradients = RingGradients(membership, launch.step_limit, decide=self._decide_gradients)
+        self.checkpoints = RingCheckpoints(
+            launch, membership, self.store, status.checkpoints, another_has_come=self.regrouping.another_has_come
+        )
         if launch.spec.coordinator_returns:
-            self.told_to_end = ToldToEnd(
+            self.termination = ToldToEnd(
                 launch.end_limit, self._may_go, "others may have been too, and need it to save"
             )
-        self._goes_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
+        else:
+            self.termination = ToldToEnd(launch.end_limit, self.checkpoints.may_end)
         self.reports = Reports(
-            self.membership,
-            self.training_status,
-            lambda *_: None,
-            self.membership.fail,
-            self.checkpoints,
-            self.places,
-            lambda _: self.regrouping.updates,
-            self._place_files,
-            self.regrouping.takes_from,
+            membership,
+            status,
+            left=lambda *_: None,
+            fail=membership.fail,
+            states=self.checkpoints,
+            places=self.snapshots,
+            decided_steps=lambda _: self.regrouping.updates,
+            kept_elsewhere=self._place_files,
+            takes_from=self.regrouping.takes_from,
         )
         if launch.in_place:
-            self.membership.begun.update(range(launch.world_size))  # Assumed until more is known.
+            membership.started.update(range(launch.world_size))  # Assumed until more is known.
             if self._place_files is not None:
                 self._take_places(self._place_files)
-        self.returning = ReturningWorkers(self.membership, launch.in_place, self._take_over())
-        handlers: dict[str, Handler] = {
-            "report": self.returning.first(self.reports.serve),
-            "store": self.returning.first(self.store.serve, asks=True),
+        self.returning = ReturningWorkers(membership, launch.in_place, self._take_over())
+        self.acceptor = Acceptor(launch, self._handlers(), self.metrics, membership.is_newest)
+
+    def _handlers(self) -> dict[str, Handler]:
+        """Return the handler for each kind of connection."""
+        operations = self.checkpoints.operations | {"broken": self._broken, "meet": self.first_meeting.meet}
+        if self.snapshots is not None:
+            operations |= {
+                "gradients": self.gradients.report,
+                "takes_place": self._takes_place,
+                "regroup": self._regroup,
+            }
+        return {
+            "report": self.returning.after_journal(self.reports.serve),
+            "store": self.returning.after_journal(partial(self.store.serve, extra=operations), waits_for_all=True),
             "inquiry": self.diagnosis.serve,
         }
-        self.acceptor = Acceptor(launch, handlers, self.metrics, self.membership.is_newest)
 
-    def run(self) -> None:
-        """Serve until every worker has left. Raises the error that failed the training."""
-        watch = WatchPage(self.launch, self.training_status)
-        pages = {"/status": self.training_status.to_json, "/trace": self.trace.to_json, **watch.pages}
-        web = serve(self.launch.metrics, self.metrics, pages, watch.log)
-        self.acceptor.open()
+    def _poll(self) -> bool:
         try:
-            while True:
-                self.membership.rest(TICK_SECONDS)
-                self.checkpoints.look()
-                finished = (self.membership.finished() or self._ends_without()) and self.checkpoints.idle()
-                if self.membership.failure:  # Checked after `finished`: the last worker's final report may have set it.
-                    raise self.membership.failure
-                if finished or self.told_to_end.ends_now():
-                    here = self.membership.connected_workers()
-                    self.told_to_end.is_replaced = self.launch.spec.coordinator_returns and here > 0 and not finished
-                    break
-                if self.told_to_end and not self.launch.spec.coordinator_returns:
-                    self.training_status.servers_end = True
-                self.returning.look()
-                self._look_for_ended_workers()
-                self._look_for_lost_workers()
-                self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
-                self.training_status.are_away(self.membership.presence(0.0)[1])
+            self.checkpoints.look()
+            finished = (self.membership.finished() or self._ends_without()) and self.checkpoints.idle()
+            if self.membership.failure:  # Checked after `finished`: the last worker's final report may have set it.
+                raise self.membership.failure
+            replaceable = self.launch.spec.coordinator_returns
+            if finished or self.termination.ends_now():
+                self.termination.is_replaced = replaceable and not finished and self.membership.connected_workers() > 0
+                return True
+            if self.termination and not replaceable:
+                self.training_status.servers_end = True
+            self.returning.look()
+            self._look_for_ended_workers()
+            self._look_for_lost_workers()
         except (PeerLost, WeightsDiffer, NotFinite, OSError) as error:
             self.membership.fail(error)
-            waiting = self.store.gathering.waiting
-            self.acceptor.refuse(
-                error if isinstance(error, PacelineError) else PeerLost(f"the coordinator failed: {error}")
-            )
-            limit = time.monotonic() + self.launch.timeouts.refusal
-            while waiting and not self.told_to_end and time.monotonic() < limit:
-                time.sleep(TICK_SECONDS)
+            self._refuse_peers(for_peers(error, "the coordinator"), linger=self.store.gathering.waiting)
             raise
-        finally:
-            self.training_status.end()
-            if self.launch.output:
-                status = json_text.dumps(self.training_status.to_json(), indent=1)
-                write = partial(Path(self.launch.output, "status.json").write_text, status)
-                patiently(write, lambda: bool(self.told_to_end))
-            self.checkpoints.close()
-            self.acceptor.close()
-            self.training_status.close()
-            self.trace.write(self.launch.output)
-            web.shutdown()
-            web.server_close()
-            if self._place_files is not None and not self.told_to_end.is_replaced:
-                self._place_files.remove()
+        return False
+
+    def _write_output(self) -> None:
+        if self.launch.output:
+            self._write_status(Path(self.launch.output))
+
+    def _close(self) -> None:
+        self.training_status.close()
+        self.trace.write(self.launch.output)
+        if self._place_files is not None and not self.termination.is_replaced:
+            self._place_files.remove()
 
     def _may_go(self) -> bool:
         """Return True if the coordinator can exit after SIGTERM.
@@ -186,7 +164,7 @@ class Coordinator:
                 ToldCall(worker, int(entry["call"]), *(str(entry[name]) for name in ("what", "value", "place")))
                 for worker, entry in entries
             ),
-            "gradients": for_each(self.gradients.tell),
+            "gradients": for_each(self.gradients.record),
             "save": for_each(lambda _, entry: self.checkpoints.go_on(entry)),
             "reported": for_each(lambda worker, entry: self.training_status.report(worker, [], entry["values"])),
             "weights": for_each(lambda worker, entry: self.reports.compare_weights(worker, entry["told"])),
@@ -195,13 +173,13 @@ class Coordinator:
     def _take_places(self, files: PlaceFiles) -> None:
         for header, data in files.read():
             self.reports.keep_place(header, data)
-            if self.places is not None:
-                self.places.begins(header.worker, header.incarnation)
+            if self.snapshots is not None:
+                self.snapshots.begins(header.worker, header.incarnation)
 
     def _take_rings(self, entries: Retold) -> None:
         """Restore the newest ring generation. Some workers may report an older one."""
         for worker, incarnation in self.returning.without.items():
-            self.membership.went_without(worker, incarnation)
+            self.membership.restore_dropped(worker, incarnation)
             self.training_status.went_without(worker, incarnation - 1)
         for _, entry in entries:
             self.regrouping.go_on(int(entry["generation"]))
@@ -213,10 +191,10 @@ class Coordinator:
 
     def _takes_place(self, asker: Asker, ask: dict[str, Any]) -> bool:
         takes = self.regrouping.takes_place(asker, ask)
-        joins = asker.worker in self.membership.without
+        joins = asker.worker in self.membership.dropped
         # A worker that joins a ring that continued without it resumes from another worker's snapshot.
         own_place = takes and not joins
-        if own_place and self.places and not self.places.newest(asker.worker, self.training_status.version):
+        if own_place and self.snapshots and not self.snapshots.newest(asker.worker, self.training_status.version):
             self.membership.fail(lost(asker.worker))  # Its snapshot was lost with the previous coordinator.
         return takes
 
@@ -228,32 +206,32 @@ class Coordinator:
         """Treat a worker that never reconnects to a replacement coordinator as finished, or lost if the ring broke."""
         for worker in self.returning.absent() - self.membership.not_waited_for():
             if self._is_broken:
-                self.membership.expected(worker)
+                self.membership.mark_overdue(worker)
             elif self.membership.left:  # In a ring, all workers make the same steps.
                 self.training_status.finishes(worker, done=True)
                 self.membership.leave(worker, 0)
 
     def _look_for_lost_workers(self) -> None:
-        minimum = self.launch.spec.knobs.minimum
-        seconds = self.launch.spec.knobs.lost_seconds
+        minimum = self.knobs.minimum
+        seconds = self.knobs.lost_seconds
         self._tell_of_ended_workers()
         waited_for = self.regrouping.waits_for() if minimum is not None else set[int]()
         making = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
         # Terminating workers are excluded, because the others may be about to exit too.
         at_once = (waited_for | making) - self.checkpoints.ever_told_to_end()
         for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._trains):
-            if self.places is None or not self.training_status.replaceable(worker):
+            if self.snapshots is None or not self.training_status.replaceable(worker):
                 raise PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
-            self.training_status.lost(worker, self.membership.incarnations.get(worker, 0))
+            self._record_lost(worker)
             self.regrouping.lose(worker)
-            if worker in self.membership.without:
+            if worker in self.membership.dropped:
                 continue  # This was a replacement that had not joined the ring yet.
-            log.warning("%s; the others wait for another in its place", lost(worker))
+            self._log_waiting(worker)
             self.diagnosis.tell_broken(set(range(self.launch.world_size)) - {worker}, self.regrouping.generation)
-        if minimum is not None and self.membership.begun:
+        if minimum is not None and self.membership.started:
             waited_for = waited_for if self.regrouping.lacks_only_lost() else set()
             self._go_on_without(waited_for | self.store.gathering.waits_for(), minimum, seconds)
-        for worker in self.membership.not_replaced() if self.places is not None else ():
+        for worker in self.membership.not_replaced() if self.snapshots is not None else ():
             raise lost(worker)
 
     def _trains(self, worker: int, since: float) -> bool:
@@ -262,7 +240,7 @@ class Coordinator:
         Every step of a ring needs all workers, so a later step by the others proves that it is alive. If all workers
         are disconnected, they may be waiting for this process, or their machine may be gone.
         """
-        if self.places is not None and self.training_status.replaceable(worker):
+        if self.snapshots is not None and self.training_status.replaceable(worker):
             return False
         now = time.monotonic()
         stepped = self.training_status.stepped
@@ -273,7 +251,7 @@ class Coordinator:
 
     def _tell_of_ended_workers(self) -> None:
         """Tell the remaining workers that the ring is broken, once for each member whose process has exited."""
-        ended = {worker for worker in self.membership.ended() if self.regrouping.is_in_ring(worker)}
+        ended = {worker for worker in self.membership.exited() if self.regrouping.is_in_ring(worker)}
         if ended - self._known_to_have_ended - self.checkpoints.ever_told_to_end():
             self.diagnosis.tell_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
         self._known_to_have_ended = ended
@@ -281,15 +259,14 @@ class Coordinator:
     def _go_on_without(self, waited_for: set[int], minimum: int, seconds: float) -> None:
         """Let the others rebuild the ring without lost workers. A replacement that has arrived is admitted at once."""
         here = self.regrouping.come()
-        for worker, incarnation in self.membership.go_on_without(minimum, seconds, here) if waited_for else ():
+        for worker, incarnation in self.membership.drop_lost(minimum, seconds, here) if waited_for else ():
             self.membership.retire(worker, incarnation)
-            self.training_status.goes_without(worker)
-            log.warning("worker-%d: the others go on without it, until another is in its place", worker)
+            self._record_dropped(worker)
         self.regrouping.look()
 
     def _ends_without(self) -> bool:
         """Return True if all workers have left, except for lost ones that the others finished without."""
-        absent = self.membership.without
+        absent = self.membership.dropped
         needless = {worker for worker in absent if self.regrouping.is_needless(worker)}
         if not absent or self.membership.left | needless != set(range(self.launch.world_size)):
             return False
@@ -304,8 +281,8 @@ class Coordinator:
 
     def _joined_again(self, worker: int) -> None:
         """Handle a replacement that joins the ring. The lost worker's checkpoint parts will never arrive."""
-        self.reports.choose_place(worker, self.membership.incarnations[worker])
-        self.checkpoints.replaced(worker, lambda step: self.places.at(worker, step) if self.places else None)
+        self.reports.choose_place(worker, self.membership.incarnation(worker))
+        self.checkpoints.replaced(worker, lambda step: self.snapshots.at(worker, step) if self.snapshots else None)
 
     def _broken(self, asker: Asker, ask: dict[str, Any]) -> None:
         self._is_broken = True

@@ -11,19 +11,16 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from paceline.checkpoint.commit import Completion
-from paceline.checkpoint.controller import Completing
-from paceline.checkpoint.final_save import LastSave
+from paceline.checkpoint.controller import CheckpointController
 from paceline.checkpoint.resume_point import Beginning
-from paceline.checkpoint.schedule import SaveSchedule
-from paceline.checkpoint.storage import folder_probe, lookup
+from paceline.checkpoint.storage import folder_probe
 from paceline.control.key_value_store import Asker, KeyValueStore
 from paceline.control.membership import Membership
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
 
 
-class RingCheckpoints(Completing):
+class RingCheckpoints(CheckpointController):
     """The coordinator's checkpointing. Raises CheckpointDamaged or UsageError if the training cannot resume."""
 
     def __init__(
@@ -35,32 +32,23 @@ class RingCheckpoints(Completing):
         another_has_come: Callable[[], bool] = lambda: False,
     ) -> None:
         beginning = Beginning.of(launch)
-        self._restored = beginning.restored
-        self._membership = membership
+        super().__init__(
+            launch,
+            beginning,
+            membership,
+            store,
+            record,
+            parts=launch.world_size,
+            absent=membership.absent,
+            unsaved=lambda: self._answered > beginning.step,
+        )
         self._another_has_come = another_has_come
+        self._lock = threading.Lock()
+        self._answered = beginning.step
+        self._answer = _answer(beginning.step + 1)
+        self.operations |= {"save": self._save, "saved": self._saved, "resume": self._resume}
         if beginning.probe is not None:
             store.keys.set(folder_probe.KEY, beginning.probe.encode())
-        self._lock = threading.Lock()
-        step = self._restored.manifest.step if self._restored else 0
-        self._begins_at = step
-        self._answered = step
-        self._answer = _answer(step + 1)
-        policy = launch.spec.checkpoint
-        root = lookup.root(launch)
-        newest = beginning.newest
-        if policy is not None and root is not None:
-            self._schedule = SaveSchedule(policy, newest.step if newest else step, time.monotonic())
-            self._completion = Completion(
-                launch, root, policy.keep, launch.world_size, membership.absent, store.firsts, record
-            )
-            self._last_save = last_save = LastSave(
-                self._completion, membership, launch.spec.knobs, record, lambda: self._answered > self._begins_at
-            )
-            store.offer({"ending": last_save.answer})
-        beginning.tell(record, store)
-        if newest is not None:
-            record.known(newest)
-        store.offer({"save": self._save, "saved": self._saved, "resume": self._resume})
 
     def go_on(self, entry: Mapping[str, Any]) -> None:
         """Restore a worker's last request to the lost coordinator, and the answer that it got.
@@ -74,7 +62,8 @@ class RingCheckpoints(Completing):
         )
         with self._lock:
             if step >= self._answered:
-                self._answered, self._answer = step, common_answer
+                self._answered = step
+                self._answer = common_answer
                 if self._completion is not None:
                     self._schedule.go_on(step, time.monotonic())
 
@@ -82,12 +71,10 @@ class RingCheckpoints(Completing):
         """Tell a worker whether to save or rebuild the ring after a step, and after which step to ask again."""
         step = int(ask["step"])
         with self._lock:
-            if step > self._answered and self._completion is not None and self._last_save is not None:
+            if step > self._answered and self._completion is not None:
                 now = time.monotonic()
-                can_save = not self._membership.without  # Every worker must write a part.
-                due = can_save and self._schedule.due(step, now, self._last_save.due())
-                saves = due and self._completion.begin(step)
-                last = saves and self._last_save.begun(step)
+                # Every worker must write a part.
+                saves, last = (False, False) if self._membership.dropped else self._begin_if_due(step, now)
                 meet = not saves and self._another_has_come()
                 self._answer = _answer(self._schedule.next_question(step, now), saves, last, meet)
                 self._answered = step
@@ -102,7 +89,7 @@ class RingCheckpoints(Completing):
 
     def _resume(self, *_: object) -> str | None:
         """Return the location of the checkpoint that the training resumes from, if any."""
-        return self._restored.place.absolute if self._restored else None
+        return self.restored.place.absolute if self.restored else None
 
 
 def _answer(ask_after: int, save: bool = False, last: bool = False, meet: bool = False) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Any
 
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.control.worker_lines import WorkerLines
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
@@ -71,7 +71,7 @@ class RingDiagnosis:
 
     def _culprits(self, step: int) -> list[int]:
         """Return the workers that the others were waiting for in this step."""
-        here = set(range(self._world_size)) - self._membership.without
+        here = set(range(self._world_size)) - self._membership.dropped
         return [w for w in sorted(here) if self._answers.get(w, 0) < step]
 
     def _hangs(self, step: int) -> bool:
@@ -84,7 +84,7 @@ class RingDiagnosis:
         culprits = self._culprits(step)
         if not culprits:
             return None
-        names = ", ".join(f"worker-{w}" for w in culprits)
+        names = worker_names(culprits)
         if self._membership.left.issuperset(culprits):
             return f"{names} left before step {step}: in a ring every worker must make the same number of steps"
         if too_late:

@@ -32,12 +32,12 @@ class RingGradients:
         self._decided: dict[int, int] = {}
         self._refusals: dict[tuple[int, int], PacelineError] = {}  # By worker and incarnation.
 
-    def hear(self, asker: Asker, ask: Ask) -> None:
+    def report(self, asker: Asker, ask: Ask) -> None:
         """Record a worker's first parameter with a non-finite gradient, or None, and wait for the decision.
 
         The wait ends early if a worker is gone. Raises WorkerQuarantined, NotFinite.
         """
-        pair, step = self.tell(asker.worker, ask)
+        pair, step = self.record(asker.worker, ask)
         self._membership.wait_for(lambda: self._is_over(pair, step), self._patience, asker.channel)
         with self._membership.changed:
             if self._membership.failure is not None:
@@ -46,16 +46,16 @@ class RingGradients:
         if refusal is not None:
             raise refusal
 
-    def tell(self, worker: int, ask: Ask) -> tuple[int, int]:
+    def record(self, worker: int, ask: Ask) -> tuple[int, int]:
         """Record a worker's report without waiting, and return its optimizer group and step."""
         pair = reported_rows.pair(ask["pair"])
         step = whole(ask["step"])
         name = ask["name"]
         with self._membership.changed:
             self._told[worker] = pair, step, None if name is None else printable(str(name), NAME_LENGTH)
-            for gone in self._membership.without:
+            for gone in self._membership.dropped:
                 self._told.pop(gone, None)
-            all_here = len(self._told) + len(self._membership.without) == self._membership.world_size
+            all_here = len(self._told) + len(self._membership.dropped) == self._membership.world_size
             if (
                 all_here
                 and not self._is_decided(pair, step)
@@ -71,7 +71,7 @@ class RingGradients:
         reports = {worker: (step, name) for worker, (_, _, name) in self._told.items()}
         try:
             for worker, refusal in self._decide(pair, reports).items():
-                self._refusals[worker, self._membership.incarnations[worker]] = refusal
+                self._refusals[worker, self._membership.incarnation(worker)] = refusal
         except NotFinite as error:
             self._membership.fail(error)
 
@@ -81,4 +81,4 @@ class RingGradients:
     def _is_over(self, pair: int, step: int) -> bool:
         """Return True if the wait is over. A missing worker ends it too: the ring breaks and repeats this step."""
         settled = self._is_decided(pair, step) or self._membership.failure is not None
-        return settled or bool(self._membership.presence(PRESENCE_SECONDS)[1] - self._membership.without)
+        return settled or bool(self._membership.presence(PRESENCE_SECONDS)[1] - self._membership.dropped)

@@ -79,18 +79,18 @@ def receive_bucket(channel: Channel, kind: FrameKind, index: int, into: memoryvi
 
 def receive_state(channel: Channel, shard: Shard) -> bytes:
     """Receive an optimizer state. Raises ProtocolError."""
-    return _bytes(channel, FrameKind.STATE, optimizer_state.limit(shard.buckets))
+    return receive_payload(channel, FrameKind.STATE, optimizer_state.limit(shard.buckets))
 
 
 def receive_untrained(channel: Channel, shard: Shard) -> dict[int, bytes]:
     """Receive the untrained tensors. Raises ProtocolError."""
     infos = shard.signature.untrained
-    return untrained_codec.decode(_bytes(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
+    return untrained_codec.decode(receive_payload(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
 
 
 def receive_payload(channel: Channel, kind: FrameKind, most: int) -> bytes:
-    """Receive a worker's state. Raises ProtocolError."""
-    return _bytes(channel, kind, most)
+    """Receive a frame's payload. Raises ProtocolError."""
+    return bytes(channel.bytes(_expect(channel, kind, most)))
 
 
 def whole_numbers(values: Any, most: int) -> Sequence[int]:
@@ -99,10 +99,6 @@ def whole_numbers(values: Any, most: int) -> Sequence[int]:
     if any(not 0 <= value < most for value in numbers):
         raise ValueError(f"a number that is not less than {most}")
     return numbers
-
-
-def _bytes(channel: Channel, kind: FrameKind, most: int) -> bytes:
-    return bytes(channel.bytes(_expect(channel, kind, most)))
 
 
 def _expect(channel: Channel, kind: FrameKind, most: int) -> Header:

@@ -4,6 +4,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from paceline.backends.parameter_server.replication import replica_frames
@@ -192,7 +193,7 @@ class PlaceSender:
                         return
                     (what, _), (value, data) = self._waiting.popitem()
                 kind = FrameKind.KEPT if what == replica_frames.PLACE else FrameKind.SNAPSHOT
-                self._connection.exchange(lambda channel, head, k=kind, v=value, d=data: _send(channel, head, k, v, d))  # type: ignore[misc]
+                self._connection.exchange(partial(_send, kind=kind, value=value, data=data))
         except (Interrupted, PeerLost, ProtocolError):
             pass  # The executors' connections report a lost server.
         except Exception as error:

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
@@ -85,14 +86,16 @@ class FollowerConnections:
         self._let_end = False  # Terminating followers have been allowed to exit.
         self._news = threading.Condition()  # Notified when a follower acknowledges the end.
 
-    def give(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
+    def send_order(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
         """Send an order to every follower. Must be called in decision order."""
         if self._followers:
             self._tell(FrameKind.ORDER, to_wire(pair, event, actions))
 
-    def give_norm(self, key: Key, squares: float) -> None:
-        """Send the squared norm of a whole gradient to every follower."""
-        self._tell(FrameKind.NORM, norm_to_wire(key, squares))
+    def add_norm(self, shard: int, key: Key, squares: float) -> None:
+        """Add one shard's part of a squared norm. Once the sum is complete, publish it on every shard."""
+        if (total := self._norms.add(shard, key, squares)) is not None:
+            self._tell(FrameKind.NORM, norm_to_wire(key, total))
+            self._norms.known(key, total)
 
     def end(self, seconds: float) -> bool:
         """Announce the end of the training. Returns True once all followers acknowledge it, or retries time out."""
@@ -103,7 +106,7 @@ class FollowerConnections:
             all_ended = self._news.wait_for(lambda: all(f.ended for f in self._followers.values()), seconds)
             return all_ended or time.monotonic() > self._over_since + self._retry_seconds
 
-    def told_to_end(self) -> bool:
+    def has_terminating(self) -> bool:
         """Return True if a terminating follower is waiting for a checkpoint."""
         return not self._let_end and any(f.told_to_end for f in self._followers.values())
 
@@ -159,7 +162,7 @@ class FollowerConnections:
                     header = channel.header(idle=True)
                     value = channel.json(header)
                     follower.orders.acknowledged(header.version)
-                    follower.arrivals.take(header, lambda h=header, v=value: self._hear(hello.worker, h.kind, v))  # type: ignore[misc]
+                    follower.arrivals.take(header, partial(self._hear, hello.worker, header.kind, value))
             except (PeerLost, EOFError, ProtocolError):
                 raise
             except Exception as error:  # No other thread handles this shard's arrivals.
@@ -170,7 +173,7 @@ class FollowerConnections:
     def _hear(self, ordinal: int, kind: FrameKind, value: dict[str, Any]) -> None:
         match kind:
             case FrameKind.NORM:
-                self._norms.add(ordinal, *norm_from_wire(value))
+                self.add_norm(ordinal, *norm_from_wire(value))
             case FrameKind.ARRIVED:
                 pair, event = event_from_wire(value)
                 self._arrived(pair, ordinal, event)

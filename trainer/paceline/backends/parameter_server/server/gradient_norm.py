@@ -5,7 +5,6 @@ shard has sent the update to the next one.
 """
 
 import threading
-from collections.abc import Callable
 from typing import Any
 
 from paceline.transport.frames import UNREADABLE
@@ -28,19 +27,16 @@ class Norms:
         self._sums: dict[Key, float] = {}
         self._end: Exception | None = None
         self._news = threading.Condition()
-        self.give: Callable[[Key, float], None] = lambda *_: None  # On shard 0: sends a sum to the followers.
 
-    def add(self, shard: int, key: Key, squares: float) -> None:
-        """Add one shard's part, on shard 0. Once all are in, sum them in shard order and broadcast the result."""
+    def add(self, shard: int, key: Key, squares: float) -> float | None:
+        """Add one shard's part, on shard 0. Once all are in, return their sum in shard order."""
         with self._news:
             parts = self._parts.setdefault(key, {})
             parts[shard] = squares
             if len(parts) < self._shards:
-                return
+                return None
             del self._parts[key]
-        total = sum(parts[k] for k in sorted(parts))
-        self.give(key, total)
-        self.known(key, total)
+        return sum(parts[k] for k in sorted(parts))
 
     def known(self, key: Key, squares: float) -> None:
         """Store a finished sum and wake its waiter."""

@@ -3,11 +3,13 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from paceline.backends.parameter_server.server.followers import BEGINS_AT
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.backends.parameter_server.server.sequencer import event_to_wire, from_wire
+from paceline.checkpoint.resume_point import Beginning
 from paceline.checkpoint.storage import folder_probe
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel, error_to_wire, remote_error, wait_for_bytes
@@ -20,6 +22,7 @@ from paceline_core.launch import Launch
 
 GONE_SECONDS = 1.0  # A terminating server stops waiting for a peer that has been disconnected this long.
 STABLE_SECONDS = 1.0  # A connection that lasted this long counts as a successful attempt.
+Execute = Callable[[int, Event, list[Action]], None]  # Takes the optimizer group, the event and its actions.
 
 
 @dataclass
@@ -43,7 +46,8 @@ class Reopened:
             self.attempts.failed(error)
             self.attempts.pause()
             try:
-                self.channel, self.since = self.open(), time.monotonic()
+                self.channel = self.open()
+                self.since = time.monotonic()
                 return
             except (PeerLost, ProtocolError) as failure:
                 error = failure
@@ -52,26 +56,23 @@ class Reopened:
 class LeaderConnection:
     """A follower's link to shard 0: it reports arrivals and receives orders."""
 
-    def __init__(
-        self,
-        launch: Launch,
-        follow: Callable[[int, Event, list[Action]], None],
-        norms: Norms,
-        begins_with: Callable[[int], int],
-    ) -> None:
+    def __init__(self, launch: Launch, norms: Norms, beginning: Beginning) -> None:
         self._launch = launch
-        self._follow = follow
         self._norms = norms
-        self._begins_with = begins_with
+        self._beginning = beginning
         self._answered = time.monotonic()  # While terminating: when the connection was last seen intact.
-        self.ends = self._asked_to_end = False  # `ends` means that this shard may exit on SIGTERM.
+        self.may_exit = False  # This shard may exit on SIGTERM.
+        self._asked_to_end = False
         self.lost: int | None = None  # A server that shard 0 considers lost.
         self._seen = time.monotonic()  # When the connection to shard 0 was last seen intact.
         self.probe: str | None = None  # What this shard must see in the checkpoint folder.
         self._received = ResumableReceiver()
         self._sent = ResumableSender(launch.ordinal, lambda: self._received.received)
-        timeout = launch.start_limit
-        retry = launch.timeouts.retry
+
+    def connect(self) -> None:
+        """Open both connections. Call this before any other method. Raises PeerLost, CheckpointDamaged."""
+        timeout = self._launch.start_limit
+        retry = self._launch.timeouts.retry
         orders = persist(lambda: self._open_orders(timeout), retry)
         self._orders = Reopened(orders, self._open_orders, lambda: self._received.received, Attempts(retry))
         arrivals = persist(lambda: self._open_arrivals(timeout), retry)
@@ -91,26 +92,31 @@ class LeaderConnection:
 
     def lets_end(self) -> bool:
         """Return True if this terminating shard may exit. The first call asks shard 0 to save a checkpoint first."""
-        if not self.ends and not self._asked_to_end:
+        if not self.may_exit and not self._asked_to_end:
             self._asked_to_end = True
             self._answered = time.monotonic()
             self._sent.send(FrameKind.ENDING, {})
         if not self._arrivals.channel.is_broken():
             self._answered = time.monotonic()
-        return self.ends or time.monotonic() > self._answered + GONE_SECONDS
+        return self.may_exit or time.monotonic() > self._answered + GONE_SECONDS
 
-    def away_seconds(self) -> float:
-        """Return how long shard 0 has been disconnected, or 0 while it is connected. Must be polled regularly."""
+    def away(self, seconds: float) -> int | None:
+        """Return the server that shard 0 has declared lost, or 0 if shard 0 is disconnected for more than `seconds`.
+
+        Must be polled regularly.
+        """
+        if self.lost is not None:
+            return self.lost
         now = time.monotonic()
         if not self._arrivals.channel.is_broken():
             self._seen = now
-        return now - self._seen
+        return 0 if now - self._seen > seconds and not self.may_exit else None
 
     def tell_failure(self, error: Exception) -> None:
         """Send shard 0 the error that ends this shard."""
         self._sent.send(FrameKind.ERROR, error_to_wire(error))
 
-    def listen(self) -> None:
+    def listen(self, execute: Execute) -> None:
         """Execute orders until shard 0 announces the end of the training. Raises PacelineError."""
         while True:
             wait_for_bytes(self._orders.channel, self._arrivals.channel)
@@ -119,7 +125,7 @@ class LeaderConnection:
             elif (order := self._next_order()) is not None:
                 header, value = order
                 self._sent.acknowledged(header.version)
-                self._received.take(header, lambda h=header, v=value: self._carry_out(h.kind, v))  # type: ignore[misc]
+                self._received.take(header, partial(self._handle, header.kind, value, execute))
                 if header.kind is FrameKind.END:
                     self._sent.send(FrameKind.END, {})  # Acknowledge the end.
                     return
@@ -145,14 +151,14 @@ class LeaderConnection:
             return header, value
         return None
 
-    def _carry_out(self, kind: FrameKind, value: dict[str, Any]) -> None:
+    def _handle(self, kind: FrameKind, value: dict[str, Any], execute: Execute) -> None:
         match kind:
             case FrameKind.ORDER:
-                self._follow(*from_wire(value))
+                execute(*from_wire(value))
             case FrameKind.NORM:
                 self._norms.known(*norm_from_wire(value))
             case FrameKind.ENDING:
-                self.ends = True
+                self.may_exit = True
             case FrameKind.RESCUE:
                 self.lost = int(value["lost"])
             case FrameKind.END:
@@ -164,7 +170,7 @@ class LeaderConnection:
         channel, ready = self._connect("orders", {RECEIVED: self._received.received}, timeout)
         self.probe = ready.get(folder_probe.KEY)
         step = int(ready.get(BEGINS_AT, 0))
-        if (here := self._begins_with(step)) != step:
+        if (here := self._beginning.align(step)) != step:
             channel.close()
             raise CheckpointDamaged(
                 f"{self._launch.name} goes on from step {here} and ps-0 from step {step}: one of them cannot read the "

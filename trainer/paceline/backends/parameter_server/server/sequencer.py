@@ -172,12 +172,7 @@ class Sequencer:
                 self.arrivals[event.worker] = time.monotonic()
                 self._decide(event)
 
-    def left(self, worker: int, incarnation: int) -> None:
-        """Report that a worker has left or was lost."""
-        with self._lock:
-            self._decide(Left(worker, incarnation))
-
-    def tell(self, event: Gathers | Gathered | Wanted | Elapsed) -> None:
+    def submit(self, event: Gathers | Gathered | Wanted | Left | Elapsed) -> None:
         """Pass the state machine an event that need not arrive on any shard first."""
         with self._lock:
             self._decide(event)

@@ -13,6 +13,7 @@ from paceline.backends.local_steps import change_codec
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
+from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.control.membership import PRESENCE_SECONDS, Membership
 from paceline.model import optimizers
@@ -20,6 +21,7 @@ from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport.channel import Channel
 from paceline.transport.connections import MOST_PAIRS
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
@@ -30,11 +32,10 @@ from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
 MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
-Arrived = Callable[[int, Joined | Pushed], None]  # Takes the optimizer group and the event.
 
 
 class WorkerConnections:
-    """All worker connections of one shard. `arrived` is called for each complete push.
+    """All worker connections of one shard. Each complete push goes to `ordering`.
 
     Each optimizer group (one call of paceline.distribute) has its own connections and its own executor.
     """
@@ -43,28 +44,22 @@ class WorkerConnections:
         self,
         launch: Launch,
         membership: Membership,
+        status: TrainingStatus,
         instruments: Instruments,
-        arrived: Arrived,
-        waiting_for: Callable[[int], tuple[int, ...]],
+        *,
+        ordering: Ordering,
+        executors: dict[int, Executor],
         new_executor: Callable[[int, Shard], Executor],
-        local_steps: Callable[[int, int, int], int] = lambda *_: 0,
-        stepped: Callable[[], float] = lambda: 0.0,
-        do_without: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self.stepped = stepped  # Returns when a worker last reported a step (time.monotonic).
-        # Lets an optimizer group continue without workers that have been silent for too long.
-        self.do_without = do_without
-        # Maps an optimizer group, a worker and a step to the number of local steps in that push.
-        self.local_steps = local_steps
         self.launch = launch
         self.membership = membership
+        self.status = status
         self.metrics = instruments
-        self.arrived = arrived
-        self.waiting_for = waiting_for
+        self.ordering = ordering
+        self.executors = executors  # One is added for each optimizer group that worker 0 announces.
         self._new_executor = new_executor
         self.count = launch.spec.gradients.connections
         self.initialised: set[int] = set()  # Optimizer groups whose initial parameters have arrived.
-        self.executors: dict[int, Executor] = {}  # For each optimizer group that worker 0 has announced.
         self._incoming: dict[tuple[int, int], IncomingPush] = {}
         self._open: dict[tuple[int, int, int], Channel] = {}
         self._lock = threading.Lock()
@@ -266,7 +261,7 @@ class WorkerConnection:
         if self.incoming.commit(key, self.number, needs_buckets=first):
             if self.worker == 0:
                 self.connections.initialised.add(self.pair)
-            self.connections.arrived(self.pair, Joined(self.worker, header.incarnation, header.step))
+            self.connections.ordering.arrived(self.pair, Joined(self.worker, header.incarnation, header.step))
         self._reply(self._outcome(key, self.connections.launch.start_limit))
 
     def _commit(self, header: Header) -> None:
@@ -285,7 +280,7 @@ class WorkerConnection:
                 self.executor.pushes[self.worker] = push
                 position = header.incarnation, header.step, header.version
                 flags = push.partial, push.last, push.late
-                self.connections.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
+                self.connections.ordering.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
         if final:
             self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
             return
@@ -359,16 +354,16 @@ class WorkerConnection:
             if time.monotonic() < limit:
                 continue
             if patient:
-                raise waited_for(self.connections.waiting_for(self.pair), timeout)
+                raise waited_for(self.connections.ordering.waiting_for(self.pair), timeout)
             patient = True
             limit = time.monotonic() + timeout_here
             self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
-            self.connections.do_without(self.pair)
+            self.connections.ordering.skip_silent(self.pair)
 
     def _others_go_on(self, timeout: float) -> bool:
         if self.connections.launch.spec.knobs.local is not None:
-            return time.monotonic() < self.connections.stepped() + timeout
-        return self.connections.membership.awaits_another()
+            return time.monotonic() < self.connections.status.stepped + timeout
+        return self.connections.membership.awaits_replacement()
 
     def _reply(self, outcome: Outcome) -> None:
         self.connections.demand_wanted(self.worker, outcome.incarnation)
@@ -386,7 +381,7 @@ class WorkerConnection:
         )
         more |= {"watched": sorted(outcome.watched)} if outcome.watched else {}
         more |= ({"last": True} if outcome.last else {}) | ({"reached": outcome.reached} if outcome.reached else {})
-        if local := self.connections.local_steps(self.pair, self.worker, outcome.step + 1):
+        if local := self.connections.ordering.local_steps(self.pair, self.worker, outcome.step + 1):
             more["local"] = local
         self.channel.send_json(start, answer | more)
         if self.carries_untrained:

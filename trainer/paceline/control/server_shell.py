@@ -1,0 +1,114 @@
+"""What a parameter server and the all-reduce coordinator share: HTTP pages, the poll loop and the shutdown."""
+
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from paceline.checkpoint.controller import CheckpointController
+from paceline.control.acceptor import Acceptor
+from paceline.control.membership import Membership, lost
+from paceline.control.termination import ToldToEnd
+from paceline.files.patient_log import patiently
+from paceline.recovery.snapshot_store import Places
+from paceline.telemetry import json_text, metrics
+from paceline.telemetry.http_pages import Page, serve
+from paceline.telemetry.process_trace import ProcessTrace
+from paceline.telemetry.server.training_status import TrainingStatus
+from paceline.telemetry.server.watch_page import WatchPage
+from paceline_core import metric_series
+from paceline_core.errors import PacelineError, PeerLost
+from paceline_core.launch import Launch
+
+TICK_SECONDS = 0.1
+log = logging.getLogger("paceline")
+
+
+class ServerShell(ABC):
+    """One server process. A subclass builds the three collaborators below, and decides what each poll does."""
+
+    acceptor: Acceptor
+    checkpoints: CheckpointController
+    termination: ToldToEnd
+
+    def __init__(self, launch: Launch, *, grace: float, in_ring: bool) -> None:
+        self.launch = launch
+        self.knobs = launch.spec.knobs
+        self.first = launch.ordinal == 0  # Shard 0 or the coordinator.
+        self.metrics = metrics.of_server(launch.training, launch.ordinal, metric_series.level(launch.spec))
+        self.trace = ProcessTrace(launch.name, time.monotonic())
+        self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace, in_ring)
+        self.training_status = TrainingStatus(launch, self.metrics, self.membership.started)
+        self.snapshots = Places(in_ring or self.knobs.waits_for_all) if launch.replaced else None
+        self._store_timeout = max(launch.start_limit, launch.step_limit)
+
+    def run(self) -> None:
+        """Serve until the training is over, then write the output. Raises the error that failed the training."""
+        pages: dict[str, Page] = {"/trace": self.trace.to_json}
+        if self.first:
+            watch = WatchPage(self.launch, self.training_status)
+            pages |= {"/status": self.training_status.to_json, **watch.pages}
+        web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.first else lambda _: None)
+        self._open()
+        try:
+            self.membership.rest(TICK_SECONDS)
+            while not self._poll():
+                self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
+                self.training_status.are_away(self.membership.presence(0.0)[1])
+                self.membership.rest(TICK_SECONDS)
+        finally:
+            self.training_status.end()
+            self._write_output()
+            self.checkpoints.close()
+            self.acceptor.close()
+            self._close()
+            web.shutdown()
+            web.server_close()
+
+    def _open(self) -> None:
+        """Start accepting connections."""
+        self.acceptor.open()
+
+    @abstractmethod
+    def _poll(self) -> bool:
+        """Handle lost peers, checkpoints and SIGTERM. Returns True to exit, and raises if the training has failed."""
+
+    @abstractmethod
+    def _write_output(self) -> None:
+        """Write the training's results to the run folder."""
+
+    @abstractmethod
+    def _close(self) -> None:
+        """Close the step log, write the trace and release the rest, once all connections are closed."""
+
+    def _write_status(self, folder: Path) -> None:
+        status = json_text.dumps(self.training_status.to_json(), indent=1)
+        self._retry_write(partial((folder / "status.json").write_text, status))
+
+    def _retry_write(self, write: Callable[[], object]) -> None:
+        """Call `write`, and retry it after a storage error unless this process is terminating."""
+        patiently(write, lambda: bool(self.termination))
+
+    def _refuse_peers(self, error: PacelineError, linger: bool) -> None:
+        """Answer every connection with `error`. With `linger`, stay until the peers have had time to get it."""
+        self.acceptor.refuse(error)
+        limit = time.monotonic() + self.launch.timeouts.refusal
+        while linger and not self.termination and time.monotonic() < limit:
+            time.sleep(TICK_SECONDS)
+
+    def _record_lost(self, worker: int) -> None:
+        self.training_status.lost(worker, self.membership.incarnation(worker))
+
+    def _log_waiting(self, worker: int) -> None:
+        log.warning("%s; the others wait for another in its place", lost(worker))
+
+    def _record_dropped(self, worker: int) -> None:
+        self.training_status.goes_without(worker)
+        log.warning("worker-%d: the others go on without it, until another is in its place", worker)
+
+
+def for_peers(error: Exception, sender: str) -> PacelineError:
+    """Return a failure as an error that can be sent over the wire."""
+    return error if isinstance(error, PacelineError) else PeerLost(f"{sender} failed: {error}")
