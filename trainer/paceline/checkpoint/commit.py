@@ -87,14 +87,12 @@ class Completion:
         self._record.due()
         with self._lock:
             if self._unfinished is not None:
-                log.warning(
-                    "step %d is not saved: the checkpoint of step %d is still being written",
-                    step,
-                    self._unfinished.step,
-                )
+                writing = self._unfinished.step
+                log.warning("step %d is not saved: the checkpoint of step %d is still being written", step, writing)
                 self._jobs.put(self._demand_states)
                 return False
-            self._unfinished, self.is_owed = Unfinished(step, time.monotonic()), False
+            self._unfinished = Unfinished(step, time.monotonic())
+            self.is_owed = False
         self._jobs.put(lambda: self._make_room(step))
         return True
 
@@ -181,10 +179,8 @@ class Completion:
         if pending is None or not pending.takes(step):
             return
         if pending.versions not in (None, versions):
-            self._give_up(
-                step,
-                f"{self._writer(ordinal)} is at updates {list(versions)}, others at {list(pending.versions or ())}",
-            )
+            others = list(pending.versions or ())
+            self._give_up(step, f"{self._writer(ordinal)} is at updates {list(versions)}, others at {others}")
             return
         pending.versions = versions
         pending.parts[ordinal] = files
@@ -224,18 +220,13 @@ class Completion:
             self._worker_told(worker, pending.step, data)
 
     def _write_state(self, pending: Unfinished, worker: int, data: bytes | memoryview) -> None:
-        where = lookup.of_step(self._root, pending.step)
-        pending.workers[worker] = where.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
+        pending.workers[worker] = write_state(lookup.of_step(self._root, pending.step), worker, data)
         pending.heard = time.monotonic()
 
     def _demand_states(self) -> None:
         """Abandon a checkpoint whose worker states are overdue. Another is due, so all had steps to send them in."""
         pending = self._unfinished
-        if (
-            pending is not None
-            and len(pending.parts) == self._count
-            and time.monotonic() > pending.heard + STATE_SECONDS
-        ):
+        if pending and len(pending.parts) == self._count and time.monotonic() > pending.heard + STATE_SECONDS:
             missing = set(range(self._launch.world_size)) - pending.workers.keys()
             self._lacks(pending, f"the state of worker-{min(missing)} has not come")
 
@@ -256,7 +247,8 @@ class Completion:
             return
         for worker in sorted(missing & self._last_states.keys()):
             self._write_state(pending, worker, self._last_states[worker])
-        manifest = self._manifest(pending)
+        files = [*(file for _, part in sorted(pending.parts.items()) for file in part), *pending.workers.values()]
+        manifest = new_manifest(self._launch, pending.step, pending.versions or (), self._count, self._store(), files)
         lookup.of_step(self._root, pending.step).commit(manifest)
         with self._lock:
             self._unfinished = None
@@ -267,20 +259,6 @@ class Completion:
             self._root.prune(self._keep, pending.step)
         except (OSError, PacelineError) as error:
             log.warning("older checkpoints cannot be removed: %s", reason(error))
-
-    def _manifest(self, pending: Unfinished) -> Manifest:
-        files: Sequence[StoredFile] = [f for _, files in sorted(pending.parts.items()) for f in files]
-        return Manifest(
-            pending.step,
-            pending.versions or (),
-            self._launch.training,
-            specification(self._launch),
-            time.time(),
-            self._count,
-            self._launch.world_size,
-            self._store(),
-            (*files, *pending.workers.values()),
-        )
 
     def _lacks(self, pending: Unfinished, why: str) -> None:
         self.is_owed = True
@@ -296,6 +274,24 @@ class Completion:
         if ended or step is None:  # Report once, not for each process that failed to write its part.
             self._record.failed(why)
             log.warning("a checkpoint could not be saved, and the training goes on: %s", why)
+
+
+def write_state(location: CheckpointPlace, worker: int, data: bytes | memoryview) -> StoredFile:
+    """Write a worker's state into a checkpoint."""
+    return location.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
+
+
+def new_manifest(
+    launch: Launch,
+    step: int,
+    versions: Sequence[int],
+    parts: int,
+    store: Mapping[str, str],
+    files: Sequence[StoredFile],
+) -> Manifest:
+    """Return the manifest of a checkpoint that is complete now."""
+    spec = specification(launch)
+    return Manifest(step, (*versions,), launch.training, spec, time.time(), parts, launch.world_size, store, (*files,))
 
 
 def specification(launch: Launch) -> str:

@@ -1,26 +1,31 @@
-"""Schedule and complete checkpoints, on shard 0 or the coordinator."""
+"""Decide when to save, on shard 0 or the coordinator: on schedule, and before processes exit on SIGTERM."""
 
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from paceline.checkpoint.commit import Completion
-from paceline.checkpoint.final_save import LastSave
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.resume_point import Beginning
 from paceline.checkpoint.schedule import SaveSchedule
 from paceline.checkpoint.storage import lookup
-from paceline.control.key_value_store import KeyValueStore, Operation
+from paceline.control.key_value_store import Asker, KeyValueStore, Operation
 from paceline.control.membership import Membership
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
+
+ABSENT_SECONDS = 1.0  # After this long without a connection, no further step is expected from a worker.
 
 
 class CheckpointController:
     """A server's checkpoints. Subclasses deliver the decision to save to the processes that write the parts.
 
     On a follower shard, or if saving is disabled, it only provides the restored checkpoint. `absent` returns the
-    workers whose state is not waited for. For `unsaved` and `lacks_server`, see LastSave.
+    workers whose state is not waited for. `unsaved` returns True if there are updates since the newest checkpoint, and
+    `lacks_server` if a server is gone, which prevents any further update.
+
+    The termination state needs no lock: callers poll 10 times a second, so the next call sees a change that one misses.
     """
 
     def __init__(
@@ -40,15 +45,22 @@ class CheckpointController:
         self.operations: dict[str, Operation] = {}  # The store requests that this controller answers.
         self._membership = membership
         self._completion: Completion | None = None
-        self._last_save: LastSave | None = None
+        self._knobs = launch.spec.knobs
+        self._record = record
+        self._unsaved = unsaved
+        self._lacks_server = lacks_server
+        self._requested = False  # A terminating process waits for a checkpoint of the next update.
+        self._stops_all = False  # All workers must stop after that checkpoint.
+        self._final_step = 0  # Its step, once it has started.
+        self._terminating = dict[int, int]()  # Terminating workers, with their incarnations.
+        self._released = dict[int, int]()  # Those of them that may exit.
         policy = launch.spec.checkpoint
         root = lookup.root(launch)
         newest = beginning.newest
         if policy is not None and root is not None and launch.ordinal == 0:
             self._schedule = SaveSchedule(policy, newest.step if newest else beginning.step, time.monotonic())
             self._completion = Completion(launch, root, policy.keep, parts, absent, store.firsts, record)
-            self._last_save = LastSave(self._completion, membership, launch.spec.knobs, record, unsaved, lacks_server)
-            self.operations["ending"] = self._last_save.answer
+            self.operations["ending"] = partial(self._answer_ending, self._completion)
         if self.restored is not None:
             record.resumed(self.restored.manifest, beginning.seconds, len(self.restored.passed_over))
             store.set_firsts(self.restored.manifest.store)
@@ -57,14 +69,20 @@ class CheckpointController:
 
     def _begin_if_due(self, step: int, now: float) -> tuple[bool, bool]:
         """Start a checkpoint of `step` if one is due. Returns whether it started, and whether it is the final one."""
-        if self._completion is None or self._last_save is None:
+        completion = self._completion
+        if completion is None or not (
+            self._schedule.due(step, now, self.waits_for_update()) and completion.begin(step)
+        ):
             return False, False
-        started = self._schedule.due(step, now, self._last_save.due()) and self._completion.begin(step)
-        return started, started and self._last_save.begun(step)
+        is_final = self._stops_all
+        self._requested = False
+        if is_final:
+            self._final_step = step
+        return True, is_final
 
     def waits_for_update(self) -> bool:
-        """Return True if a checkpoint is wanted after the next update, however long that takes."""
-        return self._last_save is not None and self._last_save.due()
+        """Return True if the next update should be saved regardless of the schedule."""
+        return self._completion is not None and (self._requested or self._completion.is_owed) and self.idle()
 
     def hear_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
@@ -111,16 +129,61 @@ class CheckpointController:
         return self._completion is None or not self._completion.busy
 
     def may_end(self) -> bool:
-        """Return True if this terminating process has no checkpoint to wait for."""
-        return self._last_save is None or self._last_save.may_end()
+        """Return True if a terminating server can exit, which also ends the others. Otherwise request a checkpoint."""
+        if self._completion is None:
+            return True
+        if self._final_step:
+            return self.idle() or self._cannot_complete(self._completion)
+        if self._nothing_to_wait_for(self._completion):
+            return True
+        self._stops_all = True
+        self._requested = True
+        return False
 
-    def told_to_end(self) -> set[int]:
-        """Return the terminating workers that are still waiting for a checkpoint."""
-        return set() if self._last_save is None else self._last_save.told()
+    def terminating(self) -> set[int]:
+        """Return the terminating workers, including those that have exited and are not replaced yet."""
+        return self._not_replaced(self._terminating)
 
-    def ever_told_to_end(self) -> set[int]:
-        """Return the terminating workers, including those that have already exited."""
-        return set() if self._last_save is None else self._last_save.ever_told()
+    def _not_replaced(self, incarnations: dict[int, int]) -> set[int]:
+        return {w for w, incarnation in incarnations.copy().items() if self._membership.is_newest(w, incarnation)}
+
+    def _answer_ending(self, completion: Completion, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any]:
+        """Tell a worker whether the checkpoint of `step`, for which it has sent its state, is over.
+
+        A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
+        is none to wait for.
+        """
+        step = int(ask["step"])
+        over = False
+        if ask["ends"]:
+            self._terminating[asker.worker] = asker.incarnation
+        if step:
+            over = not completion.makes(step)
+        elif ask["ends"]:
+            over = self._nothing_to_wait_for(completion)
+            # If one is in progress, this worker is either asked for its state or asks again.
+            if not over and not completion.busy:
+                if not self._knobs.replaces_alone:
+                    self._stops_all = True
+                self._requested = True
+        if over and ask["ends"]:
+            self._released[asker.worker] = asker.incarnation
+        return {"over": over, "saved": self._record.step}
+
+    def _cannot_complete(self, completion: Completion) -> bool:
+        """Return True if the pending checkpoint needs a worker that is gone, and cannot be saved without it."""
+        _, absent = self._membership.presence(ABSENT_SECONDS)
+        return not self._knobs.saves_without and completion.waits_for(absent)
+
+    def _nothing_to_wait_for(self, completion: Completion) -> bool:
+        """Return True if there is nothing to save, or if a process that the next update needs is gone."""
+        if completion.busy:
+            return self._cannot_complete(completion)
+        present, absent = self._membership.presence(ABSENT_SECONDS)
+        # Forked data loader processes may keep an exited worker's connections open for a few seconds.
+        released = self._not_replaced(self._released)
+        lacks_worker = bool(absent | released) and not self._knobs.saves_without
+        return not self._unsaved() or not present - released or lacks_worker or self._lacks_server()
 
     def close(self) -> None:
         """Finish the writes in progress."""

@@ -7,7 +7,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from paceline.control.membership import superseded
@@ -85,10 +85,8 @@ class Acceptor:
     def close(self) -> None:
         """Stop accepting and close every connection."""
         self._closing.set()
-        try:
+        with suppress(OSError):  # No thread was waiting in accept.
             self._listener.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass  # No thread was waiting in accept.
         self._listener.close()
         self._strangers.end_all()
         self._close_channels()
@@ -158,7 +156,7 @@ class Acceptor:
             # A bug on this side. Send the message, so that the peer does not fail with just a broken connection.
             log.exception("a connection of %s failed", channel.peer if channel else "a peer")
             if channel:
-                tell(channel, PeerLost(f"{self._name} failed: {type(error).__name__}: {error}"))
+                send_error(channel, PeerLost(f"{self._name} failed: {type(error).__name__}: {error}"))
         finally:
             with self._lock:
                 self._channels.discard(channel)
@@ -181,7 +179,7 @@ class Acceptor:
         channel.bind(kind.frames, hello)
         if kind.role == WORKER and not self._is_newest(hello.worker, hello.incarnation):
             taken = superseded(hello.worker)
-            tell(channel, taken)
+            send_error(channel, taken)
             raise ProtocolError("outdated", str(taken))
         return kind, hello, request
 
@@ -207,7 +205,7 @@ class Acceptor:
         except ProtocolError:
             raise
         except PacelineError as error:
-            tell(channel, error)
+            send_error(channel, error)
             raise PeerLost(str(error)) from error
 
 
@@ -219,9 +217,7 @@ def _rest(connection: socket.socket, seconds: float) -> None:
         end.poll(1000 * seconds)
 
 
-def tell(channel: Channel, error: Exception) -> None:
+def send_error(channel: Channel, error: Exception) -> None:
     """Send the error to the peer if it is still connected."""
-    try:
+    with suppress(PeerLost):  # The peer is gone, and will learn the reason elsewhere.
         channel.send_json(Header(FrameKind.ERROR, channel.training), error_to_wire(error))
-    except PeerLost:
-        pass  # The peer is gone, and will learn the reason elsewhere.

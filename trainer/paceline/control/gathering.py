@@ -188,7 +188,8 @@ class Gathering:
     def _close_if_complete(self, round_: GatherRound) -> None:
         if round_ is not self._open or not self._complete(round_):
             return
-        self._open, self._last = GatherRound(number=round_.number + 1), round_
+        self._open = GatherRound(number=round_.number + 1)
+        self._last = round_
         incarnations = {worker: call.incarnation for worker, call in round_.calls.items()}
         places = {worker: call.place for worker, call in round_.calls.items()}
         values = [round_.values[worker] for worker in sorted(round_.values)]

@@ -76,7 +76,7 @@ class Keys:
         with self._membership.changed:
             self._awaited.update(keys)
         try:
-            is_ready = self._wait(
+            is_ready = self._membership.wait_or_fail(
                 lambda: self.check(keys) or any(k.startswith(self._retired) for k in keys), timeout, peer
             )
         finally:
@@ -108,21 +108,14 @@ class Keys:
     def get_from(self, worker: int, key: str, timeout: float, call: str, peer: Channel) -> bytes:
         """Wait for a key that `worker` sets in `call`. Raises PeerLost on a timeout, or if that worker is gone."""
         with self._membership.changed:
-            self._wait(lambda: key in self._values or worker in self._membership.away(), timeout, peer)
+            self._membership.wait_or_fail(
+                lambda: key in self._values or worker in self._membership.away(), timeout, peer
+            )
             if key not in self._values:
                 away = self._membership.away().get(worker)
                 waited = f"waited {limits.words(timeout)} for worker-{worker} to call {call}"
                 raise PeerLost(f"worker-{worker} {away}: it will not call {call}" if away else waited)
             return self._values[key]
-
-    def _wait(self, condition: Callable[[], bool], timeout: float, peer: Channel) -> bool:
-        with self._membership.changed:
-            is_ready = self._membership.wait_for(
-                lambda: self._membership.failure is not None or condition(), timeout, peer
-            )
-            if self._membership.failure is not None:
-                raise self._membership.failure
-        return is_ready
 
     def add(self, key: str, amount: int) -> int:
         """Add to a counter and return its new value."""

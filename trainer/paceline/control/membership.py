@@ -110,16 +110,21 @@ class Membership:
                     raise PeerLost(f"{peer.peer} is gone")
             return True
 
+    def wait_or_fail(self, condition: Callable[[], bool], seconds: float, peer: Channel) -> bool:
+        """Wait as `wait_for` does, but raise the training's failure as soon as there is one."""
+        with self.changed:
+            is_met = self.wait_for(lambda: self.failure is not None or condition(), seconds, peer)
+            if self.failure is not None:
+                raise self.failure
+            return is_met
+
     def agree(self, worker: int, signature: Signature, peer: Channel, pair: int = 0) -> Signature:
         """Wait for worker 0's model signature and check this worker's against it. Raises ModelMismatch, PeerLost."""
         with self.changed:
             if worker == 0:
                 self.signatures.setdefault(pair, signature)
                 self.changed.notify_all()
-            known = self.wait_for(lambda: pair in self.signatures or self.failure is not None, self.patience, peer)
-            if self.failure is not None:
-                raise self.failure
-            if not known:
+            if not self.wait_or_fail(lambda: pair in self.signatures, self.patience, peer):
                 which = f" a {_ordinal(pair + 1)} time" if pair else ""
                 waited = f"waited {limits.words(self.patience)} for worker-0"
                 raise PeerLost(f"{waited}, which never called paceline.distribute(){which}")

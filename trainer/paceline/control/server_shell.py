@@ -102,7 +102,7 @@ class ServerShell(ABC):
         self.training_status.lost(worker, self.membership.incarnation(worker))
 
     def _log_waiting(self, worker: int) -> None:
-        log.warning("%s; the others wait for another in its place", lost(worker))
+        log.warning("%s; the others wait for its replacement", lost(worker))
 
     def _record_dropped(self, worker: int) -> None:
         self.training_status.goes_without(worker)

@@ -106,10 +106,7 @@ class ReturningWorkers:
 
     def _wait_for_all(self, channel: Channel) -> None:
         membership = self._membership
-        membership.wait_for(lambda: not self._waits or membership.failure is not None, membership.patience, channel)
-        if membership.failure is not None:
-            raise membership.failure
-        if self._waits:
+        if not membership.wait_or_fail(lambda: not self._waits, membership.patience, channel):
             names = worker_names(membership.never_connected())
             raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to come back")
 

@@ -66,15 +66,11 @@ class FirstMeeting:
             if len(self._come) == membership.world_size:
                 self.end()
             try:
-                over = membership.wait_for(
-                    lambda: self._is_over or membership.failure is not None, self._patience, asker.channel
-                )
+                over = membership.wait_or_fail(lambda: self._is_over, self._patience, asker.channel)
             except PeerLost:
                 if self._come.get(asker.worker) is asker:  # Unless it has retried over another connection.
                     del self._come[asker.worker]
                 raise
-            if membership.failure is not None:
-                raise membership.failure
             if not over:
                 missing = worker_names(membership.members.keys() - self._come.keys())
                 waited = f"waited {limits.words(self._patience)} for {missing or 'another worker'}"
@@ -139,7 +135,8 @@ class Regrouping:
             else:
                 if meeting.whole:
                     self._retire(meeting.generation)
-                    meeting = self._meeting = Meeting(meeting.generation + 1)
+                    meeting = Meeting(meeting.generation + 1)
+                    self._meeting = meeting
                 meeting.come[asker.worker] = Come(asker.incarnation, before, ask["told"], asker)
             self.look()
             self._membership.look_soon()
@@ -239,9 +236,7 @@ class Regrouping:
         arrived = meeting.come
         everyone = set(range(self._membership.world_size))
         if everyone <= arrived.keys() | self._membership.dropped:
-            for worker in [
-                w for w, member in arrived.items() if member.asker is not None and member.asker.channel.is_broken()
-            ]:
+            for worker in arrived.keys() - self.come():
                 del arrived[worker]  # It disconnected while waiting, and must arrive again.
         here = [w for w, member in arrived.items() if self._membership.is_newest(w, member.incarnation)]
         if here and everyone <= {*here, *self._membership.dropped}:
@@ -259,11 +254,9 @@ class Regrouping:
 
         def over() -> bool:
             left = bool(membership.left - meeting.come.keys()) and not self.is_needless(asker.worker)
-            return meeting.whole or membership.failure is not None or left
+            return meeting.whole or left
 
-        membership.wait_for(over, self._patience, asker.channel)
-        if membership.failure is not None:
-            raise membership.failure
+        membership.wait_or_fail(over, self._patience, asker.channel)
         if meeting.whole or self.another_has_come():
             return
         missing = set(range(membership.world_size)) - meeting.come.keys()

@@ -28,10 +28,10 @@ class PlaceFiles:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
         record = LAYOUT.pack(header.incarnation, header.step, header.bucket, len(data)) + data
         before = self._newest.get(header.worker, []) if header.flags != SUPERSEDES else []
-        newest = self._newest[header.worker] = [*before, record][-KEPT:] if data else []
+        self._newest[header.worker] = [*before, record][-KEPT:] if data else []
         with suppress(OSError):
             self._folder.mkdir(mode=private_writing.FOLDER, exist_ok=True)
-            private_writing.replace(self._folder / str(header.worker), b"".join(newest))
+            private_writing.replace(self._folder / str(header.worker), b"".join(self._newest[header.worker]))
 
     def left(self, worker: int, _: bytes) -> None:
         """Remove the file of a finished worker, which will not be replaced."""

@@ -138,7 +138,7 @@ class Coordinator(ServerShell):
         Workers continue while it is replaced, but any that are terminating too must save a checkpoint first.
         """
         self._goes_at = self._goes_at or time.monotonic() + self.launch.timeouts.coordinator_exit
-        terminating = self.checkpoints.told_to_end()
+        terminating = self.checkpoints.terminating() & self.membership.presence(0.0)[0]
         connected = self.membership.connected_workers()
         self.training_status.servers_end |= connected > 0 and len(terminating) == connected
         return self.checkpoints.idle() and not terminating and (not connected or time.monotonic() > self._goes_at)
@@ -218,7 +218,7 @@ class Coordinator(ServerShell):
         waited_for = self.regrouping.waits_for() if minimum is not None else set[int]()
         making = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
         # Terminating workers are excluded, because the others may be about to exit too.
-        at_once = (waited_for | making) - self.checkpoints.ever_told_to_end()
+        at_once = (waited_for | making) - self.checkpoints.terminating()
         for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._trains):
             if self.snapshots is None or not self.training_status.replaceable(worker):
                 raise PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
@@ -252,7 +252,7 @@ class Coordinator(ServerShell):
     def _tell_of_ended_workers(self) -> None:
         """Tell the remaining workers that the ring is broken, once for each member whose process has exited."""
         ended = {worker for worker in self.membership.exited() if self.regrouping.is_in_ring(worker)}
-        if ended - self._known_to_have_ended - self.checkpoints.ever_told_to_end():
+        if ended - self._known_to_have_ended - self.checkpoints.terminating():
             self.diagnosis.tell_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
         self._known_to_have_ended = ended
 

@@ -29,7 +29,8 @@ class RingDiagnosis:
         self._patience = launch.step_limit
         self._lines = WorkerLines()
         self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
-        self._asked = self._is_late = False  # `_is_late` means that a worker has timed out.
+        self._asked = False
+        self._is_late = False  # A worker has timed out.
         self._news = self._lines.news
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
@@ -46,7 +47,8 @@ class RingDiagnosis:
             self._answers[worker] = step
             self._is_late = self._is_late or too_late
             self._news.notify_all()
-            already_asked, self._asked = self._asked, True
+            already_asked = self._asked
+            self._asked = True
         if not already_asked:
             self._lines.tell({})
         with self._news:

@@ -38,12 +38,8 @@ class RingGradients:
         The wait ends early if a worker is gone. Raises WorkerQuarantined, NotFinite.
         """
         pair, step = self.record(asker.worker, ask)
-        self._membership.wait_for(lambda: self._is_over(pair, step), self._patience, asker.channel)
-        with self._membership.changed:
-            if self._membership.failure is not None:
-                raise self._membership.failure
-            refusal = self._refusals.get((asker.worker, asker.incarnation))
-        if refusal is not None:
+        self._membership.wait_or_fail(lambda: self._is_over(pair, step), self._patience, asker.channel)
+        if (refusal := self._refusals.get((asker.worker, asker.incarnation))) is not None:
             raise refusal
 
     def record(self, worker: int, ask: Ask) -> tuple[int, int]:
@@ -56,11 +52,8 @@ class RingGradients:
             for gone in self._membership.dropped:
                 self._told.pop(gone, None)
             all_here = len(self._told) + len(self._membership.dropped) == self._membership.world_size
-            if (
-                all_here
-                and not self._is_decided(pair, step)
-                and {report[:2] for report in self._told.values()} == {(pair, step)}
-            ):
+            is_complete = all_here and all(report[:2] == (pair, step) for report in self._told.values())
+            if is_complete and self._told and not self._is_decided(pair, step):
                 self._settle(pair, step)
             self._membership.changed.notify_all()
         return pair, step
@@ -80,5 +73,5 @@ class RingGradients:
 
     def _is_over(self, pair: int, step: int) -> bool:
         """Return True if the wait is over. A missing worker ends it too: the ring breaks and repeats this step."""
-        settled = self._is_decided(pair, step) or self._membership.failure is not None
-        return settled or bool(self._membership.presence(PRESENCE_SECONDS)[1] - self._membership.dropped)
+        membership = self._membership
+        return self._is_decided(pair, step) or bool(membership.presence(PRESENCE_SECONDS)[1] - membership.dropped)

@@ -23,7 +23,8 @@ class Merging:
         self._local = local
         self._gained = gained  # Called with each update's gain.
         # For the current update: <momentum, mean change> and the squared norm of the mean change.
-        self._along = self._square = 0.0
+        self._along = 0.0
+        self._square = 0.0
         self._late = list[list[torch.Tensor]]()  # By bucket and slice: the weighted sum of the late changes.
         self._weight = 0.0  # The sum of their weights.
 
@@ -73,7 +74,8 @@ class Merging:
         """Report the gain and clear the late changes after an update. `scale` is its clipping factor."""
         if self._square:
             self._gained(gain(self._local, self._along / self._square, scale))
-        self._along = self._square = 0.0
+        self._along = 0.0
+        self._square = 0.0
         if self._weight:
             self._weight = 0.0
             for totals in self._late:

@@ -24,7 +24,8 @@ class CheckpointRecord:
         self._metrics = instruments
         self._newest: Manifest | None = None
         self._resumed: int | None = None
-        self._failed = self._missed = 0
+        self._failed = 0
+        self._missed = 0
         self._error: str | None = None  # Why the latest save failed; None if it succeeded.
         self._lock = threading.Lock()
 

@@ -54,7 +54,8 @@ class FinitenessRecord:
         """Check the loss of one step. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
         loss = row.get("loss")
         before = self.first
-        version = self._newest[worker] = int(row["version"])
+        version = int(row["version"])
+        self._newest[worker] = version
         if loss is None or math.isfinite(float(loss)) or worker in self.losses:
             return
         self.losses[worker] = OddLoss(version, worker, int(row["step"]), str(float(loss)))

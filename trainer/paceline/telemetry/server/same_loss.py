@@ -15,7 +15,8 @@ class SameLoss:
         self._world_size = world_size
         self._open: dict[int, dict[int, float]] = {}  # Step -> worker -> loss.
         self._run: list[Hashable] = []
-        self._steps = self._averages = 0
+        self._steps = 0
+        self._averages = 0
         self._over = world_size < 2
 
     def add(self, worker: int, step: int, loss: float | None) -> bool:

@@ -60,7 +60,8 @@ class TrainingStatus:
         self._verdicts = Verdicts(self.lags, self.workers, self._knobs.waits_for_all)
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._training = 0  # The number of workers that are training now.
-        self._updated = self._accounted = 0.0  # The times of the last update and the last accounting.
+        self._updated = 0.0  # The time of the last update.
+        self._accounted = 0.0  # The time of the last accounting.
         # At the last accounting: seconds lost waiting, gradients applied and gradients rejected.
         self._since = (0.0, 0, 0)
         self._last_round = 0.0
@@ -275,7 +276,8 @@ class TrainingStatus:
     def gathered(self, is_kept: bool) -> None:
         """Record a completed collective call. `is_kept` means that a replacement can replay all calls so far."""
         with self._lock:
-            self.has_gathered, self.makes_calls_again = True, is_kept
+            self.has_gathered = True
+            self.makes_calls_again = is_kept
             self._same_loss.averaged()
 
     def end(self) -> None:
@@ -419,7 +421,8 @@ class TrainingStatus:
         training = [w.steps.data_share() for w in workers if len(w.steps)]
         data = statistics.median(training) if training else 0.0
         if self._knobs.waits_for_all:
-            restarting, self._restarting = min(1.0, self._restarting / seconds), 0.0
+            restarting = min(1.0, self._restarting / seconds)
+            self._restarting = 0.0
             straggler = min(1.0 - restarting, waited / seconds)
             rest = 1 - restarting - straggler
             waited_for = {Loss.RESTART: restarting, Loss.STRAGGLER: straggler}

@@ -1,13 +1,12 @@
 """The checkpoint that servers write when one is lost: their own shards, its replica and the workers' snapshots."""
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from paceline.backends.parameter_server.replication.agreement import demand_whole_rounds
 from paceline.checkpoint import part_writer
-from paceline.checkpoint.commit import specification
+from paceline.checkpoint.commit import new_manifest, write_state
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
@@ -80,24 +79,10 @@ def commit(
     """Write the workers' states, and then the manifest."""
     step = sum(versions)
     where = lookup.of_step(root, step)
-    state_files = [_write_state(where, worker, data) for worker, data in sorted(workers.items())]
-    manifest = Manifest(
-        step,
-        tuple(versions),
-        launch.training,
-        specification(launch),
-        time.time(),
-        launch.spec.server.replicas,
-        launch.world_size,
-        kept.firsts,
-        (*files, *state_files),
-    )
+    state_files = [write_state(where, worker, data) for worker, data in sorted(workers.items())]
+    manifest = new_manifest(launch, step, versions, launch.spec.server.replicas, kept.firsts, (*files, *state_files))
     where.commit(manifest)
     return manifest
-
-
-def _write_state(where: CheckpointPlace, worker: int, data: bytes) -> StoredFile:
-    return where.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
 
 
 def to_wire(files: Sequence[StoredFile]) -> dict[str, Any]:

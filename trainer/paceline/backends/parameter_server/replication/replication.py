@@ -18,6 +18,7 @@ from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms
 from paceline.backends.parameter_server.server.prepared_update import Interrupted
 from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.worker_connections import new_shard
 from paceline.checkpoint.commit import stored
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_writer import Part
@@ -198,12 +199,7 @@ class Replication:
 
     def _new_shard(self, pair: int, ordinal: int) -> Shard | None:
         executor = self._executors.get(pair)
-        spec = self._launch.spec
-        if executor is None:
-            return None
-        bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
-        signature = executor.shard.signature
-        return Shard(signature, ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
+        return None if executor is None else new_shard(self._launch, executor.shard.signature, ordinal)
 
 
 def _reached(executor: Executor) -> Reached:

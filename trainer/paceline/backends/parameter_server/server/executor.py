@@ -104,7 +104,8 @@ class Executor:
         self._watched = frozenset[int]()  # Parameters that scripts have changed between steps.
         self._given = GivenParameters(shard)
         self.untrained = UntrainedTensors(shard.signature.untrained)
-        self.version = self.lowest = 0
+        self.version = 0
+        self.lowest = 0
         self._asks_last = False
         self._asking = 0  # The step of the checkpoint that needs the workers' states.
         self._asked = set[int]()  # Workers that were already asked for theirs.
@@ -151,7 +152,8 @@ class Executor:
         """Apply the prepared update if it produces `version`. Call this through `ask`, after `halt`."""
         if self.prepared is not None and self.prepared.version == version:
             self.prepared.carry_out(self.shard, self.untrained)
-            self.version, self.prepared = version, None
+            self.version = version
+            self.prepared = None
 
     def fail(self, error: Exception) -> None:
         """Raise `error` in every waiting thread."""
@@ -212,18 +214,15 @@ class Executor:
                 if callable(order):
                     order()
                 elif not self._halted:
-                    self._try_to_carry_out(*order)
+                    try:
+                        self._carry_out(*order)
+                    except Interrupted:
+                        self._halted = True
         except (UsageError, NotFinite) as error:
             self.fail(error)
         except Exception as error:
             error.add_note("the update on the server failed")
             self.fail(error)
-
-    def _try_to_carry_out(self, ordered: float, actions: Sequence[Action]) -> None:
-        try:
-            self._carry_out(ordered, actions)
-        except Interrupted:
-            self._halted = True
 
     def _state(self) -> bytes:
         try:
@@ -302,7 +301,9 @@ class Executor:
         scale = self._update(action, counted, skipped, scale, lambda index: self._hand_out(answered, index, progress))
         if self._merging and not skipped:
             self._merging.updated(scale)
-        self.version, self.prepared, self.unsound = action.version, None, False
+        self.version = action.version
+        self.prepared = None
+        self.unsound = False
         arrived = [(worker, push.step, push.arrived) for worker, push in pushes.items()]
         self._observe(Update(action.version, began, time.monotonic(), began - ordered, arrived))
 
@@ -448,7 +449,8 @@ class Executor:
         untrained = self._sent_by(worker)
         if push is not None and worker == self.lowest:
             self._change(worker, push, untrained)
-            self.is_copied, self.unsound = False, True
+            self.is_copied = False
+            self.unsound = True
         self._send_current(worker, outcome, touched=push.touched if push is not None else ())
 
     def _send_current(self, worker: int, outcome: Outcome, joined: bool = False, touched: Collection[int] = ()) -> None:

@@ -11,60 +11,21 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol, get_args
 
 from paceline.files import bounded_reading
 from paceline.files.patient_log import PatientLog
 from paceline.recovery.legacy_replay import LEGACY_COLUMNS
 from paceline.terminal.text import printable
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
-from paceline_core.events import (
-    Action,
-    Admit,
-    Apply,
-    Elapsed,
-    Event,
-    Gathered,
-    Gathers,
-    Joined,
-    Left,
-    Postpone,
-    Pushed,
-    Refresh,
-    Reject,
-    Repeat,
-    Reply,
-    RequestChanges,
-    Save,
-    Wanted,
-)
+from paceline_core.events import Action, Apply, Elapsed, Event, Gathered, Gathers, Joined, Left, Pushed, Wanted
 from paceline_core.launch import Launch
 from paceline_core.replay import Entry, entries, follow
 from paceline_core.state_machine import start
 
 Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
 COLUMNS = list(Entry._fields)
-MESSAGES: Mapping[str, Any] = {
-    m.__name__: m
-    for m in (
-        Joined,
-        Left,
-        Gathers,
-        Gathered,
-        Pushed,
-        Wanted,
-        Elapsed,
-        Admit,
-        Refresh,
-        Apply,
-        Reply,
-        Reject,
-        Postpone,
-        RequestChanges,
-        Repeat,
-        Save,
-    )
-}
+MESSAGES: Mapping[str, Any] = {kind.__name__: kind for kind in (*get_args(Event), *get_args(Action))}
 # All message fields that are not listed here are integers.
 FLAGS = ("asks", "last", "partial", "late", "saves")
 FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}

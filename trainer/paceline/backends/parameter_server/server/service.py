@@ -284,7 +284,7 @@ class ParameterService(ServerShell):
 
     def _look_for_lost_workers(self) -> None:
         # Terminating workers are excluded, because the others may be about to exit too.
-        for worker in self.membership.overdue(at_once=self.membership.started - self.checkpoints.ever_told_to_end()):
+        for worker in self.membership.overdue(at_once=self.membership.started - self.checkpoints.terminating()):
             self._on_lost(worker)
         if self.knobs.minimum is not None:
             seconds = 0.0 if self.training_status.servers_end else self.knobs.lost_seconds

@@ -36,7 +36,8 @@ class UntrainedTensors:
 
     def news(self, worker: int, everything: bool = False, touched: Collection[int] = ()) -> dict[int, bytes]:
         """Return the tensors that others sent since this worker's last reply, and the `touched` ones to reset."""
-        known, self._told[worker] = self._told.get(worker, -1), self._came
+        known = self._told.get(worker, -1)
+        self._told[worker] = self._came
         return {
             number: tensor.data
             for number, tensor in sorted(self._held.items())

@@ -34,6 +34,12 @@ from paceline_core.launch import Launch
 MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
 
 
+def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
+    """Build a server's shard of a model."""
+    server = launch.spec.server
+    return Shard(signature, ordinal, server.replicas, int(launch.spec.gradients.bucket_mib * 2**20), server.optimizers)
+
+
 class WorkerConnections:
     """All worker connections of one shard. Each complete push goes to `ordering`.
 
@@ -105,10 +111,8 @@ class WorkerConnections:
             return self.executors[pair]
 
     def _new_shard(self, signature: Signature) -> Shard:
-        spec = self.launch.spec
-        bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
         try:
-            return Shard(signature, self.launch.ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
+            return new_shard(self.launch, signature, self.launch.ordinal)
         except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
             raise ProtocolError("bad_payload", f"a signature of which no shard can be made: {error}") from error
 
@@ -376,14 +380,15 @@ class WorkerConnection:
             outcome.version,
         )
         answer = {"delay": outcome.delay, "reason": outcome.reason, "lowest": outcome.lowest}
-        more: dict[str, Any] = ({"ignored": True} if outcome.ignored else {}) | (
-            {"save": outcome.save} if outcome.save else {}
-        )
-        more |= {"watched": sorted(outcome.watched)} if outcome.watched else {}
-        more |= ({"last": True} if outcome.last else {}) | ({"reached": outcome.reached} if outcome.reached else {})
-        if local := self.connections.ordering.local_steps(self.pair, self.worker, outcome.step + 1):
-            more["local"] = local
-        self.channel.send_json(start, answer | more)
+        optional = {
+            "ignored": outcome.ignored,
+            "save": outcome.save,
+            "watched": sorted(outcome.watched),
+            "last": outcome.last,
+            "reached": outcome.reached,
+            "local": self.connections.ordering.local_steps(self.pair, self.worker, outcome.step + 1),
+        }
+        self.channel.send_json(start, answer | {key: value for key, value in optional.items() if value})
         if self.carries_untrained:
             untrained = untrained_codec.encode(outcome.untrained)
             self.channel.send(Header(FrameKind.STATICS, self.channel.training), untrained, more=bool(self.buckets))
