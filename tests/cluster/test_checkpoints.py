@@ -354,7 +354,7 @@ def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     kubectl("cordon", "node0")
     try:
         trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--grace-period=1", "--wait=false")
-        said = "the others go on without it, until another is in its place"
+        said = "the others continue without it until its replacement joins"
         wait_for(lambda: said in trainings.kubectl("logs", first), "the others to go on")
         before = wait_for(lambda: trainings.updates(first), "an answer")
         wait_for(lambda: trainings.updates(first) > before + 20, "updates without it")

@@ -189,11 +189,11 @@ FOLDERS: dict[str, Hostile] = {
     "a manifest that is a link": Hostile(link("manifest.yaml", "secret"), ("report",)),
     "a manifest that cannot be replayed": Hostile(text("manifest.yaml", "a: &a [*a]"), ("replay",), "an alias in it stands for the whole"),
     # arrivals
-    "arrivals that are binary": Hostile(text("arrivals-ps-0.csv", bytes(range(256)) * 1000), ("replay",), "is not a log of arrivals"),
-    "arrivals with a long field": Hostile(text("arrivals-ps-0.csv", ARRIVALS + "x" * 10_000_000), ("replay",), "line 2 does not end"),
-    "arrivals with ²": Hostile(text("arrivals-ps-0.csv", ARRIVALS + "join,²,0,0,0,0,,0\n"), ("replay",), "is not a log of arrivals"),
-    "arrivals of a million digits": Hostile(text("arrivals-ps-0.csv", ARRIVALS + f"join,{'9' * 5000},0,0,0,0,,0\n"), ("replay",), "is no line of it"),
-    "arrivals with an escape character": Hostile(text("arrivals-ps-0.csv", ARRIVALS + f"{ESCAPE},1\n"), ("replay",), "is no line of it"),
+    "arrivals that are binary": Hostile(text("arrivals-ps-0.csv", bytes(range(256)) * 1000), ("replay",), "is not a valid arrival log"),
+    "arrivals with a long field": Hostile(text("arrivals-ps-0.csv", ARRIVALS + "x" * 10_000_000), ("replay",), "line 2 is too long"),
+    "arrivals with ²": Hostile(text("arrivals-ps-0.csv", ARRIVALS + "join,²,0,0,0,0,,0\n"), ("replay",), "is not a valid arrival log"),
+    "arrivals of a million digits": Hostile(text("arrivals-ps-0.csv", ARRIVALS + f"join,{'9' * 5000},0,0,0,0,,0\n"), ("replay",), "is not a valid row"),
+    "arrivals with an escape character": Hostile(text("arrivals-ps-0.csv", ARRIVALS + f"{ESCAPE},1\n"), ("replay",), "is not a valid row"),
     "arrivals that are a link": Hostile(link("arrivals-ps-0.csv", "secret"), ("replay",), "is a link"),
     "arrivals without a column": Hostile(text("arrivals-ps-0.csv", "kind,version\njoin,1\n"), ("replay",), "its first line is not kind,version,worker"),
 }  # fmt: skip

@@ -290,4 +290,4 @@ def test_advice_is_told_when_it_is_found_and_what_goes_wrong_there_is_a_line(
     monkeypatch.setattr("paceline_core.advice.compared", raises)
     another = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
     assert another.told(workers, someone_waits=True) is None
-    eventually(lambda: "whether another strategy would be faster is not known" in caplog.text)
+    eventually(lambda: "could not estimate whether another strategy would be faster" in caplog.text)

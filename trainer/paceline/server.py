@@ -56,7 +56,7 @@ def _write_summary(summary: dict[str, Any], path: str | None) -> None:
     try:
         failure.write_summary(summary, path)
     except OSError as error:
-        logging.getLogger("paceline").warning("the summary of the training could not be written: %s", error)
+        logging.getLogger("paceline").warning("could not write the training summary: %s", error)
 
 
 def _open_more_files() -> None:

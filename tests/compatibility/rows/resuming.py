@@ -127,7 +127,7 @@ if R == W - 1:
         model[0].weight.add_(1.0)
 train(model, optimizer)
 """, refused={
-        "Synchronous": "worker-1 changed .* between two steps, and the lowest worker did not",
+        "Synchronous": "worker-1 changed .* between two steps, but the lowest rank did not",
         "AllReduce": "worker-1 .*differ|weights of worker",
     }, compared={"Asynchronous": False}),
 ]  # fmt: skip

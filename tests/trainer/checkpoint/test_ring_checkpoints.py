@@ -290,14 +290,14 @@ for step, x in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.randn(
 def test_a_state_that_cannot_be_saved_any_more_is_said_and_ends_nothing(run: Run, strategy: str) -> None:
     outcome = run(BEST, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == 0, outcome.output
-    assert "a checkpoint could not be saved, and the training goes on: the state of worker-" in outcome.output
+    assert "a checkpoint could not be saved, and the training continues: the state of worker-" in outcome.output
     assert "['best']['path']: a PosixPath cannot be saved" in outcome.output
 
 
 def test_a_part_that_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(run: Run) -> None:
     outcome = run(LIMITED, **RING, checkpoint={"everySteps": 2, "keep": 99})
     assert outcome.code == 0, outcome.output
-    assert "a checkpoint could not be saved, and the training goes on: worker-1: " in outcome.output
+    assert "a checkpoint could not be saved, and the training continues: worker-1: " in outcome.output
     assert "File too large" in outcome.output
     kept = checkpoint_folder.complete(outcome.folder / "checkpoints")
     assert kept
@@ -311,7 +311,7 @@ def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(run: Run
     )
     outcome = run(LIMITED.replace("for step", f"{occupied}\nfor step"), **RING, checkpoint={"everySteps": 3})
     assert outcome.code == 0, outcome.output
-    assert "a checkpoint could not be saved, and the training goes on" in outcome.output
+    assert "a checkpoint could not be saved, and the training continues" in outcome.output
     assert "Not a directory" in outcome.output
 
 

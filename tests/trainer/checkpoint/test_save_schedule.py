@@ -116,7 +116,7 @@ def test_all_workers_get_the_answer_that_the_first_got(asked: Asked) -> None:
         answers = [asked.ask(worker, "save", step=step) for worker in (0, 1, 0)]
         assert answers[1:] == answers[:1] * 2
         assert (answers[0]["save"], answers[0]["ask_after"], answers[0]["last"]) == (*expected, False)
-    with pytest.raises(ValueError, match="a question about step 3 after one about 4"):
+    with pytest.raises(ValueError, match="a save request for step 3 arrived after the one for step 4"):
         asked.ask(1, "save", step=3)
     assert not asked.ask(0, "save", step=9)["save"], "one is on its way"
 
@@ -189,7 +189,7 @@ def test_a_worker_that_leaves_without_its_part_keeps_nobody_waiting(
     asked.saved(0, 4)
     asked.membership.leave(1, 0)
     asked.checkpoints.look()
-    eventually(lambda: "worker-1 has gone without writing its part" in caplog.text)
+    eventually(lambda: "worker-1 exited without writing its part" in caplog.text)
     assert asked.checkpoints.idle()
     assert asked.ask(0, "save", step=5)["save"], "another is due at once"
 
@@ -249,7 +249,7 @@ def test_while_the_others_go_on_without_a_worker_a_checkpoint_stays_due(asked: A
     ],
 )
 def test_what_is_no_part_of_this_worker_is_refused(asked: Asked, part: Any) -> None:
-    with pytest.raises(ProtocolError, match="not the files of a part"):
+    with pytest.raises(ProtocolError, match="malformed report of a checkpoint part"):
         asked.ask(1, "saved", part=part)
 
 

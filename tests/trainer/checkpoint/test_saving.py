@@ -340,7 +340,7 @@ def test_a_state_that_never_comes_keeps_no_later_checkpoint_from_being_made(
     monkeypatch.setattr(commit, "STATE_SECONDS", 0.0)
     assert not saving.begin(6)
     eventually(lambda: not saving.busy)
-    assert "the state of worker-1 has not come" in caplog.text
+    assert "the state of worker-1 did not arrive" in caplog.text
     assert saving.is_owed
     assert saving.begin(7)
     saving.close()
@@ -428,7 +428,7 @@ def test_what_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
     full(name)
 
     def said() -> bool:
-        return "a checkpoint could not be saved, and the training goes on" in caplog.text
+        return "a checkpoint could not be saved, and the training continues" in caplog.text
 
     with caplog.at_level(logging.WARNING, "paceline"):
         saves = partial(train, ready=lambda step: said() if step == 2 else is_saved(tmp_path / "saving", step))

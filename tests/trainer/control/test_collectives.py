@@ -308,7 +308,7 @@ def test_keys_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = Keys(Membership(2, 1.0))
     for _ in range(10):
         keys.set("a", b"x" * 60)
-    with pytest.raises(UsageError, match="no room for the key 'b'"):
+    with pytest.raises(UsageError, match="no room in the store for the key 'b'"):
         keys.set("b", b"x" * 60)
     keys.delete("a")
     keys.set("b", b"x" * 60)

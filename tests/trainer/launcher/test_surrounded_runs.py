@@ -85,7 +85,7 @@ def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: P
             2,
             "/tmp: cannot be written: No space left on device; name a folder that has room in the variable TMPDIR",
         ),
-        (24, 0, 0, "the summary of the training could not be written: [Errno 28] No space left on device"),
+        (24, 0, 0, "could not write the training summary: [Errno 28] No space left on device"),
     ],
 )
 @pytest.mark.cluster

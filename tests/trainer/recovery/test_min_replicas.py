@@ -111,7 +111,7 @@ def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: 
     assert in_each.count(WORKERS - 1) >= 5, "rounds without it"
     assert outcome.result["version"] == len(in_each)
     for victim in victims:
-        assert f"worker-{victim}: the others go on without it, until another is in its place" in outcome.output
+        assert f"worker-{victim}: the others continue without it until its replacement joins" in outcome.output
 
 
 def output(folder: Path) -> str:
@@ -141,7 +141,7 @@ def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp
     runner = started(tmp_path, asked(everySteps=5), SCRIPT, LATE="60")
     try:
         kill(tmp_path, runner, 1, 8)
-        eventually(lambda: "the others go on without it" in output(tmp_path))
+        eventually(lambda: "the others continue without it until" in output(tmp_path))
         counted = len(seen(tmp_path, 0))
         eventually(lambda: len(seen(tmp_path, 0)) >= counted + 12)
     finally:
@@ -167,7 +167,7 @@ def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp
     )
     assert refused.returncode == 1
     assert (
-        "of which worker-1 has steps to make again, because a worker or a server was lost"
+        "of which worker-1 has steps to replay, because a worker or a server was lost"
         in refused.stdout + refused.stderr
     )
 
@@ -185,7 +185,7 @@ def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
 
     expected, outcome = weights(tmp_path / "undisturbed", kills=False), weights(tmp_path / "killed", kills=True)
     assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
-    assert "go on without it" not in outcome.output
+    assert "continue without it until" not in outcome.output
     assert outcome.result["version"] == 3 * BATCHES
 
 

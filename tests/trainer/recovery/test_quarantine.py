@@ -296,7 +296,7 @@ def test_of_several_optimizers_each_counts_its_own_steps(ring: Ring) -> None:
         asked = [ring.ask(worker, 5, "a" if worker == pair else None, pair=pair) for worker in range(3)]
         assert [it.result(10) for it in asked] == [None] * 3
     assert ring.heard == [{0: "a", 1: None, 2: None}, {0: None, 1: "a", 2: None}]
-    with pytest.raises(ValueError, match="is no pair"):
+    with pytest.raises(ValueError, match="is not an optimizer group"):
         ring.ask(0, 6, pair=64).result(10)
 
 

@@ -203,7 +203,7 @@ def test_who_is_gone_while_all_gather_is_waited_for_again() -> None:
 def test_a_process_in_whose_place_another_is_takes_no_part() -> None:
     membership, regrouping = of(2)
     membership.connected(1, 1)
-    with pytest.raises(PeerLost, match="another process has taken the place of worker-1"):
+    with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
         regrouping.regroup(asker(1, 0), told(3))
     assert not regrouping._meeting.come
 
@@ -216,7 +216,7 @@ def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
     assert membership.overdue() == [1]
     assert membership.drop_lost(1, 0.0) == [(1, 0)]
     membership.connected(1, 5)
-    with pytest.raises(PeerLost, match="another process has taken the place of worker-1"):
+    with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
         Regrouping(membership, 20.0).regroup(asker(1, 5), told(3))
 
 

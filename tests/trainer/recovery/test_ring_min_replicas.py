@@ -63,7 +63,7 @@ def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> O
         if late < 60:
             eventually(lambda: output(folder).count("goes on where it was lost") == number)  # noqa: B023
         else:
-            eventually(lambda: "go on without it" in output(folder))
+            eventually(lambda: "continue without it until" in output(folder))
     soon_enough(folder)
     return ended(runner, folder)
 
@@ -173,7 +173,7 @@ def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
-    assert "another process has taken the place of worker-1" in restart["message"]
+    assert "this process of worker-1 has been replaced by a newer one" in restart["message"]
     each_sample_once(tmp_path, (0, 2))
 
 
@@ -261,7 +261,7 @@ def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Pa
     runner = started(tmp_path, asked(), COMES_AT_THE_END, LATE="0")
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
-    eventually(lambda: "go on without it" in output(tmp_path))
+    eventually(lambda: "continue without it until" in output(tmp_path))
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
@@ -286,7 +286,7 @@ def test_another_coordinator_knows_without_whom_the_ring_is(tmp_path: Path, late
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     if waits:
-        eventually(lambda: "go on without it" in output(tmp_path))
+        eventually(lambda: "continue without it until" in output(tmp_path))
     kill(runner.pid, "coordinator-0")
     made = len(lines(tmp_path, 0))
     eventually(lambda: len(lines(tmp_path, 0)) >= made + 30)
@@ -359,6 +359,6 @@ for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])
 def test_where_data_cannot_be_read_again_the_others_wait(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=GENERATED)
     assert outcome.code == 0, outcome.output
-    assert "go on without it" not in outcome.output
+    assert "continue without it until" not in outcome.output
     batches = [items[0] for worker in range(WORKERS) for items in lines(tmp_path, worker)]
     assert set(batches) == set(range(900))

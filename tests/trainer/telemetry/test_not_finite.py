@@ -157,7 +157,7 @@ def test_a_worker_that_does_not_say_so_is_found_out_by_the_server(run: Run, stra
     )
     outcome = run(lies + SCRIPT.replace("LINE", GRADIENT.replace("VALUE", "nan")), strategy=strategy, servers=2)
     assert outcome.code == 1, outcome.output
-    said = "worker-1: the gradient of [01].(weight|bias) is not finite at step 17, and it did not say so"
+    said = "worker-1: the gradient of [01].(weight|bias) is not finite at step 17, and the worker did not report it"
     assert re.search(said, outcome.output), outcome.output
     assert outcome.result["weights_not_finite"] is None
 

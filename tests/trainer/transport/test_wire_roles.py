@@ -255,7 +255,7 @@ def test_orders_come_as_they_went() -> None:
     ids=str,
 )
 def test_an_order_is_of_a_known_type_with_whole_numbers(event: Any) -> None:
-    with pytest.raises(ProtocolError, match="not an order"):
+    with pytest.raises(ProtocolError, match="malformed order"):
         from_wire({"pair": 0, "event": event, "actions": []})
 
 

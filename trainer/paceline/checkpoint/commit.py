@@ -105,7 +105,7 @@ class Completion:
                 files = [stored(file, ordinal) for file in value["files"]]
                 versions = tuple(int(version) for version in value["versions"])
         except (KeyError, TypeError, ValueError, AttributeError) as problem:
-            raise ProtocolError("bad_payload", f"not the files of a part: {problem}") from problem
+            raise ProtocolError("bad_payload", f"malformed report of a checkpoint part: {problem}") from problem
         if error is not None:
             why = printable(str(error), REASON_LENGTH)
             self._jobs.put(lambda: self._give_up(step, f"{self._writer(ordinal)}: {why}"))
@@ -204,7 +204,7 @@ class Completion:
         if pending is None or worker in pending.workers:
             return
         if self._launch.spec.knobs.waits_for_all:
-            self._lacks(pending, f"worker-{worker} was lost before it had sent all of it")
+            self._lacks(pending, f"worker-{worker} was lost before it had sent its state")
         else:
             self._finish_if_whole()
 
@@ -215,7 +215,7 @@ class Completion:
             return
         data = place(pending.step) if ended_with is None else ended_with
         if data is None or (self._launch.spec.ring and worker not in pending.parts):
-            self._lacks(pending, f"worker-{worker} was lost before it had sent all of it")
+            self._lacks(pending, f"worker-{worker} was lost before it had sent its state")
         else:
             self._worker_told(worker, pending.step, data)
 
@@ -228,13 +228,13 @@ class Completion:
         pending = self._unfinished
         if pending and len(pending.parts) == self._count and time.monotonic() > pending.heard + STATE_SECONDS:
             missing = set(range(self._launch.world_size)) - pending.workers.keys()
-            self._lacks(pending, f"the state of worker-{min(missing)} has not come")
+            self._lacks(pending, f"the state of worker-{min(missing)} did not arrive")
 
     def _not_waiting_for(self, away: set[int]) -> None:
         self._gone = away
         pending = self._unfinished
         if pending is not None and self._launch.spec.ring and (without := away - pending.parts.keys()):
-            self._lacks(pending, f"worker-{min(without)} has gone without writing its part")
+            self._lacks(pending, f"worker-{min(without)} exited without writing its part")
         self._finish_if_whole()
 
     def _finish_if_whole(self) -> None:
@@ -273,7 +273,7 @@ class Completion:
             lookup.of_step(self._root, pending.step).discard()
         if ended or step is None:  # Report once, not for each process that failed to write its part.
             self._record.failed(why)
-            log.warning("a checkpoint could not be saved, and the training goes on: %s", why)
+            log.warning("a checkpoint could not be saved, and the training continues: %s", why)
 
 
 def write_state(location: CheckpointPlace, worker: int, data: bytes | memoryview) -> StoredFile:
@@ -307,5 +307,5 @@ def stored(file: Mapping[str, Any], ordinal: int) -> StoredFile:
     sha256 = str(file["sha256"])
     known = rf"ps-{ordinal}\.\d+\.(parameters|optimizer)\.safetensors" + (r"|pair-\d+\.json" if ordinal == 0 else "")
     if not re.fullmatch(known, name) or nbytes < 0 or not SHA256.fullmatch(sha256):
-        raise ValueError(f"{name[:100]!r} is no file of part {ordinal}")
+        raise ValueError(f"{name[:100]!r} is not a file of part {ordinal}")
     return StoredFile(name, nbytes, sha256)

@@ -104,8 +104,8 @@ def _give_to_others(restored: Restored, launch: Launch) -> None:
         if saved.replay_until is not None or is_behind:
             raise UsageError(
                 f"the checkpoint {restored.place} was saved with {restored.manifest.workers} workers, of which "
-                f"worker-{worker} has steps to make again, because a worker or a server was lost: go on with the same "
-                "replicas and processes of each until the next checkpoint"
+                f"worker-{worker} has steps to replay, because a worker or a server was lost: resume with the same "
+                "number of replicas and processes per replica until the next checkpoint"
             )
     if not together:
         restored.common_state = snapshot.merge(states)
@@ -119,6 +119,6 @@ def _demand_own(place: CheckpointPlace) -> None:
         return  # It cannot be written either, and saving will report why.
     if existing:
         raise UsageError(
-            f"spec.checkpoint: {place} has checkpoints of another run: set spec.checkpoint.resume to Auto to go on "
+            f"spec.checkpoint: {place} has checkpoints of another run: set spec.checkpoint.resume to Auto to resume "
             "from them, or choose another folder or another name for the training"
         )

@@ -110,7 +110,7 @@ class Acceptor:
                     return
                 if str(error) != last_warning:
                     last_warning = str(error)
-                    log.warning("connections have to wait: %s", last_warning)
+                    log.warning("cannot accept connections for now: %s", last_warning)
 
     def _admit(self) -> None:
         raw, source = self._listener.accept()
@@ -154,7 +154,7 @@ class Acceptor:
                 self._refused("silent")
         except Exception as error:
             # A bug on this side. Send the message, so that the peer does not fail with just a broken connection.
-            log.exception("a connection of %s failed", channel.peer if channel else "a peer")
+            log.exception("the connection from %s failed", channel.peer if channel else "a peer")
             if channel:
                 send_error(channel, PeerLost(f"{self._name} failed: {type(error).__name__}: {error}"))
         finally:
@@ -189,7 +189,7 @@ class Acceptor:
         most = kind.most * (self._lanes if kind.name == "lane" else 1)
         with self._lock:
             if self._open[kind.name, opener] >= most:
-                raise ProtocolError("too_many", f"{most} connections of {kind.name} {opener} are open")
+                raise ProtocolError("too_many", f"peer {opener} already has {most} open {kind.name} connections")
             self._open[kind.name, opener] += 1
         try:
             yield

@@ -164,8 +164,8 @@ class Gathering:
         round_ = self._open
         round_.calls[worker] = call
         if self._is_elsewhere(worker, call, round_):
-            text = f"worker-{worker} was lost, and another cannot take its place alone: its script calls {what}()"
-            self._fail(round_, PeerLost(f"{text} where that did not"))
+            text = f"worker-{worker} was lost and cannot be replaced alone: its replacement calls {what}()"
+            self._fail(round_, PeerLost(f"{text} where the lost worker did not"))
         if round_.error is None and round_.values and round_.what != what:
             other = next(iter(round_.values))
             text = (
@@ -207,9 +207,9 @@ class Gathering:
         if stuck := {*missing} & {*self._regrouping()}:
             text = (
                 f"worker-{min(stuck)} was lost while others waited for its value in {round_.what}(): "
-                "another cannot join"
+                "a replacement cannot join"
             )
-            self._fail(round_, PeerLost(f"{text} them there"))
+            self._fail(round_, PeerLost(f"{text} them during that call"))
             return True
         for worker in missing:
             if worker in away:

@@ -60,7 +60,7 @@ class Keys:
             before = self._values.get(key)
             nbytes = self._nbytes + len(value) - len(before or b"") + (before is None) * (len(key) + KEY_BYTES)
             if len(key) > KEY_LIMIT or nbytes > self._room:
-                raise UsageError(f"no room for the key {key[:40]!r}: {nbytes} bytes of {self._room} would be taken")
+                raise UsageError(f"no room in the store for the key {key[:40]!r}: {nbytes} bytes of {self._room}")
             self._values[key] = value
             self._nbytes = nbytes
             self._membership.changed.notify_all()
@@ -103,7 +103,7 @@ class Keys:
 
     def _demand_current(self, key: str) -> None:
         if key.startswith(self._retired):
-            raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is not made any more")
+            raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is being rebuilt")
 
     def get_from(self, worker: int, key: str, timeout: float, call: str, peer: Channel) -> bytes:
         """Wait for a key that `worker` sets in `call`. Raises PeerLost on a timeout, or if that worker is gone."""
@@ -122,7 +122,7 @@ class Keys:
         with self._membership.changed:
             value = int(self._values.get(key, b"0")) + amount
             if abs(value) > COUNTER_LIMIT:
-                raise ValueError(f"a counter of {value}")
+                raise ValueError(f"the counter value {value} is out of range")
             self.set(key, str(value).encode())
             return value
 
@@ -229,7 +229,7 @@ class KeyValueStore:
                 raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
             value = self._once(operation, asker, ask) if ask["op"] in CHANGES else operation(asker, ask)
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a STORE that cannot be read: {error}") from error
+            raise ProtocolError("bad_payload", f"malformed STORE: {error}") from error
         _give(asker.channel, {"value": value})
 
     def _once(self, operation: Operation, asker: Asker, ask: Ask) -> Any:
@@ -246,7 +246,7 @@ class KeyValueStore:
         place = str(ask["place"])
         function = str(ask["what"])[:KEY_LIMIT]
         if len(place) > KEY_LIMIT:
-            raise ValueError(f"a place of {len(place)} characters")
+            raise ValueError(f"a call position of {len(place)} characters is too long")
         flags = (bool(ask[name]) for name in ("in_steps", "is_early", "is_clear"))
         call = Call(asker.incarnation, int(ask["call"]), place, *flags)
         value = _small(ask["value"])
@@ -306,7 +306,7 @@ class KeyValueStore:
         name = str(ask["name"])
         text = str(ask["text"])
         if len(name) + len(text) > KEY_LIMIT:
-            raise ValueError("too long")
+            raise ValueError(f"the name and text are longer than {KEY_LIMIT} characters")
         return self.comparisons.differs_from(asker.worker, name, text)
 
     def _leave(self, asker: Asker, _: Ask) -> None:
@@ -318,7 +318,7 @@ class KeyValueStore:
     def _limit(self, ask: Ask) -> float:
         timeout = float(ask.get("timeout", self._patience))
         if not timeout >= 0:
-            raise ValueError(f"a time-out of {timeout}")
+            raise ValueError(f"invalid timeout {timeout}")
         return Limit(timeout, f"{START} or {STEP}") if timeout < self._patience else self._patience
 
 
@@ -338,5 +338,5 @@ def _text(value: bytes) -> str:
 
 def _small(value: object) -> str:
     if not isinstance(value, str) or len(value) > VALUE_LIMIT:
-        raise ValueError(f"a value must be a text of at most {VALUE_LIMIT} characters")
+        raise ValueError(f"a value must be a string of at most {VALUE_LIMIT} characters")
     return value

@@ -17,7 +17,7 @@ from paceline_core.timeouts import Timeouts
 PRESENCE_SECONDS = 1.0  # The interval between checks that a waiting peer is still connected.
 NOT_COME_SECONDS = 0.3  # The grace period for a disconnected worker once the rest of its broken ring has regrouped.
 LIVES_SECONDS = 0.5  # The interval between liveness probes. Each takes a slot in the backlog of the process's port.
-SILENT_END = "if it was neither killed nor cut off, its script ended by os._exit() or os.exec*(): let it return"
+SILENT_END = "if it was not killed or disconnected, its script called os._exit() or os.exec*(): return normally instead"
 
 
 class Status(Enum):
@@ -421,7 +421,7 @@ def worker_names(workers: Iterable[int]) -> str:
 
 def superseded(worker: int) -> PlaceTaken:
     """Return the error for a process that has been replaced."""
-    return PlaceTaken(f"another process has taken the place of worker-{worker}")
+    return PlaceTaken(f"this process of worker-{worker} has been replaced by a newer one")
 
 
 def lost(worker: int) -> PacelineError:

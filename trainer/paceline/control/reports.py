@@ -142,7 +142,7 @@ class Reports:
             return
         if header.kind is FrameKind.KEPT:
             if header.nbytes > PLACE_LIMIT:
-                raise ProtocolError("too_large", f"a place of {header.nbytes} bytes; at most {PLACE_LIMIT} are allowed")
+                raise ProtocolError("too_large", f"a snapshot of {header.nbytes} bytes; the limit is {PLACE_LIMIT}")
             self.keep_place(header, bytes(channel.bytes(header)))
         else:
             self._hear_state(header, _state(channel, header))
@@ -234,7 +234,7 @@ class Reports:
             self._fail(error)
             return
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a REPORT that cannot be read: {error}") from error
+            raise ProtocolError("bad_payload", f"malformed REPORT: {error}") from error
 
 
 def _state(channel: Channel, header: Header) -> bytes | memoryview | str:

@@ -106,7 +106,7 @@ class ServerShell(ABC):
 
     def _record_dropped(self, worker: int) -> None:
         self.training_status.goes_without(worker)
-        log.warning("worker-%d: the others go on without it, until another is in its place", worker)
+        log.warning("worker-%d: the others continue without it until its replacement joins", worker)
 
 
 def for_peers(error: Exception, sender: str) -> PacelineError:

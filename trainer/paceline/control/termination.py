@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from paceline_core import limits
 
-SAVES = "saves a checkpoint, after the next update"
+SAVES = "saving a checkpoint after the next update"
 log = logging.getLogger("paceline")
 
 
@@ -49,10 +49,10 @@ class ToldToEnd:
         if self._until is None:
             self._until = now + self._seconds
             log.info(
-                "told to end (SIGTERM): %s; it takes at most %.3g s, and another SIGTERM ends it at once",
+                "terminating (SIGTERM): %s, for at most %.3g s; send another SIGTERM to exit immediately",
                 self._does,
                 self._seconds,
             )
         if now >= self._until:
-            log.warning("ends, though what it waited for has not come within %.3g s", self._seconds)
+            log.warning("exiting before the checkpoint is saved: the grace period of %.3g s has expired", self._seconds)
         return now >= self._until

@@ -76,8 +76,8 @@ class ReturningWorkers:
                 try:
                     take([(worker, entry) for worker, entry in journal if entry.get("op") == kind])
                 except (*UNREADABLE, PacelineError) as error:
-                    log.warning("what the coordinator before knew is not all known: %s: %r", kind, error)
-            log.info("the workers have come back to this coordinator, and it goes on in the place of a lost one")
+                    log.warning("could not restore all of the previous coordinator's state: %s: %r", kind, error)
+            log.info("the workers have reconnected, and this coordinator has replaced the lost one")
             self._membership.changed.notify_all()
 
     def _hear(self, hello: Header, entries: list[Entry], request: Entry) -> None:
@@ -108,7 +108,7 @@ class ReturningWorkers:
         membership = self._membership
         if not membership.wait_or_fail(lambda: not self._waits, membership.patience, channel):
             names = worker_names(membership.never_connected())
-            raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to come back")
+            raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to reconnect")
 
 
 def _told(channel: Channel) -> list[Entry]:
@@ -122,5 +122,5 @@ def _told(channel: Channel) -> list[Entry]:
             entries += [dict(entry) for entry in part["told"]]
             more = bool(part["more"])
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"an AGAIN that cannot be read: {error}") from error
+            raise ProtocolError("bad_payload", f"malformed AGAIN: {error}") from error
     return entries

@@ -265,7 +265,7 @@ class Regrouping:
                 f"{worker_names(left)} left before the others: in a ring every worker must make the same steps"
             )
         raise PeerLost(
-            f"the ring broke, and {worker_names(missing)}, or another in its place, did not come within "
+            f"cannot rebuild the ring: neither {worker_names(missing)} nor a replacement arrived within "
             f"{limits.words(self._patience)}"
         )
 

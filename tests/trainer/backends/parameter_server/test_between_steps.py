@@ -337,7 +337,7 @@ def test_what_a_worker_ends_with_does_not_replace_what_others_train_after_it(
 
     trained = together(script, tmp_path, strategy="Asynchronous")[1]
     assert all(torch.equal(saved(tmp_path)[name], tensor) for name, tensor in trained.items())
-    assert "what worker-0 changed after its last step is not saved: others made more steps" in caplog.text
+    assert "worker-0's changes after its last step are not saved: other workers made more steps" in caplog.text
 
 
 def test_frozen_weights_may_move_after_the_lowest_worker_has_ended(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def test_whenever_a_server_is_lost_the_others_agree_on_the_newest_version_or_the
     ("shards", "message"),
     [
         ([{0: Reached(5, 5)}, {0: Reached(4, 4)}], "model 1 is at different versions"),
-        ([{0: Reached(5, 5)}, {}], "the training had not begun on all"),
+        ([{0: Reached(5, 5)}, {}], "the training had not started on all"),
     ],
 )
 def test_what_cannot_be_is_said(shards: list[dict[int, Reached]], message: str) -> None:

@@ -76,7 +76,7 @@ def test_whichever_server_is_killed_no_update_is_lost(tmp_path: Path, undisturbe
         ((replica, alone),) = [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
         assert (replica, alone) == (f"ps-{lost}", False)
         saved = demand_each_once(folder, lost, at_kill[-1])
-        assert f"step {saved} is saved, with what ps-{lost} held" in outcome.output
+        assert f"step {saved} is saved, including the shard of ps-{lost}" in outcome.output
         assert f"Everything goes on from the checkpoint of step {saved}" in outcome.output
 
 
@@ -114,7 +114,7 @@ def test_two_servers_that_are_lost_at_once_cost_what_the_newest_checkpoint_does_
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     assert [it["step"] for it in outcome.result["restarts"]] in ([10], [20]), outcome.output
-    assert "and the updates since the newest checkpoint: " in outcome.output
+    assert "and the updates since the newest checkpoint are lost: " in outcome.output
 
 
 @pytest.mark.slow
@@ -186,7 +186,7 @@ def test_where_steps_cannot_be_repeated_all_go_on_from_the_newest_checkpoint_and
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     assert [it["step"] for it in outcome.result["restarts"]] == [8]
-    assert "the script gathers values of all" in outcome.output
+    assert "the script makes collective calls" in outcome.output
 
 
 BY_DATA = "loss * (float('nan') if x.sum() > 2 and paceline.rank() == 0 else 1)"
@@ -202,8 +202,8 @@ KINDS = {kind: script for kind, (script, _) in SCRIPTS.items()} | {
 # What is said where workers of such a script cannot repeat steps.
 REFUSED = {
     "its own scheduler and average": "keeps averages of weights",
-    "a mean over all workers": "gathers values of all",
-    "batches of its own": "no place is kept",
+    "a mean over all workers": "makes collective calls",
+    "batches of its own": "has no snapshot to resume from",
     "several steps with one batch": "makes several steps with one batch",
     "two models by turns": "between two optimizers' updates",  # by chance: else it is saved
 }
@@ -232,7 +232,7 @@ def test_scripts_whose_server_is_killed(tmp_path: Path, kind: str) -> None:
     (restart,) = outcome.result["restarts"]
     step = restart["step"] or 0
     if step % 6:
-        assert f"step {step} is saved, with what ps-{lost} held" in outcome.output
+        assert f"step {step} is saved, including the shard of ps-{lost}" in outcome.output
     elif kind in REFUSED:
         assert REFUSED[kind] in outcome.output
     else:

@@ -64,7 +64,7 @@ class Coordinator(ServerShell):
         )
         if launch.spec.coordinator_returns:
             self.termination = ToldToEnd(
-                launch.end_limit, self._may_go, "others may have been too, and need it to save"
+                launch.end_limit, self._may_go, "waiting for any terminating workers to save a checkpoint"
             )
         else:
             self.termination = ToldToEnd(launch.end_limit, self.checkpoints.may_end)

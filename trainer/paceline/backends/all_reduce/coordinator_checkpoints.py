@@ -79,7 +79,7 @@ class RingCheckpoints(CheckpointController):
                 self._answer = _answer(self._schedule.next_question(step, now), saves, last, meet)
                 self._answered = step
             elif step != self._answered:
-                raise ValueError(f"a question about step {step} after one about {self._answered}")
+                raise ValueError(f"a save request for step {step} arrived after the one for step {self._answered}")
             return self._answer
 
     def _saved(self, asker: Asker, ask: dict[str, Any]) -> None:

@@ -66,7 +66,7 @@ class RingDiagnosis:
         try:
             step = int(answer["step"])
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a WAITING that cannot be read: {error}") from error
+            raise ProtocolError("bad_payload", f"malformed WAITING: {error}") from error
         with self._news:
             self._answers.setdefault(worker, step)
             self._news.notify_all()
@@ -91,4 +91,4 @@ class RingDiagnosis:
             return f"{names} left before step {step}: in a ring every worker must make the same number of steps"
         if too_late:
             return f"waited {limits.words(self._patience)} for {names}, which did not finish step {step}"
-        return f"{names} broke off in step {step}"
+        return f"{names} disconnected in step {step}"

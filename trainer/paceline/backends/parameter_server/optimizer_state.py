@@ -48,7 +48,9 @@ def tensors(states: Iterable[tuple[Slice, State]]) -> dict[str, torch.Tensor]:
     try:
         encoded = bytearray(json.dumps(numbers).encode())
     except TypeError as error:
-        raise TypeError(f"the optimizer's state holds what is neither a tensor nor a number: {error}") from error
+        raise TypeError(
+            f"the optimizer's state holds a value that is neither a tensor nor a number: {error}"
+        ) from error
     return entries | {NUMBERS: torch.frombuffer(encoded, dtype=torch.uint8)}
 
 
@@ -57,7 +59,7 @@ def unpack(data: bytes) -> dict[tuple[int, int], dict[str, Any]]:
     try:
         return of_slices(load(data))
     except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.
-        raise ProtocolError("bad_payload", f"not an optimizer's state: {error}") from error
+        raise ProtocolError("bad_payload", f"malformed optimizer state: {error}") from error
 
 
 def of_slices(tensors: dict[str, torch.Tensor]) -> dict[tuple[int, int], dict[str, Any]]:

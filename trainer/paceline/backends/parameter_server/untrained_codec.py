@@ -30,11 +30,11 @@ def decode(payload: bytes | bytearray, infos: Sequence[TensorInfo]) -> dict[int,
     try:
         (count,) = struct.unpack_from("!I", payload)
         if count > len(infos):
-            raise ProtocolError("bad_payload", f"{count} tensors, of {len(infos)} that there are")
+            raise ProtocolError("bad_payload", f"{count} tensors, but the model has {len(infos)}")
         numbers = struct.unpack_from(f"!{count}I", payload, WORD)
         sizes = [infos[number].nbytes for number in numbers]
     except (struct.error, IndexError) as error:
-        raise ProtocolError("bad_payload", f"not a frame of buffers: {error}") from error
+        raise ProtocolError("bad_payload", f"malformed frame of buffers: {error}") from error
     start = WORD * (1 + count)
     if len(payload) != start + sum(sizes) or len(set(numbers)) != count:
         raise ProtocolError("bad_size", f"buffers of {len(payload)} bytes, {start + sum(sizes)} expected")

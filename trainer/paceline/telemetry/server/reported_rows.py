@@ -32,18 +32,18 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
 def pair(value: Any) -> int:
     """Validate and return an optimizer group's index. Raises ValueError."""
     if whole(value) >= MOST_PAIRS:
-        raise ValueError(f"{str(value)[:20]} is no pair")
+        raise ValueError(f"{str(value)[:20]} is not an optimizer group")
     return whole(value)
 
 
 def whole(value: Any) -> int:
     """Validate and return a non-negative 64-bit integer. Raises ValueError."""
     if type(value) is not int or not 0 <= value < COUNT_LIMIT:
-        raise ValueError(f"{str(value)[:20]} is no count")
+        raise ValueError(f"{str(value)[:20]} is not a count")
     return value
 
 
 def _finite(value: Any) -> float:
     if isinstance(value, bool) or not math.isfinite(float(value)):
-        raise ValueError(f"{str(value)[:20]} is no number")
+        raise ValueError(f"{str(value)[:20]} is not a finite number")
     return float(value)

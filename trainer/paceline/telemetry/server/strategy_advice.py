@@ -45,4 +45,4 @@ class StrategyAdvice:
         try:
             self._found = advice.best(advice.compared(times, self._mode, self._knobs), self._mode)
         except Exception as error:  # The advice is optional.
-            log.warning("whether another strategy would be faster is not known: %r", error)
+            log.warning("could not estimate whether another strategy would be faster: %r", error)

@@ -23,7 +23,7 @@ Shards = Mapping[int, Reached]  # By optimizer group.
 def agreed(shards: Sequence[Shards]) -> dict[int, int]:
     """Return each optimizer group's newest version that all shards can reach. Raises PeerLost if there is none."""
     if any(shard.keys() != shards[0].keys() for shard in shards):
-        raise PeerLost("the servers that are left hold different models: the training had not begun on all")
+        raise PeerLost("the surviving servers hold different models: the training had not started on all of them")
     versions = {}
     for pair in shards[0]:
         progress = [shard[pair] for shard in shards]
@@ -45,7 +45,7 @@ def demand_whole_rounds(versions: Sequence[int], places: Sequence[Sequence[int]]
     for snapshot_steps in places:
         rounds = {version - step for version, step in zip(versions, snapshot_steps, strict=True)}
         if len(rounds) > 1 or min(rounds) < 0:
-            raise PeerLost("it was lost between two optimizers' updates with the same batch, of which one alone counts")
+            raise PeerLost("the server was lost between two optimizers' updates for the same batch")
 
 
 def to_wire(shards: Shards) -> dict[str, list[int]]:

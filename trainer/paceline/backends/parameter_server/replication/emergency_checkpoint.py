@@ -33,7 +33,7 @@ def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[
     """Return each worker's state for a checkpoint of these versions. Raises PeerLost if a worker could not resume."""
     if kept.unrepeatable:
         raise PeerLost(
-            "workers cannot repeat the steps since their places were kept: the script gathers values of all "
+            "workers cannot replay the steps since their snapshots: the script makes collective calls "
             "(paceline.mean and the like), or keeps averages of weights"
         )
     by_worker = {}
@@ -59,7 +59,7 @@ def _place(kept: WorkersKept, worker: int, updates: int) -> bytes:
         saved = kept.restored.worker_state(worker)
         snapshot = saved if saved and WorkerSnapshot.decode(saved).replay_until is not None else None
     if not snapshot:
-        raise PeerLost(f"of worker-{worker} no place is kept from which it could go on")
+        raise PeerLost(f"worker-{worker} has no snapshot to resume from")
     return snapshot
 
 

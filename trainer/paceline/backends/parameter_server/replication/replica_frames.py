@@ -97,7 +97,7 @@ def whole_numbers(values: Any, most: int) -> Sequence[int]:
     """Return `values` as integers. Raises ValueError unless all are in range(most)."""
     numbers = [int(value) for value in values]
     if any(not 0 <= value < most for value in numbers):
-        raise ValueError(f"a number that is not less than {most}")
+        raise ValueError(f"an index is outside range({most})")
     return numbers
 
 

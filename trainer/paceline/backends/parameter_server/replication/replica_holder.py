@@ -97,7 +97,7 @@ class CopyHolder:
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Serve one connection until it ends."""
         if hello.worker != self.of:
-            raise ProtocolError("bad_server", f"ps-{hello.worker} keeps its copy elsewhere")
+            raise ProtocolError("bad_server", f"ps-{hello.worker} has its replica on another server")
         channel.send_json(Header(FrameKind.READY, channel.training), {})
         while True:
             header = channel.header(idle=True)
@@ -107,7 +107,7 @@ class CopyHolder:
             try:
                 self._take(channel, value)
             except UNREADABLE as error:
-                raise ProtocolError("bad_payload", f"a REPLICA that cannot be read: {error}") from error
+                raise ProtocolError("bad_payload", f"malformed REPLICA: {error}") from error
 
     def close(self) -> None:
         """Refuse further updates, so that the current state is the one that gets saved."""
@@ -124,19 +124,19 @@ class CopyHolder:
             case replica_frames.PLACE | replica_frames.LEFT:
                 self._take_state(channel, value)
             case other:
-                raise ProtocolError("bad_payload", f"a REPLICA of {other!r}")
+                raise ProtocolError("bad_payload", f"a REPLICA of unknown kind {other!r}")
 
     def _ready(self, channel: Channel) -> None:
         channel.send_json(Header(FrameKind.READY, channel.training), {})
 
     def _demand_open(self) -> None:
         if self._closed:
-            raise EOFError(f"ps-{self.of} was taken for lost: what it held is being saved")
+            raise EOFError(f"ps-{self.of} was declared lost, and its shard is being saved")
 
     def _take_all(self, channel: Channel, pair: int, version: int) -> None:
         shard = self._new_shard(pair, self.of)
         if shard is None:
-            raise ProtocolError("unexpected", f"a shard of model {pair + 1}, of which nothing is known")
+            raise ProtocolError("unexpected", f"a shard of the unknown model {pair + 1}")
         copy = ShardCopy(shard)
         for index, bucket in enumerate(shard.parameters):
             replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
@@ -172,9 +172,9 @@ class CopyHolder:
     def _take_state(self, channel: Channel, value: dict[str, Any]) -> None:
         worker = int(value["worker"])
         if self.of != 0:
-            raise ProtocolError("unexpected", f"ps-{self.of} keeps no states of workers: ps-0 alone does")
+            raise ProtocolError("unexpected", f"ps-{self.of} sent a worker's state, which only ps-0 may do")
         if not 0 <= worker < self._workers:
-            raise ProtocolError("bad_worker", f"a state of worker-{worker}, of {self._workers} workers")
+            raise ProtocolError("bad_worker", f"a state of worker-{worker}, but there are {self._workers} workers")
         if value["what"] == replica_frames.LEFT:
             self.left[worker] = replica_frames.receive_payload(channel, FrameKind.SNAPSHOT, STATE_BYTES)
         else:
@@ -196,7 +196,7 @@ def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: li
     skipped = bool(value["skipped"])
     settings = [dict(group) for group in value["settings"]]
     if not optimizers.same_options(settings, signature.settings):
-        raise ProtocolError("bad_payload", "an update with other settings than the optimizer has")
+        raise ProtocolError("bad_payload", "an update whose settings do not match the optimizer's")
     changed = frozenset(replica_frames.whole_numbers(value["changed"], len(signature.parameters)))
     values = {index: shard.memory(index) for index in replica_frames.whole_numbers(value["values"], len(shard.buckets))}
     buckets = shard.buckets if not skipped else ()

@@ -197,7 +197,7 @@ class PlaceSender:
         except (Interrupted, PeerLost, ProtocolError):
             pass  # The executors' connections report a lost server.
         except Exception as error:
-            log.warning("the next server is not told any more where workers are: %r", error)
+            log.warning("stopped replicating worker snapshots to the next server: %r", error)
 
 
 def _send(channel: Channel, head: Header, kind: FrameKind, value: Mapping[str, Any], data: bytes) -> None:

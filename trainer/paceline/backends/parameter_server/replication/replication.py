@@ -90,10 +90,10 @@ class Replication:
         except Exception as error:  # The training resumes from the newest checkpoint, as without replication.
             why = str(error) or type(error).__name__
             self._meeting.end({"step": None, "why": why})
-            log.warning("what ps-%d held is lost, and the updates since the newest checkpoint: %s", lost, why)
+            log.warning("the shard of ps-%d and the updates since the newest checkpoint are lost: %s", lost, why)
             return None
         if step is not None:
-            log.warning("step %d is saved, with what ps-%d held (%.1f s)", step, lost, time.monotonic() - began)
+            log.warning("step %d is saved, including the shard of ps-%d (%.1f s)", step, lost, time.monotonic() - began)
         return step
 
     def _stop(self) -> None:
@@ -155,7 +155,7 @@ class Replication:
     def _reached(self, lost: int) -> list[Shards]:
         """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
         if any(executor.unsound for executor in dict(self._executors).values()):
-            raise PeerLost("the script had changed parameters beside an update")
+            raise PeerLost("the script had changed parameters outside an update")
         shards: list[Shards] = [
             {p: e.ask(partial(_reached, e), self._patience) for p, e in dict(self._executors).items()}
         ]
@@ -215,7 +215,7 @@ def _part(executor: Executor, pair: int, version: int, save: Save) -> Part:
 
 def _demand(version: int, wanted: int) -> None:
     if version != wanted:
-        raise PeerLost(f"a shard is at version {version}, and {wanted} was agreed")
+        raise PeerLost(f"a shard is at version {version}, but the servers agreed on {wanted}")
 
 
 def _is_whole(root: CheckpointPlace, step: int) -> bool:
@@ -226,7 +226,7 @@ def _told_shards(report: Mapping[str, Any]) -> list[Shards]:
     try:
         return [from_wire(shard) for shard in report["shards"]]
     except UNREADABLE as error:
-        raise PeerLost(f"another server tells what cannot be read: {error}") from error
+        raise PeerLost(f"another server sent a malformed report: {error}") from error
 
 
 def _told_files(report: Mapping[str, Any]) -> list[StoredFile]:
@@ -235,4 +235,4 @@ def _told_files(report: Mapping[str, Any]) -> list[StoredFile]:
     try:
         return [stored(file, int(str(file["name"]).partition(".")[0].removeprefix("ps-"))) for file in report["files"]]
     except UNREADABLE as error:
-        raise PeerLost(f"another server tells what cannot be read: {error}") from error
+        raise PeerLost(f"another server sent a malformed report: {error}") from error

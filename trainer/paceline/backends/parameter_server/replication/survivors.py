@@ -40,7 +40,7 @@ class RescueMeeting:
             self._answer(channel, "orders", lambda: self._orders, self._patience)
             channel.patience(self._to_write)
             self._put(self._written, hello.worker, channel.control(FrameKind.SAVED))
-            self._answer(channel, "the end", lambda: self._result, self._to_write)
+            self._answer(channel, "the result of the rescue", lambda: self._result, self._to_write)
         finally:
             with self._news:
                 self._gone.add(hello.worker)
@@ -48,7 +48,7 @@ class RescueMeeting:
 
     def all_came(self, others: set[int]) -> dict[int, Told]:
         """Wait for the other survivors and return their initial reports. Raises PeerLost."""
-        description = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to meet"
+        description = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to join the rescue"
         self._wait(lambda: others <= self._came.keys() or None, description, self._patience)
         return {ordinal: self._came[ordinal] for ordinal in others}
 
@@ -63,10 +63,10 @@ class RescueMeeting:
 
         def written() -> bool | None:
             if gone := (others & self._gone) - self._written.keys():
-                raise PeerLost(f"ps-{min(gone)} was lost too, before it had written what it held")
+                raise PeerLost(f"ps-{min(gone)} was lost too, before it had written its shard")
             return others <= self._written.keys() or None
 
-        self._wait(written, "others to write what they hold", self._to_write)
+        self._wait(written, "the other servers to write their shards", self._to_write)
         return [self._written[ordinal] for ordinal in sorted(others)]
 
     def end(self, result: Told) -> None:

@@ -173,7 +173,7 @@ class Executor:
             self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)
             self.untrained.take(worker, self._sent_by(worker))
         elif last.certain:
-            log.warning("what worker-%d changed after its last step is not saved: others made more steps", worker)
+            log.warning("worker-%d's changes after its last step are not saved: other workers made more steps", worker)
 
     def _under_way(self) -> int:
         """Return how many updates may follow a worker that ends with the others: two each, in flight and last."""
@@ -319,7 +319,7 @@ class Executor:
 
         Raises Interrupted.
         """
-        assert self.rules.replicate is not None, "asked before"
+        assert self.rules.replicate is not None, "the caller has checked this"
         scale = 1.0 if skipped else self._average_all(action.version, pushes)
         lowest = pushes.get(self.lowest)
         changes = Changes(self.lowest)
@@ -384,7 +384,9 @@ class Executor:
         if self.rules.checks_gradients and (odd := self.shard.not_finite(index, pushes)):
             worker, parameter = odd
             name = self.shard.signature.parameters[parameter].name
-            raise NotFinite(f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and it did not say so")
+            raise NotFinite(
+                f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and the worker did not report it"
+            )
 
     def _sent_by(self, worker: int, incarnation: int | None = None) -> dict[int, bytes]:
         """Pop the untrained tensors that a worker sent. Returns none if they are not from the given `incarnation`."""
@@ -427,8 +429,8 @@ class Executor:
             names.append("its optimizer's state")
         if names:
             raise UsageError(
-                f"worker-{worker} changed {', '.join(names[:SHOWN])} between two steps, and the lowest worker did not: "
-                "what is common to all is changed on every worker alike (not only where rank() is "
+                f"worker-{worker} changed {', '.join(names[:SHOWN])} between two steps, but the lowest rank did not: "
+                "make the same change to shared state on every worker (not only where rank() is "
                 f"{worker})"
             )
 
@@ -436,7 +438,7 @@ class Executor:
         push = self.pushes.pop(action.worker)
         untrained = self._sent_by(action.worker)
         if push.applicable:
-            assert self._merging is not None, "else nothing is postponed"
+            assert self._merging is not None, "only local steps postpone a push"
             self._merging.postpone(action.worker, push)
         if action.worker == self.lowest:
             self._change(action.worker, push, untrained)

@@ -135,7 +135,7 @@ class FollowerConnections:
         for ordinal, follower in self._followers.items():
             ends = follower.told_to_end and self._let_end
             if ends and follower.away_seconds() > 0:
-                return PeerLost(f"ps-{ordinal} was told to end, and has ended")
+                return PeerLost(f"ps-{ordinal} has exited after SIGTERM")
             limit = self._retry_seconds
             if self._over_since is None and follower.away_seconds() > limit:
                 return PeerLost(f"ps-{ordinal} was lost: its connection broke and it did not come back in {limit:g} s")
@@ -166,7 +166,7 @@ class FollowerConnections:
             except (PeerLost, EOFError, ProtocolError):
                 raise
             except Exception as error:  # No other thread handles this shard's arrivals.
-                error.add_note(f"what arrived on ps-{hello.worker} could not be ordered")
+                error.add_note(f"could not sequence the pushes that arrived on ps-{hello.worker}")
                 self._fail(error)
                 raise
 

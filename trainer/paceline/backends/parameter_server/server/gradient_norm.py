@@ -71,4 +71,4 @@ def norm_from_wire(value: dict[str, Any]) -> tuple[Key, float]:
     try:
         return (int(value["pair"]), int(value["version"]), str(value["of"])), float.fromhex(value["squares"])
     except UNREADABLE as error:
-        raise ProtocolError("bad_payload", f"not a norm: {error}") from error
+        raise ProtocolError("bad_payload", f"malformed norm: {error}") from error

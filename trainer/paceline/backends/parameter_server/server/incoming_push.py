@@ -33,7 +33,7 @@ class IncomingPush:
         """Return True if data for this push should be stored. Raises ProtocolError for an outdated push."""
         with self._lock:
             if key < self._key:
-                raise ProtocolError("outdated", f"step {key[1]} of incarnation {key[0]} was over before")
+                raise ProtocolError("outdated", f"step {key[1]} of incarnation {key[0]} has already finished")
             if key > self._key:
                 self._key = key
                 self._received = set()

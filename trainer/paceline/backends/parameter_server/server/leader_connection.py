@@ -121,7 +121,7 @@ class LeaderConnection:
         while True:
             wait_for_bytes(self._orders.channel, self._arrivals.channel)
             if self._arrivals.channel.is_broken():  # Shard 0 sends nothing on this connection.
-                self._arrivals.again(PeerLost("ps-0 ended the connection for arrivals"))
+                self._arrivals.again(PeerLost("ps-0 closed the arrivals connection"))
             elif (order := self._next_order()) is not None:
                 header, value = order
                 self._sent.acknowledged(header.version)
@@ -173,7 +173,7 @@ class LeaderConnection:
         if (here := self._beginning.align(step)) != step:
             channel.close()
             raise CheckpointDamaged(
-                f"{self._launch.name} goes on from step {here} and ps-0 from step {step}: one of them cannot read the "
+                f"{self._launch.name} resumes from step {here} but ps-0 from step {step}: one of them cannot read the "
                 "newest checkpoint"
             )
         return channel

@@ -93,19 +93,19 @@ def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
             padding = ["0"] if header == LEGACY_COLUMNS else []  # A legacy run has no local steps.
             return [_entry([*row, *padding]) for row in islice(rows, most)]
         except (ValueError, csv.Error) as error:
-            raise ReplayError(f"{path} is not a log of arrivals: {error}") from error
+            raise ReplayError(f"{path} is not a valid arrival log: {error}") from error
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
     for number, line in enumerate(bounded_reading.lines(file), start=1):
         if line is None:
-            raise ValueError(f"line {number} does not end")
+            raise ValueError(f"line {number} is too long")
         yield line
 
 
 def _entry(row: Sequence[str]) -> Entry:
     if len(row) != len(COLUMNS) or any(len(number) > MOST_DIGITS for number in (*row[1:-2], row[-1])):
-        raise ValueError(f"{printable(','.join(row), 60)!r} is no line of it")
+        raise ValueError(f"{printable(','.join(row), 60)!r} is not a valid row")
     kind, *numbers, reason, local = row
     version, worker, incarnation, step, delay = map(int, numbers)
     return Entry(kind, version, worker, incarnation, step, delay, reason, int(local))
@@ -182,7 +182,7 @@ def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
     try:
         return int(order["pair"]), _unpack(order["event"]), [_unpack(a) for a in order["actions"]]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ProtocolError("bad_payload", f"not an order: {error}") from error
+        raise ProtocolError("bad_payload", f"malformed order: {error}") from error
 
 
 def event_to_wire(pair: int, event: Event) -> dict[str, Any]:
@@ -196,9 +196,9 @@ def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
         pair = int(value["pair"])
         event = _unpack(value["event"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ProtocolError("bad_payload", f"not an event: {error}") from error
+        raise ProtocolError("bad_payload", f"malformed event: {error}") from error
     if not isinstance(event, Joined | Pushed):
-        raise ProtocolError("bad_payload", "neither a push nor a join")
+        raise ProtocolError("bad_payload", "the event is neither a push nor a join")
     return pair, event
 
 

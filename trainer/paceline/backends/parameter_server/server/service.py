@@ -239,7 +239,7 @@ class ParameterService(ServerShell):
             else:
                 self.fail(error if error.from_peer else PeerLost(f"ps-0 was lost: {error}"))
         except Exception as error:  # Without orders, every worker would wait until its timeout.
-            error.add_note("the orders of ps-0 could not be carried out")
+            error.add_note("could not execute the orders from ps-0")
             self.fail(error)
 
     def _poll(self) -> bool:
@@ -301,7 +301,7 @@ class ParameterService(ServerShell):
         if self.knobs.waits_for_all:
             self._log_waiting(worker)
             return
-        log.warning("%s; the others go on", lost(worker))
+        log.warning("%s; the others continue without it", lost(worker))
         self.ordering.left(worker, self.membership.incarnation(worker))
         if snapshot := self._snapshot_of(worker):
             self.checkpoints.gone_without(worker, snapshot)
@@ -317,7 +317,7 @@ class ParameterService(ServerShell):
         state = with_replay(snapshot, self.ordering.decided_steps(worker))
         with self.membership.changed:  # A replacement's arrival is recorded under the same lock.
             if self.membership.retire(worker, incarnation):
-                taken = PlaceTaken(f"the others have gone on without worker-{worker}: another takes its place")
+                taken = PlaceTaken(f"the training has continued without worker-{worker}, which is being replaced")
                 self.connections.refuse(worker, incarnation, taken)  # In case it is still alive.
                 self.checkpoints.gone_without(worker, state)
                 self._record_dropped(worker)
@@ -341,7 +341,7 @@ class ParameterService(ServerShell):
         if self.first:
             self.followers.tell_lost(server)
         step = self.replication.rescue(server, self.checkpoints)
-        saved = "" if step is None else f"; step {step} is saved, with what it held"
+        saved = "" if step is None else f"; step {step} is saved, including its shard"
         self.fail(PeerLost(f"ps-{server} was lost: its connection broke and it did not come back{saved}"))
 
     def _workers_kept(self) -> WorkersKept:

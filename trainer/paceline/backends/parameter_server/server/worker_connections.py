@@ -80,9 +80,9 @@ class WorkerConnections:
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
         if not 0 <= number < self.count:
-            raise ProtocolError("bad_channel", f"lane {number} of {self.count}")
+            raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
         if not 0 <= pair < MOST_PAIRS:
-            raise ProtocolError("bad_channel", f"pair {pair}: a script may distribute {MOST_PAIRS} optimizers")
+            raise ProtocolError("bad_channel", f"optimizer group {pair} is out of range: the limit is {MOST_PAIRS}")
         self.demand_wanted(hello.worker, hello.incarnation)
         self.membership.connected(hello.worker, hello.incarnation)
         try:
@@ -114,7 +114,7 @@ class WorkerConnections:
         try:
             return new_shard(self.launch, signature, self.launch.ordinal)
         except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
-            raise ProtocolError("bad_payload", f"a signature of which no shard can be made: {error}") from error
+            raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
 
     def _replace(self, pair: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
         """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
@@ -183,11 +183,11 @@ class WorkerConnection:
 
     def _receive(self, header: Header) -> None:
         if header.bucket not in self.buckets:
-            raise ProtocolError("bad_bucket", f"bucket {header.bucket} is not one of this lane")
+            raise ProtocolError("bad_bucket", f"bucket {header.bucket} does not belong to this lane")
         initial = header.kind is FrameKind.INITIAL
         first = header.step == 0
         if first and (not initial or self.worker != 0 or self.initialised):
-            raise ProtocolError("unexpected", "first parameters come once, from worker 0")
+            raise ProtocolError("unexpected", "only worker 0 may send the initial parameters, and only once")
         bucket = self.shard.buckets[header.bucket]
         encoding = None if initial else self._encoding
         if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
@@ -229,7 +229,7 @@ class WorkerConnection:
     def _receive_untrained(self, header: Header) -> None:
         infos = self.shard.signature.untrained
         if not self.carries_untrained:
-            raise ProtocolError("unexpected", "buffers come on the first lane of shard 0")
+            raise ProtocolError("unexpected", "buffers must be sent on the first lane of shard 0")
         tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
@@ -237,7 +237,7 @@ class WorkerConnection:
 
     def _receive_state(self, header: Header) -> None:
         if not self.carries_state:
-            raise ProtocolError("unexpected", "an optimizer's state comes on the first lane")
+            raise ProtocolError("unexpected", "the optimizer state must be sent on the first lane")
         data = self._payload(header, optimizer_state.limit(self.shard.buckets))
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
@@ -255,7 +255,7 @@ class WorkerConnection:
         try:
             data = self.executor.optimizer_state(self.connections.launch.step_limit)
         except FutureTimeout:
-            raise PeerLost("the server is too busy to tell its optimizer's state") from None
+            raise PeerLost("the server timed out while collecting its optimizer state") from None
         self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(data),))
 
     def _join(self, header: Header) -> None:
@@ -318,17 +318,17 @@ class WorkerConnection:
         signature = self.shard.signature
         if push.settings != self._settings:
             if not optimizers.same_options(push.settings, signature.settings):
-                raise ProtocolError("bad_payload", "a COMMIT with other settings than the optimizer has")
+                raise ProtocolError("bad_payload", "a COMMIT whose settings do not match the optimizer's")
             self._settings = push.settings
         if not (0 < push.unscale < math.inf):
             raise ProtocolError("bad_payload", f"a COMMIT whose scale is {push.unscale}")
         if not (0 < push.weight <= MOST_WEIGHT) or push.local < 0:
             raise ProtocolError("bad_payload", f"a COMMIT of {push.local} steps whose weight is {push.weight}")
         if push.late and not self.connections.launch.spec.knobs.rejects_late:
-            raise ProtocolError("bad_payload", "a COMMIT without its gradient, where none comes too late")
+            raise ProtocolError("bad_payload", "a COMMIT marked late, but this strategy accepts late gradients")
         named = {push.not_finite} - {None}
         if not push.absent | push.changed | push.certain | named <= set(range(len(signature.parameters))):
-            raise ProtocolError("bad_payload", "a COMMIT that names parameters that there are not")
+            raise ProtocolError("bad_payload", "a COMMIT that names unknown parameters")
         return push, bool(value.get("final", False))
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
