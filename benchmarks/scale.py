@@ -67,7 +67,7 @@ class Simulation:
         )
         launch = Launch(Role.SERVER, 0, "scale", "00" * 16, spec, ("127.0.0.1:1",))
         self.metrics = metrics.of_server("scale", 0, metric_series.level(spec))
-        self._training_status = TrainingStatus(launch, self.metrics)
+        self._training_status = TrainingStatus(launch, self.metrics, range(WORKERS))
         self._chance = random.Random(0)
 
     def run(self, seconds: float) -> None:

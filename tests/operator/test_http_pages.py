@@ -61,12 +61,12 @@ def test_no_connection_to_a_training_stays_open() -> None:
 
 
 def test_a_long_scrape_holds_up_nothing_else() -> None:
-    begun, may_end = threading.Event(), threading.Event()
+    begun, can_exit = threading.Event(), threading.Event()
 
     class Many(Collector):
         def collect(self) -> Iterator[Metric]:
             begun.set()
-            assert may_end.wait(10), "the event loop waits for this"
+            assert can_exit.wait(10), "the event loop waits for this"
             yield from ()
 
     async def main() -> int:
@@ -78,7 +78,7 @@ def test_a_long_scrape_holds_up_nothing_else() -> None:
                 scrape = asyncio.ensure_future(session.get("/metrics"))
                 await asyncio.to_thread(begun.wait, 10)
                 await session.get("/healthz")
-                may_end.set()
+                can_exit.set()
                 return (await scrape).status
         finally:
             await runner.cleanup()

@@ -18,7 +18,7 @@ import pytest
 
 from paceline._torch.gloo_sockets import SocketQueues
 from paceline.backends.parameter_server.client.shard_connection import ShardConnection
-from paceline.backends.parameter_server.replication.replica_sender import CopyConnection, PlaceSender
+from paceline.backends.parameter_server.replication.replica_sender import ReplicaConnection, SnapshotSender
 from paceline.backends.parameter_server.server.followers import FollowerConnections
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.sequencer import Sequencer
@@ -91,7 +91,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("_torch/gloo_sockets.py", "self._sample"),
     ("control/server_line.py", "self._listen"),
     ("backends/local_steps/round_calls.py", "self._call"),
-    ("telemetry/server/strategy_advice.py", "self._look"),
+    ("telemetry/server/strategy_advice.py", "self._estimate"),
     ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
     ("launcher/run_monitor.py", "self._poll"),
     ("launcher/replica.py", "self._read"),
@@ -202,8 +202,8 @@ def test_a_diagnosis_that_cannot_be_answered_is_said(caplog: pytest.LogCaptureFi
 
 
 def test_a_place_that_cannot_be_told_is_said(monkeypatch: Patch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(CopyConnection, "exchange", raises)
-    sender = PlaceSender(launch(Role.SERVER, shards=2))
+    monkeypatch.setattr(ReplicaConnection, "exchange", raises)
+    sender = SnapshotSender(launch(Role.SERVER, shards=2))
     sender.left(0, b"its state")
     eventually(lambda: "broken on purpose" in caplog.text)
     sender.interrupt()
@@ -284,10 +284,10 @@ def test_advice_is_told_when_it_is_found_and_what_goes_wrong_there_is_a_line(
             own = 0.5 if worker == 2 else 0.1
             it.steps.add({"wall": 0.51, "latency": 0.1, "phases": {"forward": own, "wait": 0.51 - own}})
     advice = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
-    assert advice.told(workers, someone_waits=True) is None, "it is looked for"
-    eventually(lambda: advice.told(workers, someone_waits=True) is not None)
-    assert advice.told(workers, someone_waits=False) is None
+    assert advice.current(workers, someone_waits=True) is None, "it is looked for"
+    eventually(lambda: advice.current(workers, someone_waits=True) is not None)
+    assert advice.current(workers, someone_waits=False) is None
     monkeypatch.setattr("paceline_core.advice.compared", raises)
     another = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
-    assert another.told(workers, someone_waits=True) is None
+    assert another.current(workers, someone_waits=True) is None
     eventually(lambda: "could not estimate whether another strategy would be faster" in caplog.text)

@@ -86,7 +86,7 @@ def silent_peer() -> None:
 
 def ring_diagnosis() -> None:
     diagnosis = RingDiagnosis(launch(Role.WORKER), Membership(3, START_LIMIT))
-    raise PacelineError(diagnosis._who_broke_it(2, too_late=True))
+    raise PacelineError(diagnosis._name_culprits(2, too_late=True))
 
 
 def torch_s_own_wait() -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 LARGE_BYTES = 256 * 1024
-TOLD = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
+SIGTERM_EXIT_CODE = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
 
 
 def main() -> int:
@@ -29,7 +29,7 @@ def main() -> int:
     launch = Launch.from_environment(os.environ)
     if launch is None or launch.role is Role.WORKER:
         raise LaunchError("a server is started by `paceline run` or by the operator, not by hand")
-    _open_more_files()
+    _raise_file_limit()
     sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
     service = None
     try:
@@ -38,7 +38,7 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
         service.run()
         if service.termination.is_replaced:
-            return TOLD
+            return SIGTERM_EXIT_CODE
         if launch.ordinal == 0:
             _write_summary(service.training_status.summary(), launch.termination_log)
     except Exception as error:
@@ -59,7 +59,7 @@ def _write_summary(summary: dict[str, Any], path: str | None) -> None:
         logging.getLogger("paceline").warning("could not write the training summary: %s", error)
 
 
-def _open_more_files() -> None:
+def _raise_file_limit() -> None:
     """Raise the open-file limit, 1024 by default, to its maximum, to allow as many connections as possible."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

@@ -81,10 +81,10 @@ def test_a_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
     completion = Completion(launch(Role.SERVER, shards=2, checkpoint=CHECKPOINT), first, 2, 2, set, dict, record)
     completion.begin(8)
     for shard in (0, 1):
-        writer = PartWriter(shard, Folder(tmp_path / f"node-{shard}"), partial(completion.hear_part, shard))
+        writer = PartWriter(shard, Folder(tmp_path / f"node-{shard}"), partial(completion.add_part, shard))
         writer.write(8, Part(8, 0, 1, 8, {}, [], None))
         writer.close()
-    completion.hear_worker(0, 8, b"state")
+    completion.add_worker_state(0, 8, b"state")
     completion.close()
 
     status = record.to_json(8)

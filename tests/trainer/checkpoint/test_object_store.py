@@ -16,7 +16,7 @@ from obstore.exceptions import GenericError
 
 from paceline import cli
 from paceline.checkpoint.manifest import Manifest, StoredFile
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import lookup, object_store, store_errors
 from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.object_store import ObjectStore
@@ -282,7 +282,7 @@ def test_nothing_begins_beside_checkpoints_that_cannot_be_seen(
     for resume in (None, NEWEST, f"{place}/test/step-000000004"):
         asked = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
         with pytest.raises(StoreUnreachable, match="Connection refused") as caught:
-            Beginning.of(asked)
+            ResumePoint.of(asked)
         assert failure.describe(caught.value)["victim"], "it is started again"
 
 

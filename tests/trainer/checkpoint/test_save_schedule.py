@@ -9,11 +9,11 @@ import pytest
 
 from paceline.backends.all_reduce.coordinator_checkpoints import RingCheckpoints
 from paceline.checkpoint import manifest
-from paceline.checkpoint.schedule import LONGEST_SECONDS, QUESTIONS, REST_UPDATES, SaveSchedule, StepEnds
+from paceline.checkpoint.schedule import LONGEST_SECONDS, POLLS_PER_INTERVAL, REST_UPDATES, SaveSchedule, StepEnds
 from paceline.checkpoint.storage import checkpoint_folder, object_store
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control.gathering import Gathering
-from paceline.control.key_value_store import Asker, KeyValueStore
+from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
 from paceline.telemetry import metrics
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
@@ -36,7 +36,7 @@ def walked(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 
             questions += 1
             if schedule.due(step, now):
                 saved.append(step)
-            ask_at = schedule.next_question(step, now)
+            ask_at = schedule.next_poll(step, now)
             assert ask_at > step
     return saved, questions
 
@@ -55,10 +55,10 @@ def test_by_time_a_checkpoint_is_at_most_a_share_late_and_seldom_asked_for(every
     saved, questions = walked(Checkpoint(everySeconds=every), step_seconds, 1.1 * every * count)
     times = [0.0, *(step * step_seconds for step in saved)]
     between = [after - before for before, after in itertools.pairwise(times)]
-    late = min(every / QUESTIONS, LONGEST_SECONDS) + step_seconds
+    late = min(every / POLLS_PER_INTERVAL, LONGEST_SECONDS) + step_seconds
     assert len(between) >= every * count // (every + late)
     assert all(every - step_seconds <= each <= every + late for each in between)
-    assert questions <= max(QUESTIONS + 3, every / LONGEST_SECONDS + 3) * (count + 1) + 20
+    assert questions <= max(POLLS_PER_INTERVAL + 3, every / LONGEST_SECONDS + 3) * (count + 1) + 20
 
 
 def test_who_asks_has_one_at_once() -> None:
@@ -96,12 +96,12 @@ class Asked:
         self._operations = self.checkpoints.operations
 
     def ask(self, worker: int, op: str, **more: Any) -> Any:
-        return self._operations[op](Asker(worker, 0, 0, None), more)  # type: ignore[arg-type]
+        return self._operations[op](Requester(worker, 0, 0, None), more)  # type: ignore[arg-type]
 
     def saved(self, worker: int, step: int, versions: Sequence[int] = (5,)) -> None:
         """A worker has written an empty part, and told its state."""
         self.ask(worker, "saved", part={"step": step, "versions": list(versions), "files": []})
-        self.checkpoints.hear_worker(worker, step, b"state")
+        self.checkpoints.add_worker_state(worker, step, b"state")
 
 
 @pytest.fixture
@@ -126,27 +126,27 @@ def test_who_is_told_to_end_has_the_next_step_saved(asked: Asked, all_are_told: 
     assert asked.ask(0, "save", step=1) == {"save": False, "ask_after": 3, "last": False, "meet": False}
     assert asked.ask(1, "ending", step=0, ends=True) == {"over": False, "saved": 0}
     if all_are_told:
-        assert not asked.checkpoints.may_end()
+        assert not asked.checkpoints.can_exit()
     answers = [asked.ask(worker, "save", step=3) for worker in (0, 1)]
     assert [(it["save"], it["last"]) for it in answers] == [(True, all_are_told)] * 2, "one alone is replaced"
     assert not asked.ask(1, "ending", step=3, ends=True)["over"]
     assert not asked.checkpoints.idle()
     if all_are_told:
-        assert not asked.checkpoints.may_end()
+        assert not asked.checkpoints.can_exit()
     asked.saved(0, 3)
     asked.saved(1, 3)
     eventually(asked.checkpoints.idle)
     assert asked.ask(1, "ending", step=3, ends=True) == {"over": True, "saved": 3}
-    assert asked.checkpoints.may_end()
+    assert asked.checkpoints.can_exit()
 
 
 def test_nothing_is_waited_for_without_a_step_or_without_who_makes_the_next(asked: Asked) -> None:
-    assert asked.checkpoints.may_end(), "nothing was made"
+    assert asked.checkpoints.can_exit(), "nothing was made"
     asked.ask(0, "save", step=1)
-    assert not asked.checkpoints.may_end()
+    assert not asked.checkpoints.can_exit()
     asked.membership.mark_overdue(1)
     assert asked.membership.overdue() == [1]
-    assert asked.checkpoints.may_end(), "worker-1 is gone, and all make each step together"
+    assert asked.checkpoints.can_exit(), "worker-1 is gone, and all make each step together"
 
 
 def test_a_last_checkpoint_that_cannot_be_saved_is_not_waited_for(asked: Asked) -> None:
@@ -156,7 +156,7 @@ def test_a_last_checkpoint_that_cannot_be_saved_is_not_waited_for(asked: Asked) 
     asked.ask(0, "saved", part={"step": 3, "error": "No space left on device"})
     eventually(asked.checkpoints.idle)
     assert asked.ask(1, "ending", step=3, ends=True) == {"over": True, "saved": 0}
-    assert asked.checkpoints.may_end()
+    assert asked.checkpoints.can_exit()
 
 
 def test_a_ring_says_after_which_step_it_saved(asked: Asked, tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_a_worker_that_leaves_without_its_part_keeps_nobody_waiting(
     assert asked.ask(0, "save", step=4)["save"]
     asked.saved(0, 4)
     asked.membership.leave(1, 0)
-    asked.checkpoints.look()
+    asked.checkpoints.poll()
     eventually(lambda: "worker-1 exited without writing its part" in caplog.text)
     assert asked.checkpoints.idle()
     assert asked.ask(0, "save", step=5)["save"], "another is due at once"
@@ -202,7 +202,9 @@ def test_in_a_lost_coordinators_place_the_next_question_is_soon(tmp_path: Path) 
         before.saved(worker, 4, (4,))
     before.checkpoints.close()
     after = Asked(tmp_path, in_place=True, every=5000)
-    after.checkpoints.go_on({"step": 1000, "answer": {"ask_after": 1001, "save": False, "last": False, "meet": False}})
+    after.checkpoints.restore(
+        {"step": 1000, "answer": {"ask_after": 1001, "save": False, "last": False, "meet": False}}
+    )
     assert after.ask(0, "save", step=1001)["ask_after"] <= 1003
     after.checkpoints.close()
 

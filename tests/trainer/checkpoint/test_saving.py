@@ -24,7 +24,7 @@ from paceline.checkpoint import commit, manifest, part_writer, random_states, st
 from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.part_writer import Part, PartWriter
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control import reports
@@ -285,12 +285,12 @@ def test_a_worker_that_is_lost_is_not_waited_for(tmp_path: Path) -> None:
     away, recorded = set[int](), CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     assert saving.begin(2)
-    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
-    saving.hear_worker(0, 2, b"state")
-    saving.look()
+    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_worker_state(0, 2, b"state")
+    saving.poll()
     assert not saving.begin(4), "one is on its way"
     away.add(1)
-    saving.look()
+    saving.poll()
     eventually(lambda: not saving.busy)
     saving.close()
     found = manifest.read(tmp_path / "step-000000002")
@@ -334,8 +334,8 @@ def test_a_state_that_never_comes_keeps_no_later_checkpoint_from_being_made(
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
-    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
-    saving.hear_worker(0, 2, b"state")
+    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_worker_state(0, 2, b"state")
     assert not saving.begin(4), "it may be on its way"
     monkeypatch.setattr(commit, "STATE_SECONDS", 0.0)
     assert not saving.begin(6)
@@ -353,7 +353,7 @@ def test_what_a_killed_save_has_left_is_removed_before_the_next(tmp_path: Path, 
     place, left = Folder(tmp_path / "checkpoints"), {"step-000000007", "step-000000009"}
     for name in left:
         place.inside(name).write("x", lambda path: path.touch())
-    Beginning.of(asked)
+    ResumePoint.of(asked)
     assert {path.name for path in place.path.iterdir()} == (left if in_place else set())
     saving = Completion(asked, place, 2, 1, set, dict, CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED)))
     assert saving.begin(8)
@@ -367,8 +367,8 @@ def test_what_a_lost_worker_had_not_sent_comes_from_its_place_or_not_at_all(tmp_
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
-    saving.hear_part(0, {"step": 2, "versions": [2], "files": []})
-    saving.hear_worker(0, 2, b"state")
+    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_worker_state(0, 2, b"state")
     saving.replaced(1, {2: kept}.__getitem__)
     eventually(lambda: not saving.busy)
     assert saving.begin(4), "the next one is not kept waiting"
@@ -388,12 +388,12 @@ def test_one_that_may_be_behind_a_worker_that_is_gone_without_is_given_up(tmp_pa
     saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     for step in (2, 4):
         assert saving.begin(step)
-        saving.hear_part(0, {"step": step, "versions": [step], "files": []})
-        saving.hear_worker(0, step, b"state")
+        saving.add_part(0, {"step": step, "versions": [step], "files": []})
+        saving.add_worker_state(0, step, b"state")
         if step == 2:
-            saving.gone_without(1, b"its last state, perhaps of step 3")
+            saving.record_dropped(1, b"its last state, perhaps of step 3")
         away.add(1)
-        saving.look()
+        saving.poll()
         eventually(lambda: not saving.busy)
     saving.close()
     assert manifest.read(tmp_path / "step-000000002") is None

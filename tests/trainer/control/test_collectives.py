@@ -19,7 +19,7 @@ from paceline.control.collectives.json_values import decode, encode
 from paceline.control.collectives.store_client import StoreClient
 from paceline.control.key_value_store import COMPARISONS, KEY_BYTES, Comparisons, Keys
 from paceline.control.membership import Membership
-from paceline.telemetry.server.same_loss import MOST_OPEN, STEPS, SameLoss
+from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
 from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
@@ -300,7 +300,7 @@ def test_the_first_to_speak_is_the_one_that_others_differ_from() -> None:
     ]
     for number in range(2 * COMPARISONS):
         it.differs_from(0, str(number), "x")
-    assert len(it._said) == COMPARISONS
+    assert len(it._texts) == COMPARISONS
 
 
 def test_keys_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -409,8 +409,8 @@ def test_a_worker_alone_has_the_same_loss_as_itself() -> None:
 
 def test_workers_far_apart_are_compared_by_their_own_steps_in_limited_memory() -> None:
     it = SameLoss(2)
-    assert not any(it.add(0, s, 1 / (s + 1)) for s in range(MOST_OPEN + 100))
-    assert len(it._open) == MOST_OPEN
+    assert not any(it.add(0, s, 1 / (s + 1)) for s in range(MAX_OPEN + 100))
+    assert len(it._open) == MAX_OPEN
     assert [it.add(1, s, 1 / (s + 1)) for s in range(4000, 4000 + STEPS)][-1]
 
 

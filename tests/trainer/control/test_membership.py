@@ -42,7 +42,7 @@ def test_a_wait_ends_when_who_waits_is_gone() -> None:
 
 def membership_of(*connected: tuple[int, int]) -> Membership:
     """The membership of two workers, of which these, each with its incarnation, have connected."""
-    membership = Membership(2, patience=5, replaced=True)
+    membership = Membership(2, timeout=5, replaced=True)
     for worker, incarnation in connected:
         membership.connected(worker, incarnation)
     return membership
@@ -50,7 +50,7 @@ def membership_of(*connected: tuple[int, int]) -> Membership:
 
 def test_the_process_of_a_worker_that_says_goodbye_may_end() -> None:
     """It may do so before the goodbye counts, which is told it first."""
-    membership = Membership(2, patience=5, replaced=True, in_ring=True)
+    membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         membership.watch_process(1, 0, *listener.getsockname())
@@ -80,7 +80,7 @@ def test_a_process_that_has_ended_is_lost_at_once_and_one_that_was_cut_off_may_c
 
 
 def test_a_worker_of_a_ring_that_is_killed_is_known_to_be_before_its_connections_end() -> None:
-    membership = Membership(2, patience=5, replaced=True, in_ring=True)
+    membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     text = """
 import os
 from paceline.transport.process_port import ProcessPort
@@ -105,7 +105,7 @@ input()
 
 
 def test_a_process_is_watched_on_when_only_the_connection_to_it_has_ended() -> None:
-    membership = Membership(2, patience=5, replaced=True, in_ring=True)
+    membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         membership.watch_process(1, 0, *listener.getsockname())
@@ -320,11 +320,11 @@ def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(tmp_path: 
     server = Served(replaced=True, checkpoint={"everySteps": 3, "to": str(tmp_path)}, **told)
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, ordinal=w, **told), range(2))
-    server.service.reports.keep_place(Header(FrameKind.KEPT, bytes(16), 1, 0, 1, bucket=1), b"its place")
+    server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), 1, 0, 1, bucket=1), b"its place")
     second.vanish()
     eventually(lambda: server.service.membership.absent() == {1})
     first.steps(range(3))
-    server.service.checkpoints.hear_worker(0, 3, b"a state")
+    server.service.checkpoints.add_worker_state(0, 3, b"a state")
     eventually(lambda: bool(checkpoint_folder.complete(tmp_path / "test")))
     (saved,) = checkpoint_folder.complete(tmp_path / "test")
     assert (saved / "worker-1.state").read_bytes() == b"its place"
@@ -338,7 +338,7 @@ def test_in_the_place_of_one_that_had_trained_nobody_goes_on_from_the_old_checkp
     server = Served(**told)
     first = Trainee(server.address, width=4, **told)
     first.steps(range(3))
-    server.service.checkpoints.hear_worker(0, 3, b"a state")
+    server.service.checkpoints.add_worker_state(0, 3, b"a state")
     eventually(lambda: bool(checkpoint_folder.complete(tmp_path / "test")))
     first.weights()
     server.stop()
@@ -362,7 +362,7 @@ def waiting_for_each_other() -> tuple[Served, Trainee, Trainee]:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, workers=2, ordinal=w), range(2))
         list(pool.map(lambda it: it.steps(range(2)), (first, second)))
     for worker in range(2):
-        server.service.reports.keep_place(Header(FrameKind.KEPT, bytes(16), worker, 0, 1, bucket=1), b"a place")
+        server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), worker, 0, 1, bucket=1), b"a place")
     return server, first, second
 
 
@@ -370,7 +370,7 @@ def test_a_successor_may_connect_anew_as_often_as_it_likes() -> None:
     server, first, second = waiting_for_each_other()
     second.vanish()
     third = Trainee(server.address, width=4, workers=2, ordinal=1, incarnation=9)
-    server.service.reports.keep_place(Header(FrameKind.KEPT, bytes(16), 1, 9, 2, bucket=1), b"its own")
+    server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), 1, 9, 2, bucket=1), b"its own")
     with ThreadPoolExecutor(2) as pool:
         for number in range(2, 5):
             reset(server, "worker-1")

@@ -111,7 +111,7 @@ def test_a_ring_whose_coordinator_is_cut_off_goes_on(
 
     def looks() -> None:
         while now[0] < began + 1000:
-            coordinator._look_for_lost_workers()
+            coordinator._check_lost_workers()
             now[0] += 1
             if now[0] <= began + trains_until:
                 row = STEP | {"step": int(now[0]), "reason": "", "phases": {}}

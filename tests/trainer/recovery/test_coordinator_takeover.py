@@ -8,10 +8,10 @@ from typing import Any, cast
 import pytest
 
 from paceline.control.acceptor import Acceptor
-from paceline.control.gathering import Call, Gathering, ToldCall
+from paceline.control.gathering import Call, Gathering, JournaledCall
 from paceline.control.membership import Membership
 from paceline.recovery.journal import Journal
-from paceline.recovery.snapshot_files import PlaceFiles
+from paceline.recovery.snapshot_files import SnapshotFiles
 from paceline.telemetry import metrics
 from paceline.telemetry.server.step_log import COLUMNS, StepLog
 from paceline.transport import endpoint
@@ -35,13 +35,13 @@ def gathering() -> Gathering:
     return Gathering(membership, 5.0, lambda _: None)
 
 
-def call(worker: int, number: int, place: int | None = None) -> ToldCall:
-    return ToldCall(worker, number, "mean", f"{worker}:{number}", f"#{place or number}")
+def call(worker: int, number: int, place: int | None = None) -> JournaledCall:
+    return JournaledCall(worker, number, "mean", f"{worker}:{number}", f"#{place or number}")
 
 
 def test_who_has_its_answer_and_who_waits_for_it_are_given_the_same_values() -> None:
     it = gathering()
-    it.go_on([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
+    it.restore([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
     assert it.gather(1, Call(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
     assert it.gather(1, Call(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
     assert it.gather(0, Call(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
@@ -49,15 +49,15 @@ def test_who_has_its_answer_and_who_waits_for_it_are_given_the_same_values() -> 
 
 def test_who_is_in_a_lost_workers_place_has_counted_its_calls_from_its_first() -> None:
     it = gathering()
-    it.go_on([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
+    it.restore([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
     assert it.gather(1, Call(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
 
 
 def test_the_next_call_is_a_new_one_where_all_had_their_answers() -> None:
     it = gathering()
-    it.go_on([call(0, 1), call(0, 2), call(1, 1), call(1, 2)])
+    it.restore([call(0, 1), call(0, 2), call(1, 1), call(1, 2)])
     assert not it.waiting
-    it.go_on([])
+    it.restore([])
     assert not it.waiting
 
 
@@ -105,7 +105,7 @@ def test_the_log_of_steps_goes_on_without_a_torn_row_or_one_twice(tmp_path: Path
     before.close()
     with (tmp_path / "steps.csv").open("a") as file:
         file.write("1,2,0,0.5")
-    after = StepLog(str(tmp_path), goes_on=True)
+    after = StepLog(str(tmp_path), append=True)
     assert after.reached == {0: 2, 1: 1}
     after.write(0, [row(2), row(3)])  # of the report that was not answered
     after.write(1, [row(2)])
@@ -124,17 +124,17 @@ def test_of_a_long_log_of_steps_no_more_is_read_than_is_needed(tmp_path: Path, m
     nbytes = (tmp_path / "steps.csv").stat().st_size
     monkeypatch.setattr("paceline.telemetry.server.step_log.LAST_BYTES", 100)
     for workers, reached in ((1, {1: 499}), (2, {0: 49, 1: 499})):
-        after = StepLog(str(tmp_path), goes_on=True, workers=workers)
+        after = StepLog(str(tmp_path), append=True, workers=workers)
         assert after.reached == reached
         after.close()
     assert (tmp_path / "steps.csv").stat().st_size == nbytes
 
 
 def test_places_are_found_again_the_newest_two_of_each_worker(tmp_path: Path) -> None:
-    files = PlaceFiles(str(tmp_path))
+    files = SnapshotFiles(str(tmp_path))
     for worker, step, data in ((0, 1, b"a"), (0, 2, b"bb"), (0, 3, b"c"), (1, 2, b"d"), (1, 0, b"")):
-        files.place(Header(FrameKind.KEPT, b"", worker, 4, step, bucket=1), data)
-    found = [(it.worker, it.incarnation, it.step, it.bucket, data) for it, data in PlaceFiles(str(tmp_path)).read()]
+        files.store(Header(FrameKind.KEPT, b"", worker, 4, step, bucket=1), data)
+    found = [(it.worker, it.incarnation, it.step, it.bucket, data) for it, data in SnapshotFiles(str(tmp_path)).read()]
     assert found == [(0, 4, 2, 1, b"bb"), (0, 4, 3, 1, b"c")]
     files.remove()
     assert not list(tmp_path.iterdir())

@@ -8,8 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from paceline.backends.all_reduce.non_finite_steps import RingGradients, Told
-from paceline.control.key_value_store import Asker
+from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
+from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership
 from paceline.telemetry.server.non_finite_gradients import GradientRecord
 from paceline.transport.channel import Channel
@@ -126,12 +126,12 @@ def heard(
     """Rounds of all workers, of which some have gradients that are not finite; gives (worker, step) of quarantines."""
     out = []
     for step, pair in itertools.product(steps, range(pairs)):
-        record.hear({w: (step, "a" if w in odd and pair in odd_pairs else None) for w in range(workers)}, pair)
+        record.record({w: (step, "a" if w in odd and pair in odd_pairs else None) for w in range(workers)}, pair)
         for worker in range(workers):
             if record.alone_at_fault(worker):
                 record.quarantined(worker)
                 out.append((worker, step))
-        record.demand()
+        record.check()
     return out
 
 
@@ -164,12 +164,12 @@ def test_another_that_had_one_in_the_same_steps_makes_it_nobodys_fault() -> None
 
 def test_without_rounds_the_others_must_have_sent_something_since() -> None:
     record = GradientRecord(fails=False)
-    record.hear({0: (1, None)})
+    record.record({0: (1, None)})
     for step in ROW:
-        record.hear({1: (step, "a")})
+        record.record({1: (step, "a")})
     assert record.alone_at_fault(1) is None, "nobody else has"
-    record.hear({0: (2, None)})
-    record.hear({1: (11, "a")})
+    record.record({0: (2, None)})
+    record.record({1: (11, "a")})
     assert record.alone_at_fault(1) is not None
 
 
@@ -186,15 +186,15 @@ def test_a_script_that_begins_anew_comes_no_further_either() -> None:
     record = GradientRecord(fails=False)
     heard(record, {1}, range(20, 30))
     for step in range(1, 20):
-        record.hear({0: (30 + step, None)})
-        record.hear({1: (step, None)})
+        record.record({0: (30 + step, None)})
+        record.record({1: (step, None)})
     for step in range(20, 110):
-        record.demand()
-        record.hear({0: (50 + step, None)})
-        record.hear({1: (step, "a")})
+        record.check()
+        record.record({0: (50 + step, None)})
+        record.record({1: (step, "a")})
         assert record.alone_at_fault(1) is None
     with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
-        record.demand()
+        record.check()
 
 
 def test_once_that_is_well_it_may_happen_again() -> None:
@@ -211,7 +211,7 @@ def test_single_steps_of_the_one_in_its_place_are_no_row() -> None:
     assert heard(record, {1}, range(5000, 5010)) == [(1, 5009)]
     for step in range(1, 5000):
         assert heard(record, {1} if step % 20 == 0 else (), [step]) == []
-    assert record.odd[1, 0].steps == 10 + 4999 // 20
+    assert record.non_finite[1, 0].steps == 10 + 4999 // 20
     with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
         heard(record, {1}, range(5000, 5090))
 
@@ -246,7 +246,7 @@ class Ring:
     """A coordinator's part in steps that are not finite, asked by workers in threads."""
 
     def __init__(self, workers: int, connection: socket.socket) -> None:
-        self.membership = Membership(workers, patience=60)
+        self.membership = Membership(workers, timeout=60)
         for worker in range(workers):
             self.membership.connected(worker, 0)
         self.heard: list[dict[int, str | None]] = []
@@ -254,7 +254,7 @@ class Ring:
         self.gradients = RingGradients(self.membership, 60, self.decide)
         self.channel, self.pool = Channel(connection, bytes(16), "a peer", 60), ThreadPoolExecutor(workers)
 
-    def decide(self, pair: int, told: Told) -> dict[int, WorkerQuarantined]:
+    def decide(self, pair: int, told: GradientReports) -> dict[int, WorkerQuarantined]:
         self.heard.append({worker: name for worker, (_, name) in told.items()})
         if len(self.heard) > 2:
             raise NotFinite("it is enough")
@@ -263,8 +263,8 @@ class Ring:
     def ask(
         self, worker: int, step: int, name: str | None = None, incarnation: int = 0, pair: int = 0
     ) -> "Future[None]":
-        asker = Asker(worker, incarnation, 1, self.channel)
-        return self.pool.submit(self.gradients.hear, asker, {"step": step, "pair": pair, "name": name})
+        asker = Requester(worker, incarnation, 1, self.channel)
+        return self.pool.submit(self.gradients.report, asker, {"step": step, "pair": pair, "name": name})
 
 
 @pytest.fixture

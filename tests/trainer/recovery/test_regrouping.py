@@ -6,9 +6,9 @@ from typing import Any, cast
 
 import pytest
 
-from paceline.control.key_value_store import Asker, Keys
+from paceline.control.key_value_store import Keys, Requester
 from paceline.control.membership import Membership
-from paceline.recovery.regrouping import Come, FirstMeeting, Regrouping
+from paceline.recovery.regrouping import Arrival, Regrouping, StartBarrier
 from paceline.transport.channel import Channel
 from paceline_core.errors import PeerLost, RingMadeAnew
 from tests.support.runs import eventually
@@ -25,8 +25,8 @@ class Peer:
         return self.broken
 
 
-def asker(worker: int, incarnation: int = 0, peer: Peer | None = None) -> Asker:
-    return Asker(worker, incarnation, 1, cast(Channel, peer or Peer()))
+def asker(worker: int, incarnation: int = 0, peer: Peer | None = None) -> Requester:
+    return Requester(worker, incarnation, 1, cast(Channel, peer or Peer()))
 
 
 def told(updates: int) -> dict[str, Any]:
@@ -36,11 +36,11 @@ def told(updates: int) -> dict[str, Any]:
 class Together:
     """Workers that ask at the same time; `answers` has what each was told, or the error."""
 
-    def __init__(self, asks: Callable[[Asker, dict[str, Any]], Any]) -> None:
+    def __init__(self, asks: Callable[[Requester, dict[str, Any]], Any]) -> None:
         self._asks, self.answers = asks, dict[str, Any]()
         self._threads: list[threading.Thread] = []
 
-    def ask(self, name: str, who: Asker, asked: dict[str, Any]) -> None:
+    def ask(self, name: str, who: Requester, asked: dict[str, Any]) -> None:
         def runs() -> None:
             try:
                 self.answers[name] = self._asks(who, asked)
@@ -68,9 +68,9 @@ def of(workers: int, patience: float = 20.0, **told: Callable[[int], None]) -> t
 def test_all_meet_and_hear_of_all() -> None:
     retired, joined = list[int](), list[int]()
     membership, regrouping = of(3, retire=retired.append, joined=joined.append)
-    assert not regrouping.takes_place(asker(1), {})
+    assert not regrouping.is_replacement(asker(1), {})
     membership.connected(1, 1)
-    assert regrouping.takes_place(asker(1, 1), {})
+    assert regrouping.is_replacement(asker(1, 1), {})
     together = Together(regrouping.regroup)
     together.ask("0", asker(0), told(7))
     together.ask("2", asker(2), told(8))
@@ -92,7 +92,7 @@ def test_a_newcomer_whose_ring_broke_before_it_was_given_anything_meets_the_othe
     assert together.ended()["1"]["generation"] == 1
     together = Together(regrouping.regroup)
     together.ask("1", asker(1, 1), {"before": 1, "told": None})
-    eventually(lambda: regrouping.come() == {1})
+    eventually(lambda: regrouping.waiting() == {1})
     together.ask("0", asker(0), told(7) | {"before": 1})
     answer = together.ended()["1"]
     assert (answer["generation"], answer["members"]["1"]) == (2, None)
@@ -103,10 +103,10 @@ def test_who_has_died_while_it_waited_is_not_counted_when_the_last_comes() -> No
     membership.connected(1, 1)
     dead, together = Peer(), Together(regrouping.regroup)
     together.ask("dead", asker(1, 1, dead), NEWCOMER)
-    eventually(lambda: regrouping.come() == {1})
+    eventually(lambda: regrouping.waiting() == {1})
     dead.broken = True
     together.ask("0", asker(0), told(7))
-    eventually(lambda: regrouping.come() == {0})
+    eventually(lambda: regrouping.waiting() == {0})
     membership.connected(1, 2)
     together.ask("1", asker(1, 2), NEWCOMER)
     answers = together.ended()
@@ -126,15 +126,15 @@ def test_a_group_is_not_waited_for_whose_member_was_lost_when_all_had_met() -> N
     assert retired == [0, 1]
 
 
-def a_meeting(workers: int, patience: float = 20.0) -> tuple[FirstMeeting, Together]:
-    meeting = FirstMeeting(Membership(workers, patience, in_ring=True), patience)
+def a_meeting(workers: int, patience: float = 20.0) -> tuple[StartBarrier, Together]:
+    meeting = StartBarrier(Membership(workers, patience, in_ring=True), patience)
     return meeting, Together(meeting.meet)
 
 
 def test_before_all_begin_they_wait_for_each_other() -> None:
     meeting, together = a_meeting(2)
     together.ask("0", asker(0), {})
-    eventually(lambda: 0 in meeting._come)
+    eventually(lambda: 0 in meeting._arrived)
     assert not meeting._membership.started
     together.ask("1", asker(1), {})
     assert together.ended() == {"0": None, "1": None}
@@ -145,7 +145,7 @@ def test_one_that_was_lost_meanwhile_is_waited_for_again() -> None:
     meeting, together = a_meeting(2)
     leaves = Peer()
     together.ask("leaves", asker(1, 0, leaves), {})
-    eventually(lambda: 1 in meeting._come)
+    eventually(lambda: 1 in meeting._arrived)
     leaves.broken = True
     together.ask("0", asker(0), {})  # before anybody has noticed
     eventually(lambda: "leaves" in together.answers)
@@ -168,8 +168,8 @@ def test_one_whose_connection_broke_and_that_asks_once_more_is_there(first: bool
     _, regrouping = of(2)
     together = of_first if first else Together(regrouping.regroup)
 
-    def is_known(who: Asker) -> bool:
-        return (meeting._come.get(1) if first else regrouping._meeting.come.get(1, Come(0, 0)).asker) is who
+    def is_known(who: Requester) -> bool:
+        return (meeting._arrived.get(1) if first else regrouping._meeting.arrivals.get(1, Arrival(0, 0)).asker) is who
 
     breaks = Peer()
     before, once_more = asker(1, 0, breaks), asker(1)
@@ -187,13 +187,13 @@ def test_who_is_gone_while_all_gather_is_waited_for_again() -> None:
     membership, regrouping = of(2)
     together, leaves = Together(regrouping.regroup), Peer()
     together.ask("leaves", asker(1, 0, leaves), told(3))
-    eventually(lambda: 1 in regrouping._meeting.come)
+    eventually(lambda: 1 in regrouping._meeting.arrivals)
     leaves.broken = True
     eventually(lambda: "leaves" in together.answers)
     assert isinstance(together.answers["leaves"], PeerLost)
     together.ask("0", asker(0), told(3))
-    eventually(lambda: 0 in regrouping._meeting.come)
-    assert not regrouping._meeting.whole, "it would be made without a worker that is gone"
+    eventually(lambda: 0 in regrouping._meeting.arrivals)
+    assert not regrouping._meeting.is_complete, "it would be made without a worker that is gone"
     membership.connected(1, 1)
     together.ask("another", asker(1, 1), NEWCOMER)
     answers = together.ended()
@@ -205,7 +205,7 @@ def test_a_process_in_whose_place_another_is_takes_no_part() -> None:
     membership.connected(1, 1)
     with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
         regrouping.regroup(asker(1, 0), told(3))
-    assert not regrouping._meeting.come
+    assert not regrouping._meeting.arrivals
 
 
 def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
@@ -253,18 +253,18 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     membership.disconnected(2)
     eventually(lambda: (membership.overdue(soon={0, 2}), membership.lost == {0, 2})[1])
     assert sorted(membership.drop_lost(2, 0.0)) == [(0, 0), (2, 0)]
-    regrouping.look()
+    regrouping.poll()
     assert together.ended()["1"]["members"].keys() == {"1", "3"}
-    assert (membership.dropped, regrouping.another_has_come()) == ({0, 2}, False)
+    assert (membership.dropped, regrouping.has_replacement()) == ({0, 2}, False)
     membership.connected(2, 1)
     together = Together(regrouping.regroup)
     together.ask("2", asker(2, 1), NEWCOMER)
-    eventually(regrouping.another_has_come)
+    eventually(regrouping.has_replacement)
     for name, worker in (("1", 1), ("3", 3)):
         together.ask(name, asker(worker), divides | {"before": 1})
     assert together.ended()["2"]["members"].keys() == {"1", "2", "3"}
-    assert (membership.dropped, regrouping.another_has_come()) == ({0}, False)
-    assert [regrouping.takes_from(worker) for worker in (1, 2, 3)] == [1, 3, 3], (
+    assert (membership.dropped, regrouping.has_replacement()) == ({0}, False)
+    assert [regrouping.snapshot_source(worker) for worker in (1, 2, 3)] == [1, 3, 3], (
         "who comes goes on from another's place, and not the first's, whose script may do more than the others'"
     )
 
@@ -281,7 +281,7 @@ def test_nobody_is_gone_without_before_all_others_have_come() -> None:
     together.ask("2", asker(2), divides)
     eventually(regrouping.lacks_only_lost)
     assert membership.drop_lost(2, 0.0) == [(0, 0)]
-    regrouping.look()
+    regrouping.poll()
     assert together.ended()["1"]["members"].keys() == {"1", "2"}
 
 
@@ -289,9 +289,9 @@ def test_where_data_cannot_be_divided_all_wait_for_another_that_takes_the_lost_o
     membership, regrouping = of(2)
     together = Together(regrouping.regroup)
     together.ask("0", asker(0), told(7))
-    eventually(lambda: 0 in regrouping._meeting.come)
+    eventually(lambda: 0 in regrouping._meeting.arrivals)
     assert regrouping.waits_for() == set()
     membership.connected(1, 1)
     together.ask("1", asker(1, 1), NEWCOMER)
     assert together.ended()["1"]["generation"] == 1
-    assert regrouping.takes_from(1) == 1
+    assert regrouping.snapshot_source(1) == 1

@@ -10,7 +10,7 @@ from paceline.recovery import snapshot_schedule
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.resume import Resume
 from paceline.recovery.script_state import ScriptState
-from paceline.recovery.snapshot_store import Places
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import SUPERSEDES, FrameKind, Header
 
@@ -20,54 +20,54 @@ def told(step: int, incarnation: int = 0, worker: int = 1, optimizers: int = 1) 
 
 
 def test_who_goes_on_repeats_a_step_at_least() -> None:
-    places = Places()
+    places = SnapshotStore()
     for step in (0, 4, 7):
-        places.hear(told(step), b"%d" % step)
+        places.record(told(step), b"%d" % step)
     assert [places.of(1, 1, made) for made in (9, 8, 7, 4)] == [b"7", b"7", b"4", b"7"]
     assert places.at(1, 7) == b"7"
     assert places.at(1, 0) is None, "two are kept"
 
 
 def test_every_optimizer_repeats_one() -> None:
-    places = Places()
+    places = SnapshotStore()
     for step in (4, 6):
-        places.hear(told(step, optimizers=2), b"%d" % step)
+        places.record(told(step, optimizers=2), b"%d" % step)
     assert [places.of(1, 1, made) for made in (6, 7, 8)] == [b"4", b"4", b"6"]
 
 
 def test_before_the_first_update_the_beginning_is_the_place() -> None:
-    places = Places()
-    places.hear(told(0), b"begin")
+    places = SnapshotStore()
+    places.record(told(0), b"begin")
     assert places.of(1, 1, 0) == b"begin"
 
 
 def test_a_process_goes_on_in_the_place_of_an_earlier_one_alone() -> None:
-    places = Places()
-    places.hear(told(3, incarnation=5), b"3")
+    places = SnapshotStore()
+    places.record(told(3, incarnation=5), b"3")
     assert places.of(1, 5, 4) == b""
     assert places.of(2, 6, 4) == b""
-    places.hear(told(9, incarnation=4), b"late, of one whose place was taken")
+    places.record(told(9, incarnation=4), b"late, of one whose place was taken")
     assert places.of(1, 6, 10) == b"3"
 
 
 def test_it_takes_the_place_once_however_often_it_connects() -> None:
-    places = Places()
+    places = SnapshotStore()
     assert [places.begins(1, its) for its in (2, 2, 5, 5, 5, 7)] == [False, False, True, False, False, True]
 
 
 def test_a_place_that_has_grown_too_large_is_forgotten() -> None:
-    places = Places()
-    places.hear(told(3), b"3")
-    places.hear(told(5), b"")
+    places = SnapshotStore()
+    places.record(told(3), b"3")
+    places.record(told(5), b"")
     assert places.of(1, 1, 6) == b""
 
 
 def test_from_a_place_that_stands_alone_one_goes_on_though_it_repeats_no_step() -> None:
-    places = Places()
-    places.hear(told(3), b"3")
-    places.hear(replace(told(5), flags=SUPERSEDES), b"5")
+    places = SnapshotStore()
+    places.record(told(3), b"3")
+    places.record(replace(told(5), flags=SUPERSEDES), b"5")
     assert places.of(1, 1, 5) == b"5"
-    places.hear(told(7), b"7")
+    places.record(told(7), b"7")
     assert [places.of(1, 1, made) for made in (6, 7, 8)] == [b"5", b"5", b"7"]
 
 

@@ -13,7 +13,7 @@ from prometheus_client import generate_latest
 from paceline import cli
 from paceline.checkpoint import manifest
 from paceline.checkpoint.manifest import Manifest, StoredFile
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
@@ -125,7 +125,7 @@ def test_servers_do_not_write_beside_checkpoints_of_another_run(tmp_path: Path, 
     place = tmp_path / "test"
     (place / "step-000000002").mkdir(parents=True)  # unfinished, and so none
     asked = CHECKPOINT | {"to": str(tmp_path)}
-    assert Beginning.of(launch(Role.SERVER, strategy=strategy, checkpoint=asked)).restored is None
+    assert ResumePoint.of(launch(Role.SERVER, strategy=strategy, checkpoint=asked)).restored is None
     a_checkpoint(place)
     before = sorted(place.rglob("*"))
     with pytest.raises(UsageError, match=r"has checkpoints of another run: set spec.checkpoint.resume to Auto"):

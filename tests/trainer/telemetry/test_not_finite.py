@@ -238,20 +238,20 @@ def test_gradients_whose_norms_are_finite_make_no_fault_together() -> None:
 def test_steps_in_a_row_are_counted() -> None:
     record = FinitenessRecord(fails=False)
     for step in (*range(1, MOST_IN_A_ROW), *range(200, 200 + MOST_IN_A_ROW - 1)):
-        record.gradients.hear({1: (step, "a")})
-        record.demand(())
-    record.gradients.hear({1: (200 + MOST_IN_A_ROW - 1, "a")})
+        record.gradients.record({1: (step, "a")})
+        record.check(())
+    record.gradients.record({1: (200 + MOST_IN_A_ROW - 1, "a")})
     with pytest.raises(NotFinite, match=r"worker-1: gradients were not finite in 100 steps in a row; .* at step 200"):
-        record.demand(())
+        record.check(())
 
 
 def test_only_the_first_loss_is_a_line(caplog: pytest.LogCaptureFixture) -> None:
     record = FinitenessRecord(fails=False)
     for worker, step, loss in ((0, 1, 0.5), (1, 1, None), (1, 2, math.inf), (0, 2, math.nan), (1, 3, math.nan)):
-        record.hear_loss(worker, {"step": step, "loss": loss, "version": 10 * step + worker})
-    record.hear_weights("a")
-    record.hear_weights("b")
-    record.demand(())
+        record.record_loss(worker, {"step": step, "loss": loss, "version": 10 * step + worker})
+    record.record_weights("a")
+    record.record_weights("b")
+    record.check(())
     said = ["worker-1: loss is inf at step 2", "worker-0: loss is nan at step 2", "the weights are not finite: a"]
     assert [r.getMessage() for r in caplog.records] == said
     told = {"worker": 0, "step": 2, "value": "nan"}
@@ -262,19 +262,19 @@ def test_only_the_first_loss_is_a_line(caplog: pytest.LogCaptureFixture) -> None
 
 def test_fail_names_the_first() -> None:
     record = FinitenessRecord(fails=True)
-    record.demand(range(4))
-    record.hear_loss(3, {"step": 9, "version": 30, "loss": -math.inf})
+    record.check(range(4))
+    record.record_loss(3, {"step": 9, "version": 30, "loss": -math.inf})
     for worker in (0, 1, 2):
-        record.demand(range(4))  # another may have told of none yet, and have an earlier one
-        record.hear_loss(worker, {"step": 9, "version": 29 if worker == 1 else 31, "loss": math.nan})
+        record.check(range(4))  # another may have told of none yet, and have an earlier one
+        record.record_loss(worker, {"step": 9, "version": 29 if worker == 1 else 31, "loss": math.nan})
     with pytest.raises(NotFinite, match="worker-1: loss is nan at step 9"):
-        record.demand(range(4))
+        record.check(range(4))
     with pytest.raises(NotFinite, match="worker-1: loss is nan at step 9"):
-        record.demand(())
+        record.check(())
     record = FinitenessRecord(fails=True)
-    record.hear_weights("a")
+    record.record_weights("a")
     with pytest.raises(NotFinite, match="the weights are not finite: a"):
-        record.demand(range(4))
+        record.check(range(4))
 
 
 @pytest.mark.parametrize(

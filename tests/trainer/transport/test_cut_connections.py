@@ -203,7 +203,7 @@ def test_a_push_is_not_complete_while_a_connection_sends_it_again() -> None:
     assert incoming.wants(key)
     incoming.received(0)
     assert not incoming.commit(key, 0)
-    incoming.begins_anew(0)
+    incoming.restart(0)
     incoming.received(1)
     assert not incoming.commit(key, 1), "the first connection broke, and is sending its buckets again"
     assert incoming.commit(key, 0)

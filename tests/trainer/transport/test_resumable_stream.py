@@ -143,7 +143,7 @@ def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pyte
     servers, relays = two_shards(relayed=True)
     worker = Trainee(",".join(s.address for s in servers), width=4, shards=2)
     worker.steps(range(2))
-    said = followers.FollowerConnections._tell
+    said = followers.FollowerConnections._broadcast
 
     def cut_before(self: followers.FollowerConnections, kind: FrameKind, value: dict[str, object]) -> None:
         if kind is FrameKind.END:
@@ -151,7 +151,7 @@ def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pyte
                 each.end(True)
         said(self, kind, value)
 
-    monkeypatch.setattr(followers.FollowerConnections, "_tell", cut_before)
+    monkeypatch.setattr(followers.FollowerConnections, "_broadcast", cut_before)
     worker.weights()
     for server in servers:
         server.thread.join(9)

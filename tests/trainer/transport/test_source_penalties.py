@@ -126,8 +126,8 @@ def test_an_honest_peer_gets_through_from_the_address_of_an_attacker(
 
 
 def test_who_has_to_wait_takes_no_more_threads_than_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acceptor, "MOST_STRANGERS", 8)
-    monkeypatch.setattr(acceptor, "STRANGER_SECONDS", 0.01)
+    monkeypatch.setattr(acceptor, "MAX_UNIDENTIFIED", 8)
+    monkeypatch.setattr(acceptor, "HELLO_SECONDS", 0.01)
     monkeypatch.setattr(SourcePenalties, "seconds", lambda *_: 600.0)
     credential_files.write(tmp_path, "test", ["ps-0"], 1)
     server = acceptor.Acceptor(

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from paceline.checkpoint.manifest import Manifest, StoredFile
-from paceline.checkpoint.pending import Unfinished
+from paceline.checkpoint.pending import PendingCheckpoint
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointPlace
@@ -54,7 +54,7 @@ class Completion:
         self._count = parts
         self._away = away
         self._store = store
-        self._unfinished: Unfinished | None = None
+        self._pending: PendingCheckpoint | None = None
         self._gone = set[int]()  # Workers that are not waited for.
         self._last_states: dict[int, bytes | memoryview] = {}  # For workers that have left.
         # The latest checkpoint was abandoned because a worker was lost, so another is due at once.
@@ -67,16 +67,16 @@ class Completion:
     @property
     def busy(self) -> bool:
         """Return True if a checkpoint is in progress."""
-        return self._unfinished is not None
+        return self._pending is not None
 
     def makes(self, step: int) -> bool:
         """Return True if the checkpoint of this step, or an earlier one, is in progress."""
-        pending = self._unfinished
+        pending = self._pending
         return pending is not None and pending.step <= step
 
     def waits_for(self, workers: set[int]) -> bool:
         """Return True if the checkpoint in progress still needs something from one of these workers."""
-        pending = self._unfinished
+        pending = self._pending
         if pending is None:
             return False
         sent = set(pending.workers) & set(pending.parts) if self._launch.spec.ring else set(pending.workers)
@@ -86,17 +86,17 @@ class Completion:
         """Start a checkpoint after this step. Returns False if another is in progress."""
         self._record.due()
         with self._lock:
-            if self._unfinished is not None:
-                writing = self._unfinished.step
+            if self._pending is not None:
+                writing = self._pending.step
                 log.warning("step %d is not saved: the checkpoint of step %d is still being written", step, writing)
-                self._jobs.put(self._demand_states)
+                self._jobs.put(self._abandon_if_overdue)
                 return False
-            self._unfinished = Unfinished(step, time.monotonic())
+            self._pending = PendingCheckpoint(step, time.monotonic())
             self.is_owed = False
-        self._jobs.put(lambda: self._make_room(step))
+        self._jobs.put(lambda: self._prepare_location(step))
         return True
 
-    def hear_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
+    def add_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
         try:
             step = int(value["step"])
@@ -108,44 +108,44 @@ class Completion:
             raise ProtocolError("bad_payload", f"malformed report of a checkpoint part: {problem}") from problem
         if error is not None:
             why = printable(str(error), REASON_LENGTH)
-            self._jobs.put(lambda: self._give_up(step, f"{self._writer(ordinal)}: {why}"))
+            self._jobs.put(lambda: self._abandon(step, f"{self._writer(ordinal)}: {why}"))
         else:
             self._jobs.put(lambda: self._part_written(step, ordinal, files, versions))
 
-    def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+    def add_worker_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
         """Accept a worker's state for `step`, or its final state for LAST. A string is the reason why there is none."""
-        self._jobs.put(lambda: self._worker_told(worker, step, data))
+        self._jobs.put(lambda: self._add_state(worker, step, data))
 
-    def gone_without(self, worker: int, state: bytes) -> None:
+    def record_dropped(self, worker: int, state: bytes) -> None:
         """Save later checkpoints with `state` for a lost worker that the others continue without.
 
         The state may be ahead of the checkpoint in progress, which does not include the worker's last step.
         """
         self._jobs.put(lambda: self._worker_gone(worker, state))
 
-    def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
+    def replaced(self, worker: int, snapshot_at: Callable[[int], bytes | None]) -> None:
         """Handle a worker's replacement: use the snapshot for a state that it never sent, or abandon the checkpoint."""
-        self._jobs.put(lambda: self._worker_replaced(worker, place))
+        self._jobs.put(lambda: self._worker_replaced(worker, snapshot_at))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Stop waiting for workers that are gone. Must be called regularly."""
         away = self._away()  # Anything that they sent earlier is already in the queue.
         self._jobs.put(lambda: self._not_waiting_for(away))
 
-    def take_places(self, place: Callable[[int], bytes | None]) -> None:
+    def use_snapshots(self, snapshot_at: Callable[[int], bytes | None]) -> None:
         """Use the snapshots of workers that have made no step for a long time, for example during evaluation.
 
         Only for strategies that do not wait for all workers. In the others, no update happens without them.
         """
-        pending = self._unfinished
+        pending = self._pending
         if pending is None or time.monotonic() - pending.began < SILENT_SECONDS:
             return
         for worker in set(range(self._launch.world_size)) - pending.workers.keys():
-            if data := place(worker):
-                self.hear_worker(worker, pending.step, data)
+            if data := snapshot_at(worker):
+                self.add_worker_state(worker, pending.step, data)
 
     @property
-    def ended_with(self) -> dict[int, bytes]:
+    def final_states(self) -> dict[int, bytes]:
         """Return the final states of the workers that have left. The result is complete only after `close`."""
         return {worker: bytes(data) for worker, data in self._last_states.copy().items()}
 
@@ -164,9 +164,9 @@ class Completion:
             try:
                 job()
             except Exception as error:  # A failed save is reported and must not stop the training.
-                self._give_up(None, reason(error))
+                self._abandon(None, reason(error))
 
-    def _make_room(self, step: int) -> None:
+    def _prepare_location(self, step: int) -> None:
         folder_probe.remove_probes(self._root)  # Every writer checked the folder before the first update.
         lookup.discard_unfinished(self._root, step)
         lookup.of_step(self._root, step).begin()
@@ -175,70 +175,70 @@ class Completion:
         return f"worker-{ordinal}" if self._launch.spec.ring else f"ps-{ordinal}"
 
     def _part_written(self, step: int, ordinal: int, files: list[StoredFile], versions: tuple[int, ...]) -> None:
-        pending = self._unfinished
+        pending = self._pending
         if pending is None or not pending.takes(step):
             return
         if pending.versions not in (None, versions):
             others = list(pending.versions or ())
-            self._give_up(step, f"{self._writer(ordinal)} is at updates {list(versions)}, others at {others}")
+            self._abandon(step, f"{self._writer(ordinal)} is at updates {list(versions)}, others at {others}")
             return
         pending.versions = versions
         pending.parts[ordinal] = files
-        pending.heard = time.monotonic()
-        self._finish_if_whole()
+        pending.last_arrival = time.monotonic()
+        self._commit_if_complete()
 
-    def _worker_told(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
-        pending = self._unfinished
+    def _add_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+        pending = self._pending
         if isinstance(data, str):
-            self._give_up(None if step == LAST else step, f"the state of worker-{worker}: {data}")
+            self._abandon(None if step == LAST else step, f"the state of worker-{worker}: {data}")
         elif step == LAST:
             self._last_states[worker] = data
         elif pending is not None and pending.takes(step) and worker not in pending.workers:
             # A second state would be from the worker's replacement.
             self._write_state(pending, worker, data)
-            self._finish_if_whole()
+            self._commit_if_complete()
 
     def _worker_gone(self, worker: int, state: bytes) -> None:
-        pending = self._unfinished
+        pending = self._pending
         self._last_states[worker] = state
         if pending is None or worker in pending.workers:
             return
         if self._launch.spec.knobs.waits_for_all:
-            self._lacks(pending, f"worker-{worker} was lost before it had sent its state")
+            self._abandon_and_retry(pending, f"worker-{worker} was lost before it had sent its state")
         else:
-            self._finish_if_whole()
+            self._commit_if_complete()
 
-    def _worker_replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
-        pending = self._unfinished
-        ended_with = self._last_states.pop(worker, None)
+    def _worker_replaced(self, worker: int, snapshot_at: Callable[[int], bytes | None]) -> None:
+        pending = self._pending
+        final_states = self._last_states.pop(worker, None)
         if pending is None or worker in pending.workers:
             return
-        data = place(pending.step) if ended_with is None else ended_with
+        data = snapshot_at(pending.step) if final_states is None else final_states
         if data is None or (self._launch.spec.ring and worker not in pending.parts):
-            self._lacks(pending, f"worker-{worker} was lost before it had sent its state")
+            self._abandon_and_retry(pending, f"worker-{worker} was lost before it had sent its state")
         else:
-            self._worker_told(worker, pending.step, data)
+            self._add_state(worker, pending.step, data)
 
-    def _write_state(self, pending: Unfinished, worker: int, data: bytes | memoryview) -> None:
+    def _write_state(self, pending: PendingCheckpoint, worker: int, data: bytes | memoryview) -> None:
         pending.workers[worker] = write_state(lookup.of_step(self._root, pending.step), worker, data)
-        pending.heard = time.monotonic()
+        pending.last_arrival = time.monotonic()
 
-    def _demand_states(self) -> None:
+    def _abandon_if_overdue(self) -> None:
         """Abandon a checkpoint whose worker states are overdue. Another is due, so all had steps to send them in."""
-        pending = self._unfinished
-        if pending and len(pending.parts) == self._count and time.monotonic() > pending.heard + STATE_SECONDS:
+        pending = self._pending
+        if pending and len(pending.parts) == self._count and time.monotonic() > pending.last_arrival + STATE_SECONDS:
             missing = set(range(self._launch.world_size)) - pending.workers.keys()
-            self._lacks(pending, f"the state of worker-{min(missing)} did not arrive")
+            self._abandon_and_retry(pending, f"the state of worker-{min(missing)} did not arrive")
 
     def _not_waiting_for(self, away: set[int]) -> None:
         self._gone = away
-        pending = self._unfinished
+        pending = self._pending
         if pending is not None and self._launch.spec.ring and (without := away - pending.parts.keys()):
-            self._lacks(pending, f"worker-{min(without)} exited without writing its part")
-        self._finish_if_whole()
+            self._abandon_and_retry(pending, f"worker-{min(without)} exited without writing its part")
+        self._commit_if_complete()
 
-    def _finish_if_whole(self) -> None:
-        pending = self._unfinished
+    def _commit_if_complete(self) -> None:
+        pending = self._pending
         if pending is None or len(pending.parts) < self._count:
             return
         missing = set(range(self._launch.world_size)) - pending.workers.keys()
@@ -251,7 +251,7 @@ class Completion:
         manifest = new_manifest(self._launch, pending.step, pending.versions or (), self._count, self._store(), files)
         lookup.of_step(self._root, pending.step).commit(manifest)
         with self._lock:
-            self._unfinished = None
+            self._pending = None
         seconds = time.monotonic() - pending.began
         self.saved(manifest, seconds)
         log.info("step %d is saved (%.1f s)", pending.step, seconds)
@@ -260,15 +260,15 @@ class Completion:
         except (OSError, PacelineError) as error:
             log.warning("older checkpoints cannot be removed: %s", reason(error))
 
-    def _lacks(self, pending: Unfinished, why: str) -> None:
+    def _abandon_and_retry(self, pending: PendingCheckpoint, why: str) -> None:
         self.is_owed = True
-        self._give_up(pending.step, why)
+        self._abandon(pending.step, why)
 
-    def _give_up(self, step: int | None, why: str) -> None:
+    def _abandon(self, step: int | None, why: str) -> None:
         with self._lock:
-            pending = self._unfinished
+            pending = self._pending
             ended = pending is not None and (step is None or pending.takes(step))
-            self._unfinished = None if ended else pending
+            self._pending = None if ended else pending
         if pending is not None and ended:
             lookup.of_step(self._root, pending.step).discard()
         if ended or step is None:  # Report once, not for each process that failed to write its part.

@@ -7,10 +7,10 @@ from typing import Any
 
 from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.manifest import Manifest
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.schedule import SaveSchedule
 from paceline.checkpoint.storage import lookup
-from paceline.control.key_value_store import Asker, KeyValueStore, Operation
+from paceline.control.key_value_store import KeyValueStore, Operation, Requester
 from paceline.control.membership import Membership
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
@@ -31,7 +31,7 @@ class CheckpointController:
     def __init__(
         self,
         launch: Launch,
-        beginning: Beginning,
+        resume_point: ResumePoint,
         membership: Membership,
         store: KeyValueStore,
         record: CheckpointRecord,
@@ -41,7 +41,7 @@ class CheckpointController:
         unsaved: Callable[[], bool],
         lacks_server: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.restored = beginning.restored
+        self.restored = resume_point.restored
         self.operations: dict[str, Operation] = {}  # The store requests that this controller answers.
         self._membership = membership
         self._completion: Completion | None = None
@@ -56,13 +56,13 @@ class CheckpointController:
         self._released = dict[int, int]()  # Those of them that may exit.
         policy = launch.spec.checkpoint
         root = lookup.root(launch)
-        newest = beginning.newest
+        newest = resume_point.newest
         if policy is not None and root is not None and launch.ordinal == 0:
-            self._schedule = SaveSchedule(policy, newest.step if newest else beginning.step, time.monotonic())
+            self._schedule = SaveSchedule(policy, newest.step if newest else resume_point.step, time.monotonic())
             self._completion = Completion(launch, root, policy.keep, parts, absent, store.firsts, record)
             self.operations["ending"] = partial(self._answer_ending, self._completion)
         if self.restored is not None:
-            record.resumed(self.restored.manifest, beginning.seconds, len(self.restored.passed_over))
+            record.resumed(self.restored.manifest, resume_point.seconds, len(self.restored.passed_over))
             store.set_firsts(self.restored.manifest.store)
         if newest is not None:
             record.known(newest)
@@ -84,40 +84,40 @@ class CheckpointController:
         """Return True if the next update should be saved regardless of the schedule."""
         return self._completion is not None and (self._requested or self._completion.is_owed) and self.idle()
 
-    def hear_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
+    def add_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
         if self._completion is not None:
-            self._completion.hear_part(ordinal, value)
+            self._completion.add_part(ordinal, value)
 
-    def hear_worker(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
+    def add_worker_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
         """Accept a worker's state for the checkpoint of `step`. A string is the reason why there is none."""
         if self._completion is not None:
-            self._completion.hear_worker(worker, step, data)
+            self._completion.add_worker_state(worker, step, data)
 
-    def gone_without(self, worker: int, state: bytes) -> None:
+    def record_dropped(self, worker: int, state: bytes) -> None:
         """Save later checkpoints with `state` for a lost worker that the others continue without."""
         if self._completion is not None:
-            self._completion.gone_without(worker, state)
+            self._completion.record_dropped(worker, state)
 
-    def replaced(self, worker: int, place: Callable[[int], bytes | None]) -> None:
-        """Handle a worker's replacement. `place` returns the worker's snapshot after a given number of updates."""
+    def replaced(self, worker: int, snapshot_at: Callable[[int], bytes | None]) -> None:
+        """Handle a worker's replacement. `snapshot_at` returns its snapshot after a given number of updates."""
         if self._completion is not None:
-            self._completion.replaced(worker, place)
+            self._completion.replaced(worker, snapshot_at)
 
     def worker_state(self, worker: int) -> bytes:
         """Return the state that a worker resumes from, or b"" if there is none. Raises CheckpointDamaged."""
         return self.restored.worker_state(worker) if self.restored else b""
 
-    def ended_with(self) -> dict[int, bytes]:
+    def final_states(self) -> dict[int, bytes]:
         """Return the final states of the workers that have finished."""
-        return self._completion.ended_with if self._completion is not None else {}
+        return self._completion.final_states if self._completion is not None else {}
 
-    def look(self, place: Callable[[int], bytes | None] | None = None) -> None:
-        """Poll the pending checkpoint. `place` returns the snapshot to use for a worker that has long been idle."""
+    def poll(self, snapshot_at: Callable[[int], bytes | None] | None = None) -> None:
+        """Poll the pending checkpoint. `snapshot_at` returns the snapshot to use for a long-idle worker."""
         if self._completion is not None:
-            self._completion.look()
-            if place is not None:
-                self._completion.take_places(place)
+            self._completion.poll()
+            if snapshot_at is not None:
+                self._completion.use_snapshots(snapshot_at)
 
     def saved(self, manifest: Manifest, seconds: float) -> None:
         """Record a checkpoint that was completed outside the schedule, for example after a server was lost."""
@@ -128,7 +128,7 @@ class CheckpointController:
         """Return True if no checkpoint is in progress."""
         return self._completion is None or not self._completion.busy
 
-    def may_end(self) -> bool:
+    def can_exit(self) -> bool:
         """Return True if a terminating server can exit, which also ends the others. Otherwise request a checkpoint."""
         if self._completion is None:
             return True
@@ -147,7 +147,7 @@ class CheckpointController:
     def _not_replaced(self, incarnations: dict[int, int]) -> set[int]:
         return {w for w, incarnation in incarnations.copy().items() if self._membership.is_newest(w, incarnation)}
 
-    def _answer_ending(self, completion: Completion, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any]:
+    def _answer_ending(self, completion: Completion, requester: Requester, ask: Mapping[str, Any]) -> dict[str, Any]:
         """Tell a worker whether the checkpoint of `step`, for which it has sent its state, is over.
 
         A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
@@ -156,7 +156,7 @@ class CheckpointController:
         step = int(ask["step"])
         over = False
         if ask["ends"]:
-            self._terminating[asker.worker] = asker.incarnation
+            self._terminating[requester.worker] = requester.incarnation
         if step:
             over = not completion.makes(step)
         elif ask["ends"]:
@@ -167,7 +167,7 @@ class CheckpointController:
                     self._stops_all = True
                 self._requested = True
         if over and ask["ends"]:
-            self._released[asker.worker] = asker.incarnation
+            self._released[requester.worker] = requester.incarnation
         return {"over": over, "saved": self._record.step}
 
     def _cannot_complete(self, completion: Completion) -> bool:

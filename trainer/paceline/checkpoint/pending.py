@@ -6,7 +6,7 @@ from paceline.checkpoint.manifest import StoredFile
 
 
 @dataclass
-class Unfinished:
+class PendingCheckpoint:
     """A checkpoint in progress."""
 
     step: int
@@ -15,7 +15,7 @@ class Unfinished:
     # The files of each process that has written its part.
     parts: dict[int, list[StoredFile]] = field(default_factory=dict)
     workers: dict[int, StoredFile] = field(default_factory=dict)  # Each worker's state file.
-    heard: float = 0.0  # When the latest part or state arrived.
+    last_arrival: float = 0.0  # When the latest part or state arrived.
 
     def takes(self, step: int) -> bool:
         """Return True if a part or state of `step` belongs to this checkpoint.

@@ -13,7 +13,7 @@ from paceline_core.launch import NEWEST, Launch
 
 
 @dataclass(frozen=True)
-class Beginning:
+class ResumePoint:
     """A server's starting state: the restored checkpoint, if any, and the seconds it took to read."""
 
     restored: Restored | None
@@ -22,24 +22,24 @@ class Beginning:
     probe: str | None = None  # What the other writers must see in the checkpoint folder.
 
     @classmethod
-    def of(cls, launch: Launch) -> "Beginning":
+    def of(cls, launch: Launch) -> "ResumePoint":
         """Find and verify the checkpoint to resume from. Call this before starting anything else.
 
         Raises CheckpointDamaged, StoreUnreachable, or UsageError for an incompatible checkpoint or an unusable folder.
         """
         if launch.in_place:
             return _in_place(launch)
-        place = lookup.root(launch)
+        root = lookup.root(launch)
         began = time.monotonic()
-        if place is not None and launch.ordinal == 0:
+        if root is not None and launch.ordinal == 0:
             if launch.resume is None:
-                _demand_own(place)
-            place.demand_usable()
+                _check_unused(root)
+            root.demand_usable()
             with suppress(OSError):  # Saving will report the error.
-                lookup.discard_unfinished(place)
+                lookup.discard_unfinished(root)
         restored = Restored.of(launch)
-        if restored is not None and launch.ordinal == 0 and _are_others(restored, launch):
-            _give_to_others(restored, launch)
+        if restored is not None and launch.ordinal == 0 and _world_size_changed(restored, launch):
+            _adapt_to_world_size(restored, launch)
         seconds = time.monotonic() - began
         probe = folder_probe.publish(launch, resumes=restored is not None) if launch.ordinal == 0 else None
         return cls(restored, seconds, probe=probe)
@@ -56,25 +56,25 @@ class Beginning:
         return self.step
 
 
-def _in_place(launch: Launch) -> Beginning:
+def _in_place(launch: Launch) -> ResumePoint:
     """Return a replacement coordinator's starting state.
 
     Workers keep running and need no checkpoint, so read errors are ignored and unfinished checkpoints are kept.
     """
-    place = lookup.root(launch)
+    root = lookup.root(launch)
     newest = None
     restored = None
     with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
-        newest = None if place is None else lookup.newest(place.at_once(), reads=False)
+        newest = None if root is None else lookup.newest(root.at_once(), reads=False)
     with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
         if launch.resume == NEWEST:
             restored = None if newest is None else Restored(*newest)
         elif launch.resume is not None:
             restored = Restored(lookup.place_of(launch.resume).at_once())
-    return Beginning(restored, 0.0, None if newest is None else newest[1])
+    return ResumePoint(restored, 0.0, None if newest is None else newest[1])
 
 
-def _are_others(restored: Restored, launch: Launch) -> bool:
+def _world_size_changed(restored: Restored, launch: Launch) -> bool:
     """Return True if the world size or the number of processes per learner differs from the checkpoint's."""
     workers = restored.manifest.workers
     learner = launch.spec.knobs.learner
@@ -85,7 +85,7 @@ def _are_others(restored: Restored, launch: Launch) -> bool:
     return snapshot.learner_size(map(restored.worker_state, range(workers))) not in (learner, None)
 
 
-def _give_to_others(restored: Restored, launch: Launch) -> None:
+def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
     """Prepare a checkpoint for a different number of workers, merging their states if they were not in lockstep.
 
     Raises UsageError if a worker has steps to replay.
@@ -111,14 +111,14 @@ def _give_to_others(restored: Restored, launch: Launch) -> None:
         restored.common_state = snapshot.merge(states)
 
 
-def _demand_own(place: CheckpointPlace) -> None:
+def _check_unused(root: CheckpointPlace) -> None:
     """Raise UsageError if a fresh training would mix its checkpoints with another run's, or remove them."""
     try:
-        existing = place.complete()
+        existing = root.complete()
     except OSError:
         return  # It cannot be written either, and saving will report why.
     if existing:
         raise UsageError(
-            f"spec.checkpoint: {place} has checkpoints of another run: set spec.checkpoint.resume to Auto to resume "
+            f"spec.checkpoint: {root} has checkpoints of another run: set spec.checkpoint.resume to Auto to resume "
             "from them, or choose another folder or another name for the training"
         )

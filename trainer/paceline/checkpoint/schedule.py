@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from paceline_core.checkpoint_policy import Checkpoint
 
-QUESTIONS = 20  # Worker polls per checkpoint interval, if that is given in seconds.
+POLLS_PER_INTERVAL = 20  # Worker polls per checkpoint interval, if that is given in seconds.
 REST_UPDATES = 100  # An optimizer group counts as inactive after this many updates of other groups.
 LONGEST_SECONDS = 1.0  # The longest interval between polls, and so a terminating process's wait for a checkpoint.
 
@@ -25,19 +25,19 @@ class StepEnds:
         self._before = -1  # The group that was updated last.
         self._last = -1  # The group that ends a step.
 
-    def with_update(self, pair: int, pairs: Collection[int]) -> bool:
+    def with_update(self, group: int, groups: Collection[int]) -> bool:
         """Count an update of this optimizer group, and return True if it ends a step."""
         self._count += 1
-        self._newest[pair] = self._count
-        active = [group for group in pairs if self._count - self._newest.get(group, 0) < REST_UPDATES]
+        self._newest[group] = self._count
+        active = [other for other in groups if self._count - self._newest.get(other, 0) < REST_UPDATES]
         if self._mixed:
-            return pair == max(active)
+            return group == max(active)
         if self._first not in active:
-            self._first = pair
-        if pair == self._first != self._before:
+            self._first = group
+        if group == self._first != self._before:
             self._last = self._before
-        self._before = pair
-        return pair == self._last if self._last in active else self._newest.keys() >= {*active}
+        self._before = group
+        return group == self._last if self._last in active else self._newest.keys() >= {*active}
 
 
 class SaveSchedule:
@@ -60,11 +60,11 @@ class SaveSchedule:
             self._time = now
         return by_steps or by_time or asked
 
-    def go_on(self, step: int, now: float) -> None:
+    def restore(self, step: int, now: float) -> None:
         """Take over from a lost coordinator that was last polled after `step`. Step time is measured from now on."""
         self._question = step, now
 
-    def next_question(self, step: int, now: float) -> int:
+    def next_poll(self, step: int, now: float) -> int:
         """Return the step after which workers, which poll only occasionally, should poll next.
 
         The step is estimated from the step time since the previous poll. The interval in steps at most doubles from one
@@ -78,6 +78,6 @@ class SaveSchedule:
         if self._steps is not None:
             candidates.append(self._step + self._steps)
         if self._seconds is not None:
-            left = min(self._time + self._seconds - now, self._seconds / QUESTIONS, left)
+            left = min(self._time + self._seconds - now, self._seconds / POLLS_PER_INTERVAL, left)
         candidates.append(step + min(int(left / step_seconds), 2 * (step - before)))
         return max(step + 1, min(candidates))

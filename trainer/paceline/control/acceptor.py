@@ -26,8 +26,8 @@ from paceline_core.launch import Launch
 Handler = Callable[[Channel, Header, dict[str, Any]], None]
 PAUSE_SECONDS = 0.1  # The pause before the next accept when there are too many connections.
 # Limits for connections that have sent no HELLO yet. If there are too many, the oldest are closed.
-MOST_STRANGERS = 256
-STRANGER_SECONDS = 1.0
+MAX_UNIDENTIFIED = 256
+HELLO_SECONDS = 1.0
 FREE_SHORT = 16  # Short-lived connections allowed per process of the training before an address is throttled.
 # The time allowed for a large frame while others wait. There is memory for only one at a time.
 LARGE_FRAME_SECONDS = 5.0
@@ -59,7 +59,7 @@ class Acceptor:
         self._channels: set[Channel | None] = set()
         self._open: Counter[tuple[str, int]] = Counter()  # Connections being served, by kind and peer.
         self._lanes = launch.spec.gradients.connections
-        self._strangers = BoundedConnections(MOST_STRANGERS, STRANGER_SECONDS, lambda: self._refused("crowded"))
+        self._unidentified = BoundedConnections(MAX_UNIDENTIFIED, HELLO_SECONDS, lambda: self._refused("crowded"))
         peers = sum(map(len, self._peers.values()))
         # Without TLS, a connection is cheap and needs no throttling.
         self._penalties = SourcePenalties(FREE_SHORT * peers) if self._tls else None
@@ -88,7 +88,7 @@ class Acceptor:
         with suppress(OSError):  # No thread was waiting in accept.
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
-        self._strangers.end_all()
+        self._unidentified.end_all()
         self._close_channels()
 
     def _refused(self, reason: str) -> None:
@@ -124,11 +124,11 @@ class Acceptor:
         except ProtocolError as error:
             self._refused(error.reason)
             return
-        self._strangers.add(connection)
+        self._unidentified.add(connection)
         try:
             threading.Thread(target=self._serve, args=(connection, source[0], wait), daemon=True).start()
         except RuntimeError:
-            self._strangers.remove(connection)
+            self._unidentified.remove(connection)
             connection.close()
             raise
 
@@ -143,14 +143,14 @@ class Acceptor:
             with self._lock:
                 self._channels.add(channel)
             kind, hello, request = self._greet(channel, names)
-            known = self._strangers.remove(connection)
+            known = self._unidentified.remove(connection)
             with self._counted(kind, hello.worker):
-                self._hand_over(channel, kind, hello, request)
+                self._dispatch(channel, kind, hello, request)
         except ProtocolError as error:
-            if known or self._strangers.remove(connection):
+            if known or self._unidentified.remove(connection):
                 self._refused(error.reason)
         except (PeerLost, EOFError) as error:  # The handler decides whether losing this connection matters.
-            if not known and isinstance(error, PeerLost) and self._strangers.remove(connection):
+            if not known and isinstance(error, PeerLost) and self._unidentified.remove(connection):
                 self._refused("silent")
         except Exception as error:
             # A bug on this side. Send the message, so that the peer does not fail with just a broken connection.
@@ -160,7 +160,7 @@ class Acceptor:
         finally:
             with self._lock:
                 self._channels.discard(channel)
-            self._strangers.remove(connection)
+            self._unidentified.remove(connection)
             if channel:
                 channel.close()
             connection.close()
@@ -186,10 +186,10 @@ class Acceptor:
     @contextmanager
     def _counted(self, kind: ConnectionKind, opener: int) -> Iterator[None]:
         """Count a connection while it is served. Raises ProtocolError if the peer has too many open."""
-        most = kind.most * (self._lanes if kind.name == "lane" else 1)
+        maximum = kind.most * (self._lanes if kind.name == "lane" else 1)
         with self._lock:
-            if self._open[kind.name, opener] >= most:
-                raise ProtocolError("too_many", f"peer {opener} already has {most} open {kind.name} connections")
+            if self._open[kind.name, opener] >= maximum:
+                raise ProtocolError("too_many", f"peer {opener} already has {maximum} open {kind.name} connections")
             self._open[kind.name, opener] += 1
         try:
             yield
@@ -197,7 +197,7 @@ class Acceptor:
             with self._lock:
                 self._open[kind.name, opener] -= 1
 
-    def _hand_over(self, channel: Channel, kind: ConnectionKind, hello: Header, request: dict[str, Any]) -> None:
+    def _dispatch(self, channel: Channel, kind: ConnectionKind, hello: Header, request: dict[str, Any]) -> None:
         try:
             if self._refusal is not None:
                 raise self._refusal

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paceline.control.membership import Membership, worker_names
-from paceline.recovery.call_results import MadeCalls
+from paceline.recovery.call_results import CallCache
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits
@@ -24,20 +24,20 @@ class Call(NamedTuple):
 
     incarnation: int
     number: int
-    place: str = ""  # The call's position in the script.
+    position: str = ""  # The call's position in the script.
     in_steps: bool = False  # Made during an epoch's steps, not between epochs.
     is_early: bool = False  # The script has not reached its resume point yet.
     is_clear: bool = True  # Another process would give this position the same name.
 
 
-class ToldCall(NamedTuple):
+class JournaledCall(NamedTuple):
     """A call that a worker had sent to a lost coordinator."""
 
     worker: int
     number: int
     what: str
     value: str
-    place: str
+    position: str
 
 
 @dataclass
@@ -62,7 +62,7 @@ class Gathering:
     def __init__(
         self,
         membership: Membership,
-        patience: float,
+        timeout: float,
         gathered: Callable[[bool], None],
         waits: Callable[[Gathers | Gathered], None] = lambda _: None,
         *,
@@ -71,7 +71,7 @@ class Gathering:
         regrouping: Callable[[], Collection[int]] = lambda: (),
     ) -> None:
         self._membership = membership
-        self._patience = patience
+        self._timeout = timeout
         self._gathered = gathered
         self._waits = waits
         self._first: dict[int, int] = {}  # The incarnation with which each worker made its first call.
@@ -80,7 +80,7 @@ class Gathering:
         self._regrouping = regrouping
         self._open = GatherRound()
         self._last = GatherRound()
-        self._made = MadeCalls()
+        self._cache = CallCache()
 
     @property
     def waiting(self) -> bool:
@@ -93,7 +93,7 @@ class Gathering:
         with self._membership.changed:
             return {*self._missing(self._open)} if self._open.values else set()
 
-    def go_on(self, sent_calls: Iterable[ToldCall]) -> None:
+    def restore(self, sent_calls: Iterable[JournaledCall]) -> None:
         """Restore the rounds on a replacement coordinator from each worker's two latest calls.
 
         Some workers may already have the answer to a call that others still wait for. A replacement worker numbers its
@@ -102,23 +102,23 @@ class Gathering:
         calls = list(sent_calls)
         if not calls:
             return
-        known = {sent.place: sent.number for sent in calls if sent.worker == calls[0].worker}
-        ahead = {sent.worker: sent.number - known[sent.place] for sent in calls if sent.place in known}
+        known = {sent.position: sent.number for sent in calls if sent.worker == calls[0].worker}
+        ahead = {sent.worker: sent.number - known[sent.position] for sent in calls if sent.position in known}
         numbers = {sent: sent.number - ahead.get(sent.worker, 0) for sent in calls}
         newest = max(numbers.values())
         with self._membership.changed:
-            self._made.is_whole = False
+            self._cache.is_complete = False
             self._gathered(False)
             for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
                 # The worker that made the newest call already has the answer to the previous one.
                 if numbers[sent] >= newest - 1:
-                    call = Call(self._membership.incarnation(sent.worker), sent.number, sent.place)
+                    call = Call(self._membership.incarnation(sent.worker), sent.number, sent.position)
                     self._enter(sent.worker, call, sent.what, sent.value)
 
     def gather(self, worker: int, call: Call, what: str, value: str, peer: Channel) -> Sequence[str]:
         """Wait for all values and return them in rank order. Raises UsageError, or PeerLost naming missing workers."""
         with self._membership.changed:
-            replayed = self._made.find(worker, call.incarnation, call.place)
+            replayed = self._cache.find(worker, call.incarnation, call.position)
             if replayed is not None:
                 return replayed
             again = self._last.calls.get(worker, Call(-1, 0))[:2] == call[:2]
@@ -127,7 +127,7 @@ class Gathering:
             self._waits(Gathers(worker, call.incarnation, number))
         with self._membership.changed:
             # The others may have completed the call in the meantime.
-            replayed = self._made.find(worker, call.incarnation, call.place)
+            replayed = self._cache.find(worker, call.incarnation, call.position)
             round_ = self._last if replayed is not None else self._enter(worker, call, what, value)
         if replayed is not None:
             self._waits(Gathered(number))
@@ -140,15 +140,15 @@ class Gathering:
 
     def _wait(self, round_: GatherRound, what: str, peer: Channel) -> list[str]:
         with self._membership.changed:
-            while not self._membership.wait_for(lambda: self._decided(round_), self._patience, peer):
-                if time.monotonic() > self._stepped() + self._patience:
+            while not self._membership.wait_for(lambda: self._decided(round_), self._timeout, peer):
+                if time.monotonic() > self._stepped() + self._timeout:
                     break
                 peer.send_json(Header(FrameKind.WAITING, peer.training), {})
             if not self._complete(round_) and self._membership.failure is not None:
                 raise self._membership.failure
             if not self._complete(round_) and round_.error is None:
                 names = worker_names(self._missing(round_))
-                self._fail(round_, PeerLost(f"waited {limits.words(self._patience)} for {names} to call {what}()"))
+                self._fail(round_, PeerLost(f"waited {limits.words(self._timeout)} for {names} to call {what}()"))
             if round_.error is not None:
                 raise round_.error
             return [round_.values[w] for w in sorted(round_.values)]
@@ -157,7 +157,7 @@ class Gathering:
         for round_ in (self._last, self._open):
             if worker in round_.calls and round_.calls[worker][:2] == call[:2]:
                 return round_  # A retry over a new connection.
-        self._membership.demand_newest(worker, call.incarnation)
+        self._membership.check_newest(worker, call.incarnation)
         if self._open.error is not None and worker in self._open.calls:
             # The script has caught the error and continued.
             self._open = GatherRound(number=self._open.number + 1)
@@ -182,7 +182,7 @@ class Gathering:
     def _is_elsewhere(self, worker: int, call: Call, round_: GatherRound) -> bool:
         """Return True if a replacement makes a call that matches neither the lost worker's nor the others' calls."""
         is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
-        differs = self._in_lockstep and any(other.place != call.place for other in round_.calls.values())
+        differs = self._in_lockstep and any(other.position != call.position for other in round_.calls.values())
         return not is_first and (differs or call.is_early)
 
     def _close_if_complete(self, round_: GatherRound) -> None:
@@ -191,11 +191,11 @@ class Gathering:
         self._open = GatherRound(number=round_.number + 1)
         self._last = round_
         incarnations = {worker: call.incarnation for worker, call in round_.calls.items()}
-        places = {worker: call.place for worker, call in round_.calls.items()}
+        positions = {worker: call.position for worker, call in round_.calls.items()}
         values = [round_.values[worker] for worker in sorted(round_.values)]
-        self._made.is_whole = self._made.is_whole and all(call.is_clear for call in round_.calls.values())
-        self._made.keep(values, incarnations, places, all(call.in_steps for call in round_.calls.values()))
-        self._gathered(self._made.is_whole)
+        self._cache.is_complete = self._cache.is_complete and all(call.is_clear for call in round_.calls.values())
+        self._cache.keep(values, incarnations, positions, all(call.in_steps for call in round_.calls.values()))
+        self._gathered(self._cache.is_complete)
         self._membership.changed.notify_all()
 
     def _decided(self, round_: GatherRound) -> bool:

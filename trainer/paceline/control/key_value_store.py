@@ -29,11 +29,11 @@ COUNTER_LIMIT = 1 << 62
 COMPARISONS = 4096  # Only the newest are kept.
 REPLY_CHARACTERS = VALUE_LIMIT  # Gathered characters per frame. A backslash in them takes four bytes.
 Ask = dict[str, Any]
-Operation = Callable[["Asker", Ask], Any]
+Operation = Callable[["Requester", Ask], Any]
 
 
 @dataclass(frozen=True)
-class Asker:
+class Requester:
     """The process that sent a request, and its connection."""
 
     worker: int
@@ -56,7 +56,7 @@ class Keys:
     def set(self, key: str, value: bytes) -> None:
         """Set a key. Raises UsageError if the store is full."""
         with self._membership.changed:
-            self._demand_current(key)
+            self._check_current(key)
             before = self._values.get(key)
             nbytes = self._nbytes + len(value) - len(before or b"") + (before is None) * (len(key) + KEY_BYTES)
             if len(key) > KEY_LIMIT or nbytes > self._room:
@@ -86,7 +86,7 @@ class Keys:
             missing = worker_names(self._membership.never_connected()) or "another worker"
             raise PeerLost(f"waited {limits.words(timeout)} for {missing} to call paceline.distribute()")
         for key in keys:
-            self._demand_current(key)
+            self._check_current(key)
 
     def awaited(self, prefix: str) -> bool:
         """Return True if a worker is waiting for a key with this prefix."""
@@ -101,7 +101,7 @@ class Keys:
                 self.delete(key)
             self._membership.changed.notify_all()
 
-    def _demand_current(self, key: str) -> None:
+    def _check_current(self, key: str) -> None:
         if key.startswith(self._retired):
             raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is being rebuilt")
 
@@ -161,15 +161,15 @@ class Comparisons:
     """The first text sent under each name, against which later ones are compared without blocking."""
 
     def __init__(self) -> None:
-        self._said: OrderedDict[str, tuple[int, str]] = OrderedDict()
+        self._texts: OrderedDict[str, tuple[int, str]] = OrderedDict()
         self._lock = threading.Lock()
 
     def differs_from(self, worker: int, name: str, text: str) -> int | None:
         """Return the first worker that used this name if its text differs, or None."""
         with self._lock:
-            first, first_text = self._said.setdefault(name, (worker, text))
-            if len(self._said) > COMPARISONS:
-                self._said.popitem(last=False)
+            first, first_text = self._texts.setdefault(name, (worker, text))
+            if len(self._texts) > COMPARISONS:
+                self._texts.popitem(last=False)
         return None if first_text == text else first
 
 
@@ -179,12 +179,12 @@ class KeyValueStore:
     def __init__(
         self,
         membership: Membership,
-        patience: float,
+        timeout: float,
         gathering: Gathering,
         left: Callable[[int, int], None] = lambda *_: None,
     ) -> None:
         self._membership = membership
-        self._patience = patience
+        self._timeout = timeout
         self._left = left
         self.keys = Keys(membership)
         self.comparisons = Comparisons()
@@ -196,7 +196,9 @@ class KeyValueStore:
         self._operations: dict[str, Operation] = {
             "set": lambda _, ask: self.keys.set(str(ask["key"]), base64.b64decode(ask["value"])),
             "get": self._get,
-            "wait": lambda asker, ask: self.keys.wait([str(k) for k in ask["keys"]], self._limit(ask), asker.channel),
+            "wait": lambda requester, ask: self.keys.wait(
+                [str(k) for k in ask["keys"]], self._limit(ask), requester.channel
+            ),
             "check": lambda _, ask: self.keys.check([str(k) for k in ask["keys"]]),
             "add": lambda _, ask: self.keys.add(str(ask["key"]), int(ask["amount"])),
             "compare_set": self._compare_set,
@@ -214,61 +216,63 @@ class KeyValueStore:
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             while True:
                 header = channel.header(idle=True)
-                asker = Asker(header.worker, header.incarnation, header.step, channel)
-                self._answer(asker, channel.json(header), extra)
+                requester = Requester(header.worker, header.incarnation, header.step, channel)
+                self._answer(requester, channel.json(header), extra)
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 
-    def _answer(self, asker: Asker, ask: Ask, extra: Mapping[str, Operation]) -> None:
+    def _answer(self, requester: Requester, ask: Ask, extra: Mapping[str, Operation]) -> None:
         try:
             if ask.get("op") == "gather":
-                self._gather(asker, ask)
+                self._gather(requester, ask)
                 return
             operation = self._operations.get(str(ask["op"])) or extra.get(str(ask["op"]))
             if operation is None:
                 raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
-            value = self._once(operation, asker, ask) if ask["op"] in CHANGES else operation(asker, ask)
+            value = self._once(operation, requester, ask) if ask["op"] in CHANGES else operation(requester, ask)
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"malformed STORE: {error}") from error
-        _give(asker.channel, {"value": value})
+        _reply(requester.channel, {"value": value})
 
-    def _once(self, operation: Operation, asker: Asker, ask: Ask) -> Any:
+    def _once(self, operation: Operation, requester: Requester, ask: Ask) -> Any:
         """Run a write only once, even if it is resent because the connection broke before the answer arrived."""
         with self._changing:
-            incarnation, number, answer = self._changed.get(asker.worker, (-1, 0, None))
-            if (asker.incarnation, asker.number) != (incarnation, number) or not asker.number:
-                answer = operation(asker, ask)
-                self._changed[asker.worker] = asker.incarnation, asker.number, answer
+            incarnation, number, answer = self._changed.get(requester.worker, (-1, 0, None))
+            if (requester.incarnation, requester.number) != (incarnation, number) or not requester.number:
+                answer = operation(requester, ask)
+                self._changed[requester.worker] = requester.incarnation, requester.number, answer
         return answer
 
-    def _gather(self, asker: Asker, ask: Ask) -> None:
+    def _gather(self, requester: Requester, ask: Ask) -> None:
         """Reply with every worker's value in rank order, in as many frames as needed."""
-        place = str(ask["place"])
+        position = str(ask["place"])
         function = str(ask["what"])[:KEY_LIMIT]
-        if len(place) > KEY_LIMIT:
-            raise ValueError(f"a call position of {len(place)} characters is too long")
+        if len(position) > KEY_LIMIT:
+            raise ValueError(f"a call position of {len(position)} characters is too long")
         flags = (bool(ask[name]) for name in ("in_steps", "is_early", "is_clear"))
-        call = Call(asker.incarnation, int(ask["call"]), place, *flags)
+        call = Call(requester.incarnation, int(ask["call"]), position, *flags)
         value = _small(ask["value"])
-        values = self.gathering.gather(asker.worker, call, function, value, asker.channel)
+        values = self.gathering.gather(requester.worker, call, function, value, requester.channel)
         part = list[str]()
         length = 0
         for value in values:
             if part and length + len(value) > REPLY_CHARACTERS:
-                _give(asker.channel, {"value": part, "more": True})
+                _reply(requester.channel, {"value": part, "more": True})
                 part = []
                 length = 0
             part.append(value)
             length += len(value)
-        _give(asker.channel, {"value": part})
+        _reply(requester.channel, {"value": part})
 
-    def _get(self, asker: Asker, ask: Ask) -> list[str]:
+    def _get(self, requester: Requester, ask: Ask) -> list[str]:
         """Return the values of as many leading keys as fit into one frame."""
-        values = [_text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), asker.channel)]
+        values = [
+            _text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), requester.channel)
+        ]
         ends = accumulate(map(len, values))
         return values[: max(1, sum(end <= REPLY_CHARACTERS for end in ends))]
 
-    def _compare_set(self, _: Asker, ask: Ask) -> str:
+    def _compare_set(self, _: Requester, ask: Ask) -> str:
         expected = base64.b64decode(ask["expected"])
         desired = base64.b64decode(ask["desired"])
         return _text(self.keys.compare_set(str(ask["key"]), expected, desired))
@@ -281,20 +285,20 @@ class KeyValueStore:
     def set_firsts(self, firsts: Mapping[str, str]) -> None:
         """Restore worker 0's first values from the run that this one resumes."""
         for name, value in firsts.items():
-            self._say_first(name, value)
+            self._set_first(name, value)
 
-    def _first(self, asker: Asker, ask: Ask) -> str:
+    def _first(self, requester: Requester, ask: Ask) -> str:
         """Return the first value that worker 0 sent under a name. Its replacements get the same value."""
         name = str(ask["name"])
         value = _small(ask["value"])
-        if asker.worker == 0 or 0 in self._membership.dropped:
-            return self._say_first(name, value)
+        if requester.worker == 0 or 0 in self._membership.dropped:
+            return self._set_first(name, value)
         kind, number = _numbered(name)
         if number <= self._newest[kind] - KEPT_FIRSTS:
             return value
-        return self.keys.get_from(0, f"{FIRST}{name}", self._patience, str(ask["waits_for"]), asker.channel).decode()
+        return self.keys.get_from(0, f"{FIRST}{name}", self._timeout, str(ask["waits_for"]), requester.channel).decode()
 
-    def _say_first(self, name: str, value: str) -> str:
+    def _set_first(self, name: str, value: str) -> str:
         """Set a first value and return it. Old numbered names expire: a script may use one per round for days."""
         kind, number = _numbered(name)
         self._newest[kind] = max(self._newest[kind], number)
@@ -302,27 +306,27 @@ class KeyValueStore:
             self.keys.delete(f"{FIRST}{kind}/{number - KEPT_FIRSTS}")
         return self.keys.compare_set(f"{FIRST}{name}", b"", value.encode()).decode()
 
-    def _compare_texts(self, asker: Asker, ask: Ask) -> int | None:
+    def _compare_texts(self, requester: Requester, ask: Ask) -> int | None:
         name = str(ask["name"])
         text = str(ask["text"])
         if len(name) + len(text) > KEY_LIMIT:
             raise ValueError(f"the name and text are longer than {KEY_LIMIT} characters")
-        return self.comparisons.differs_from(asker.worker, name, text)
+        return self.comparisons.differs_from(requester.worker, name, text)
 
-    def _leave(self, asker: Asker, _: Ask) -> None:
+    def _leave(self, requester: Requester, _: Ask) -> None:
         """Mark a worker as finished. This is for scripts that use the store but never distribute a model."""
-        if self._membership.is_newest(asker.worker, asker.incarnation):
-            self._left(asker.worker, asker.incarnation)
-            self._membership.leave(asker.worker, asker.incarnation)
+        if self._membership.is_newest(requester.worker, requester.incarnation):
+            self._left(requester.worker, requester.incarnation)
+            self._membership.leave(requester.worker, requester.incarnation)
 
     def _limit(self, ask: Ask) -> float:
-        timeout = float(ask.get("timeout", self._patience))
+        timeout = float(ask.get("timeout", self._timeout))
         if not timeout >= 0:
             raise ValueError(f"invalid timeout {timeout}")
-        return Limit(timeout, f"{START} or {STEP}") if timeout < self._patience else self._patience
+        return Limit(timeout, f"{START} or {STEP}") if timeout < self._timeout else self._timeout
 
 
-def _give(channel: Channel, value: Ask) -> None:
+def _reply(channel: Channel, value: Ask) -> None:
     channel.send_json(Header(FrameKind.VALUE, channel.training), value)
 
 

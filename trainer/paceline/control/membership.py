@@ -15,8 +15,8 @@ from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, PlaceTa
 from paceline_core.timeouts import Timeouts
 
 PRESENCE_SECONDS = 1.0  # The interval between checks that a waiting peer is still connected.
-NOT_COME_SECONDS = 0.3  # The grace period for a disconnected worker once the rest of its broken ring has regrouped.
-LIVES_SECONDS = 0.5  # The interval between liveness probes. Each takes a slot in the backlog of the process's port.
+SHORT_GRACE_SECONDS = 0.3  # The grace period for a disconnected worker once the rest of its broken ring has regrouped.
+PROBE_SECONDS = 0.5  # The interval between liveness probes. Each takes a slot in the backlog of the process's port.
 SILENT_END = "if it was not killed or disconnected, its script called os._exit() or os.exec*(): return normally instead"
 
 
@@ -52,14 +52,14 @@ class Membership:
     def __init__(
         self,
         world_size: int,
-        patience: float,
+        timeout: float,
         replaced: bool = False,
         grace: float = Timeouts.worker_grace,
         in_ring: bool = False,
     ) -> None:
         self._in_ring = in_ring  # In a ring, a replacement counts as present only once the ring is rebuilt with it.
         self.world_size = world_size
-        self.patience = patience
+        self.timeout = timeout
         self.replaced = replaced
         self.grace = grace
         self.members = {worker: Member() for worker in range(world_size)}
@@ -118,17 +118,17 @@ class Membership:
                 raise self.failure
             return is_met
 
-    def agree(self, worker: int, signature: Signature, peer: Channel, pair: int = 0) -> Signature:
+    def agree(self, worker: int, signature: Signature, peer: Channel, group: int = 0) -> Signature:
         """Wait for worker 0's model signature and check this worker's against it. Raises ModelMismatch, PeerLost."""
         with self.changed:
             if worker == 0:
-                self.signatures.setdefault(pair, signature)
+                self.signatures.setdefault(group, signature)
                 self.changed.notify_all()
-            if not self.wait_or_fail(lambda: pair in self.signatures, self.patience, peer):
-                which = f" a {_ordinal(pair + 1)} time" if pair else ""
-                waited = f"waited {limits.words(self.patience)} for worker-0"
+            if not self.wait_or_fail(lambda: group in self.signatures, self.timeout, peer):
+                which = f" a {_ordinal(group + 1)} time" if group else ""
+                waited = f"waited {limits.words(self.timeout)} for worker-0"
                 raise PeerLost(f"{waited}, which never called paceline.distribute(){which}")
-            agreed = self.signatures[pair]
+            agreed = self.signatures[group]
             difference = agreed.difference(signature)
         if difference:
             raise ModelMismatch(f"worker-{worker} trains another model than worker-0: {difference}")
@@ -242,7 +242,7 @@ class Membership:
         self._news.wait(seconds)
         self._news.clear()
 
-    def look_soon(self) -> None:
+    def poll_soon(self) -> None:
         """Trigger the next membership check now, because a worker is waiting for its result."""
         self._news.set()
 
@@ -255,7 +255,7 @@ class Membership:
         with self.changed:
             return incarnation >= self.incarnation(worker)
 
-    def demand_newest(self, worker: int, incarnation: int) -> None:
+    def check_newest(self, worker: int, incarnation: int) -> None:
         """Raise PlaceTaken if this process has been replaced."""
         if not self.is_newest(worker, incarnation):
             raise superseded(worker)
@@ -355,7 +355,7 @@ class Membership:
                 if worker in at_once and (member.has_exited or (alive.get(worker) is False and not member.connections)):
                     grace = 0.0
                 elif worker in soon and not alive.get(worker):  # A live process may just be slow to reconnect.
-                    grace = NOT_COME_SECONDS
+                    grace = SHORT_GRACE_SECONDS
                 if member.since <= time.monotonic() - grace and not is_training(worker, member.since):
                     member.port = None
                     member.has_exited = False
@@ -372,7 +372,7 @@ class Membership:
             member = self.members[worker]
             if (port := member.port) is None:
                 continue
-            if now < member.seen_alive + LIVES_SECONDS:
+            if now < member.seen_alive + PROBE_SECONDS:
                 alive[worker] = True
             elif (is_open := process_port.is_open(*port)) is not None:
                 alive[worker] = is_open
@@ -382,7 +382,7 @@ class Membership:
     def not_replaced(self) -> list[int]:
         """Return the lost workers whose replacement has not arrived within the startup timeout."""
         with self.changed:
-            limit = time.monotonic() - self.patience
+            limit = time.monotonic() - self.timeout
             return sorted(worker for worker in self.lost - self.dropped if self.members[worker].since < limit)
 
     def fail(self, error: Exception) -> None:
@@ -399,7 +399,7 @@ class Membership:
     def finished(self) -> bool:
         """Return True if no worker is left to serve or to wait for. Raises PeerLost if all were lost."""
         with self.changed:
-            lost = set(self._longer_than(Status.LOST, self.patience if self.replaced else 0)) - self.dropped
+            lost = set(self._longer_than(Status.LOST, self.timeout if self.replaced else 0)) - self.dropped
             if len(lost) == self.world_size:
                 raise PeerLost(f"every worker was lost; {SILENT_END}")
             return len(lost | self.left) == self.world_size

@@ -12,7 +12,7 @@ from paceline.checkpoint.controller import CheckpointController
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.control.membership import Membership, lost
 from paceline.model.signature import Signature
-from paceline.recovery.snapshot_store import ANY, Places
+from paceline.recovery.snapshot_store import ANY, SnapshotStore
 from paceline.telemetry.server import reported_rows
 from paceline.telemetry.server.checksum_comparison import ChecksumComparison
 from paceline.telemetry.server.reported_rows import checked, whole
@@ -28,10 +28,10 @@ STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent 
 NAME_LENGTH = 500  # Maximum characters in a tensor's name.
 
 
-class KeptElsewhere(Protocol):
+class SnapshotMirror(Protocol):
     """A second location for workers' states: another server, or files in the run folder."""
 
-    def place(self, header: Header, data: bytes) -> None:
+    def store(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
 
     def left(self, worker: int, data: bytes) -> None:
@@ -49,24 +49,26 @@ class Reports:
         left: Callable[[int, int], None],
         fail: Callable[[Exception], None],
         states: CheckpointController,
-        places: Places | None,
+        snapshots: SnapshotStore | None,
         decided_steps: Callable[[int], int],
-        kept_elsewhere: KeptElsewhere | None,
-        takes_from: Callable[[int], int] = lambda worker: worker,
+        mirror: SnapshotMirror | None,
+        snapshot_source: Callable[[int], int] = lambda worker: worker,
     ) -> None:
-        self._takes_from = takes_from  # Returns the rank whose snapshot a worker resumes from.
-        self._kept_elsewhere = kept_elsewhere
-        self._places = places  # Set if lost workers are replaced.
-        self._made = decided_steps  # Returns a worker's number of decided steps; 0 means the same as the update count.
+        self._snapshot_source = snapshot_source  # Returns the rank whose snapshot a worker resumes from.
+        self._mirror = mirror
+        self._snapshots = snapshots  # Set if lost workers are replaced.
+        self._decided_steps = (
+            decided_steps  # Returns a worker's number of decided steps; 0 means the same as the update count.
+        )
         self._states = states
         self._fail = fail
         self._membership = membership
         self._training_status = training_status
         self._left = left
         self._checksums = ChecksumComparison(membership.world_size)
-        self._told: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
+        self._last_report: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
         self._chosen: dict[tuple[int, int], bytes] = {}  # The snapshot to resume from, by worker and incarnation.
-        self._telling = [threading.Lock() for _ in range(membership.world_size)]  # One per worker.
+        self._locks = [threading.Lock() for _ in range(membership.world_size)]  # One per worker.
         self._states_at_once = threading.Semaphore(STATES_AT_ONCE)
 
     def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
@@ -85,7 +87,7 @@ class Reports:
             channel.notice_soon()
         try:
             self._membership.agree(worker, signature, channel)
-            self._demand_place(worker, hello.incarnation)
+            self._check_snapshot(worker, hello.incarnation)
             self._training_status.state(worker, "training", total_steps)
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             if port:
@@ -99,31 +101,31 @@ class Reports:
     def compare_weights(self, worker: int, checksums: Mapping[str, Any]) -> None:
         """Compare a worker's checksums with the others', and fail the training if they differ."""
         try:
-            self._checksums.hear(worker, [checksums])
+            self._checksums.record(worker, [checksums])
         except WeightsDiffer as error:
             self._fail(error)
 
-    def _demand_place(self, worker: int, incarnation: int) -> None:
+    def _check_snapshot(self, worker: int, incarnation: int) -> None:
         """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
-        if self._places is None or not self._places.begins(worker, incarnation):
+        if self._snapshots is None or not self._snapshots.begins(worker, incarnation):
             return
         if worker not in self._membership.started:  # The previous process had not started either.
             return
-        updates = self._made(worker) or self._training_status.version
-        has_place = bool(self._places.of(worker, incarnation, updates))
+        updates = self._decided_steps(worker) or self._training_status.version
+        has_snapshot = bool(self._snapshots.of(worker, incarnation, updates))
         status = self._training_status
-        if not self._places.demanded and (not status.has_gathered or (status.makes_calls_again and has_place)):
+        if not self._snapshots.required and (not status.has_gathered or (status.can_replay_calls and has_snapshot)):
             return
-        if not (has_place or status.has_done_nothing(worker)) or not status.replaceable(worker):
+        if not (has_snapshot or status.has_done_nothing(worker)) or not status.replaceable(worker):
             self._fail(lost(worker))
             return
         self._training_status.replaced()
-        self._states.replaced(worker, lambda step: self._places.at(worker, step) if self._places else None)
+        self._states.replaced(worker, lambda step: self._snapshots.at(worker, step) if self._snapshots else None)
 
     def _listen(self, channel: Channel, worker: int) -> None:
         while True:
             header = channel.header(idle=True)
-            self._membership.demand_newest(worker, header.incarnation)
+            self._membership.check_newest(worker, header.incarnation)
             if header.kind in (FrameKind.SNAPSHOT, FrameKind.KEPT):
                 self._take_state(channel, header)
                 continue
@@ -138,34 +140,34 @@ class Reports:
 
     def _take_state(self, channel: Channel, header: Header) -> None:
         if not header.nbytes and header.kind is FrameKind.SNAPSHOT:
-            self._tell_state(channel, header)
+            self._send_state(channel, header)
             return
         if header.kind is FrameKind.KEPT:
             if header.nbytes > PLACE_LIMIT:
                 raise ProtocolError("too_large", f"a snapshot of {header.nbytes} bytes; the limit is {PLACE_LIMIT}")
-            self.keep_place(header, bytes(channel.bytes(header)))
+            self.store_snapshot(header, bytes(channel.bytes(header)))
         else:
-            self._hear_state(header, _state(channel, header))
+            self._add_state(header, _state(channel, header))
         channel.send_json(Header(FrameKind.READY, channel.training), {})
 
-    def _hear_state(self, header: Header, state: bytes | memoryview | str) -> None:
-        self._states.hear_worker(header.worker, header.step, state)
-        if self._kept_elsewhere is not None and header.step == LAST and isinstance(state, bytes):
-            self._kept_elsewhere.left(header.worker, state)
+    def _add_state(self, header: Header, state: bytes | memoryview | str) -> None:
+        self._states.add_worker_state(header.worker, header.step, state)
+        if self._mirror is not None and header.step == LAST and isinstance(state, bytes):
+            self._mirror.left(header.worker, state)
 
-    def keep_place(self, header: Header, data: bytes) -> None:
+    def store_snapshot(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
-        if self._places is not None:
+        if self._snapshots is not None:
             self._chosen.pop((header.worker, header.incarnation), None)
-            self._places.hear(header, data)
-            if self._kept_elsewhere is not None:
-                self._kept_elsewhere.place(header, data)
+            self._snapshots.record(header, data)
+            if self._mirror is not None:
+                self._mirror.store(header, data)
             self._training_status.kept(header.worker, header.step if data else None)
 
-    def _tell_state(self, channel: Channel, header: Header) -> None:
+    def _send_state(self, channel: Channel, header: Header) -> None:
         """Send a worker the state to resume from: a snapshot if there is one, otherwise the checkpoint's."""
         process = header.worker, header.incarnation
-        if snapshot := self._chosen.get(process) or self._place_for(*process):
+        if snapshot := self._chosen.get(process) or self._snapshot_for(*process):
             channel.send(Header(FrameKind.KEPT, channel.training), (memoryview(snapshot),))
             return
         before = self._training_status.workers[header.worker]
@@ -178,26 +180,26 @@ class Reports:
                 saved = b""
             channel.send(Header(FrameKind.SNAPSHOT, channel.training), (memoryview(saved),))
 
-    def choose_place(self, worker: int, incarnation: int) -> None:
+    def choose_snapshot(self, worker: int, incarnation: int) -> None:
         """Choose a replacement's snapshot now, because the others move on before it requests one."""
         self._chosen = {process: snapshot for process, snapshot in self._chosen.items() if process[0] != worker}
-        self._chosen[worker, incarnation] = self._place_for(worker, incarnation)
+        self._chosen[worker, incarnation] = self._snapshot_for(worker, incarnation)
 
-    def _place_for(self, worker: int, incarnation: int) -> bytes:
-        if self._places is None:
+    def _snapshot_for(self, worker: int, incarnation: int) -> bytes:
+        if self._snapshots is None:
             return b""
-        other = self._takes_from(worker)
-        updates = self._made(worker) or self._training_status.version
-        return self._places.of(other, incarnation if other == worker else ANY, updates)
+        other = self._snapshot_source(worker)
+        updates = self._decided_steps(worker) or self._training_status.version
+        return self._snapshots.of(other, incarnation if other == worker else ANY, updates)
 
     def _take_report(self, header: Header, value: dict[str, Any]) -> None:
         """Count a report once, however often it is resent."""
         if header.step < 1:
             raise ProtocolError("bad_step", "reports are counted from 1")
-        with self._telling[header.worker]:
-            if (header.incarnation, header.step) > self._told.get(header.worker, (0, 0)):
+        with self._locks[header.worker]:
+            if (header.incarnation, header.step) > self._last_report.get(header.worker, (0, 0)):
                 self._count(header.worker, value)
-                self._told[header.worker] = header.incarnation, header.step
+                self._last_report[header.worker] = header.incarnation, header.step
 
     def _take_leave(self, channel: Channel, worker: int, incarnation: int, done: bool) -> None:
         newest = self._membership.is_newest(worker, incarnation)
@@ -213,7 +215,7 @@ class Reports:
     def _check_finite(self) -> None:
         """Check for non-finite values again, since a finished worker's reports are not waited for."""
         try:
-            self._training_status.demand_finite()
+            self._training_status.check_finite()
         except NotFinite as error:
             self._fail(error)
 
@@ -221,15 +223,15 @@ class Reports:
         try:
             rows = [checked(row) for row in value["rows"]]
             reported = {name: number(raw) for name, raw in value["reported"].items()}
-            self._training_status.went_on(worker, whole(value.get("went_on", 0)))
+            self._training_status.record_resumed(worker, whole(value.get("went_on", 0)))
             self._training_status.report(worker, rows, reported)
-            for pair, step, name in value.get("gradients", ()):
-                gradient = reported_rows.pair(pair), whole(step), printable(str(name), NAME_LENGTH)
+            for group, step, name in value.get("gradients", ()):
+                gradient = reported_rows.group(group), whole(step), printable(str(name), NAME_LENGTH)
                 self._training_status.gradient_not_finite(worker, *gradient)
             for name in value.get("not_finite", ()):
                 self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
-            self._checksums.hear(worker, value.get("weights", ()), self._membership.dropped)
-            self._training_status.demand_finite()
+            self._checksums.record(worker, value.get("weights", ()), self._membership.dropped)
+            self._training_status.check_finite()
         except (OSError, WeightsDiffer, NotFinite) as error:  # OSError means that the step log cannot be written.
             self._fail(error)
             return

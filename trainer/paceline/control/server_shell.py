@@ -10,9 +10,9 @@ from pathlib import Path
 from paceline.checkpoint.controller import CheckpointController
 from paceline.control.acceptor import Acceptor
 from paceline.control.membership import Membership, lost
-from paceline.control.termination import ToldToEnd
+from paceline.control.termination import Termination
 from paceline.files.patient_log import patiently
-from paceline.recovery.snapshot_store import Places
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.telemetry import json_text, metrics
 from paceline.telemetry.http_pages import Page, serve
 from paceline.telemetry.process_trace import ProcessTrace
@@ -31,7 +31,7 @@ class ServerShell(ABC):
 
     acceptor: Acceptor
     checkpoints: CheckpointController
-    termination: ToldToEnd
+    termination: Termination
 
     def __init__(self, launch: Launch, *, grace: float, in_ring: bool) -> None:
         self.launch = launch
@@ -41,7 +41,7 @@ class ServerShell(ABC):
         self.trace = ProcessTrace(launch.name, time.monotonic())
         self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace, in_ring)
         self.training_status = TrainingStatus(launch, self.metrics, self.membership.started)
-        self.snapshots = Places(in_ring or self.knobs.waits_for_all) if launch.replaced else None
+        self.snapshots = SnapshotStore(in_ring or self.knobs.waits_for_all) if launch.replaced else None
         self._store_timeout = max(launch.start_limit, launch.step_limit)
 
     def run(self) -> None:
@@ -56,7 +56,7 @@ class ServerShell(ABC):
             self.membership.rest(TICK_SECONDS)
             while not self._poll():
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
-                self.training_status.are_away(self.membership.presence(0.0)[1])
+                self.training_status.set_absent(self.membership.presence(0.0)[1])
                 self.membership.rest(TICK_SECONDS)
         finally:
             self.training_status.end()
@@ -105,7 +105,7 @@ class ServerShell(ABC):
         log.warning("%s; the others wait for its replacement", lost(worker))
 
     def _record_dropped(self, worker: int) -> None:
-        self.training_status.goes_without(worker)
+        self.training_status.record_dropped(worker)
         log.warning("worker-%d: the others continue without it until its replacement joins", worker)
 
 

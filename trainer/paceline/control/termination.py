@@ -10,13 +10,13 @@ SAVES = "saving a checkpoint after the next update"
 log = logging.getLogger("paceline")
 
 
-class ToldToEnd:
+class Termination:
     """A server's termination state. After the first SIGTERM, it waits up to `seconds` for `saved` to return True."""
 
-    def __init__(self, seconds: float, saved: Callable[[], bool], does: str = SAVES) -> None:
+    def __init__(self, seconds: float, saved: Callable[[], bool], activity: str = SAVES) -> None:
         self._seconds = seconds
         self._saved = saved
-        self._does = does
+        self._activity = activity
         self.is_replaced = False  # The process exits early, and the training continues with a replacement.
         self._signals = 0
         self._first = 0.0  # When the first signal arrived.
@@ -38,7 +38,7 @@ class ToldToEnd:
             self._first = self._first or now
             self._signals += 1
 
-    def ends_now(self) -> bool:
+    def should_exit(self) -> bool:
         """Return True if the process should exit now. Must be polled regularly, from one thread only."""
         if not self._signals:
             return False
@@ -50,7 +50,7 @@ class ToldToEnd:
             self._until = now + self._seconds
             log.info(
                 "terminating (SIGTERM): %s, for at most %.3g s; send another SIGTERM to exit immediately",
-                self._does,
+                self._activity,
                 self._seconds,
             )
         if now >= self._until:

@@ -16,7 +16,7 @@ class WorkerLines:
     def __init__(self) -> None:
         self.news = threading.Condition()
         self._open: dict[int, Channel] = {}
-        self._telling = threading.Lock()  # A channel must be used by one thread at a time.
+        self._send_lock = threading.Lock()  # A channel must be used by one thread at a time.
 
     @property
     def workers(self) -> set[int]:
@@ -42,11 +42,11 @@ class WorkerLines:
                     del self._open[worker]
                 self.news.notify_all()
 
-    def tell(self, value: Mapping[str, Any], workers: Container[int] | None = None) -> None:
+    def send(self, value: Mapping[str, Any], workers: Container[int] | None = None) -> None:
         """Send a message to `workers`, or to all by default. Disconnected workers are skipped."""
         with self.news:
             channels = [channel for worker, channel in self._open.items() if workers is None or worker in workers]
-        with self._telling:
+        with self._send_lock:
             for channel in channels:
                 with suppress(PeerLost):
                     channel.send_json(Header(FrameKind.WAITING, channel.training), dict(value))

@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 HELD_BYTES = 32 << 20  # The limit for calls within steps, and separately for all other calls.
 EACH_BYTES = 60  # The overhead per string.
-REPEATED_SECONDS = 120.0  # A call within a step may be replayed for at most this long.
+MAX_REPLAY_SECONDS = 120.0  # A call within a step may be replayed for at most this long.
 
 
-class MadeCall(NamedTuple):
+class CachedCall(NamedTuple):
     """One collective call that all workers have completed."""
 
     values: Sequence[str]  # In rank order.
@@ -23,48 +23,48 @@ class MadeCall(NamedTuple):
     time: float
 
 
-class MadeCalls:
-    """The cache of completed calls. Not thread-safe. `is_whole` is True while it has all that a replacement needs."""
+class CallCache:
+    """The cache of completed calls. Not thread-safe. `is_complete` means that it has all a replacement needs."""
 
     def __init__(self) -> None:
-        self._held = {in_steps: OrderedDict[str, MadeCall]() for in_steps in (False, True)}
+        self._held = {in_steps: OrderedDict[str, CachedCall]() for in_steps in (False, True)}
         self._nbytes = {False: 0, True: 0}
         self._incarnations: Mapping[int, int] = {}  # Those of the newest call. Most calls share this mapping.
-        self.is_whole = True
+        self.is_complete = True
 
     def keep(
-        self, values: Sequence[str], incarnations: Mapping[int, int], places: Mapping[int, str], in_steps: bool
+        self, values: Sequence[str], incarnations: Mapping[int, int], positions: Mapping[int, str], in_steps: bool
     ) -> None:
         """Cache a completed call under each worker's position in the script, as made within steps or between epochs."""
         if incarnations != self._incarnations:
             self._incarnations = incarnations
-        call = MadeCall(values, self._incarnations, time.monotonic())
+        call = CachedCall(values, self._incarnations, time.monotonic())
         calls = self._held[in_steps]
-        common = {*places.values()}
-        for name in common if len(common) == 1 else {_of(worker, place) for worker, place in places.items()}:
+        common = {*positions.values()}
+        for name in common if len(common) == 1 else {_of(worker, position) for worker, position in positions.items()}:
             if (before := calls.pop(name, None)) is not None:
                 self._nbytes[in_steps] -= _nbytes(name, before)
                 # If the same processes call twice at one position, the position is ambiguous.
-                self.is_whole = self.is_whole and before.incarnations != incarnations
+                self.is_complete = self.is_complete and before.incarnations != incarnations
             calls[name] = call
             self._nbytes[in_steps] += _nbytes(name, call)
         while self._nbytes[in_steps] > HELD_BYTES:
             name, evicted = calls.popitem(last=False)
             self._nbytes[in_steps] -= _nbytes(name, evicted)
-            self.is_whole = self.is_whole and in_steps and evicted.time < call.time - REPEATED_SECONDS
+            self.is_complete = self.is_complete and in_steps and evicted.time < call.time - MAX_REPLAY_SECONDS
 
-    def find(self, worker: int, incarnation: int, place: str) -> Sequence[str] | None:
+    def find(self, worker: int, incarnation: int, position: str) -> Sequence[str] | None:
         """Return the result of the call at `place` from before this incarnation joined, or None if there is none."""
         for calls in self._held.values():
-            for name in (_of(worker, place), place):
+            for name in (_of(worker, position), position):
                 if name in calls and calls[name].incarnations.get(worker, -1) < incarnation:
                     return calls[name].values
         return None
 
 
-def _of(worker: int, place: str) -> str:
-    return f"worker-{worker}/{place}"
+def _of(worker: int, position: str) -> str:
+    return f"worker-{worker}/{position}"
 
 
-def _nbytes(name: str, call: MadeCall) -> int:
+def _nbytes(name: str, call: CachedCall) -> int:
     return EACH_BYTES + len(name) + sum(EACH_BYTES + len(value) for value in call.values)

@@ -19,24 +19,26 @@ from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 
 Entry = dict[str, Any]
-Retold = list[tuple[int, Entry]]  # The (worker, journal entry) pairs of one kind.
+JournalEntries = list[tuple[int, Entry]]  # The (worker, journal entry) pairs of one kind.
 log = logging.getLogger("paceline")
 
 
 class ReturningWorkers:
     """The workers that reconnect to a replacement coordinator.
 
-    `go_on` maps each kind of journal entry to its handler. `waits` is False for a training's first coordinator.
+    `restore` maps each kind of journal entry to its handler. `waits` is False for a training's first coordinator.
 
     A worker that has already finished does not reconnect. It is assumed finished if the others had met it and it stays
     away for the grace period: a lost worker would break the ring, and the others would report that.
     """
 
-    def __init__(self, membership: Membership, waits: bool, go_on: Mapping[str, Callable[[Retold], object]]) -> None:
+    def __init__(
+        self, membership: Membership, waits: bool, restore: Mapping[str, Callable[[JournalEntries], object]]
+    ) -> None:
         self._membership = membership
         self._waits = waits
-        self._go_on = go_on
-        self._told: dict[int, list[Entry]] = {}
+        self._handlers = restore
+        self._journals: dict[int, list[Entry]] = {}
         self._ring = 0  # The newest ring generation that any worker knows.
         self.without: dict[int, int] = {}  # Workers missing from that ring, each with the first incarnation to admit.
         self._met: float | None = None  # When the first worker that had completed the rendezvous reconnected.
@@ -48,7 +50,7 @@ class ReturningWorkers:
             if self._waits:
                 self._membership.connected(hello.worker, hello.incarnation)
                 try:
-                    self._hear(hello, _told(channel), request)
+                    self._handle(hello, _read_journal(channel), request)
                     if waits_for_all:
                         self._wait_for_all(channel)
                 finally:
@@ -64,15 +66,15 @@ class ReturningWorkers:
                 return set()
             return self._membership.never_connected()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Apply the journals once no more workers are expected. Must be called regularly."""
         with self._membership.changed:
-            known = self._told.keys() | self.absent() | self.without.keys()
+            known = self._journals.keys() | self.absent() | self.without.keys()
             if not self._waits or len(known) < self._membership.world_size:
                 return
             self._waits = False
-            for kind, take in self._go_on.items():
-                journal = [(w, entry) for w, entries in sorted(self._told.items()) for entry in entries]
+            for kind, take in self._handlers.items():
+                journal = [(w, entry) for w, entries in sorted(self._journals.items()) for entry in entries]
                 try:
                     take([(worker, entry) for worker, entry in journal if entry.get("op") == kind])
                 except (*UNREADABLE, PacelineError) as error:
@@ -80,25 +82,25 @@ class ReturningWorkers:
             log.info("the workers have reconnected, and this coordinator has replaced the lost one")
             self._membership.changed.notify_all()
 
-    def _hear(self, hello: Header, entries: list[Entry], request: Entry) -> None:
+    def _handle(self, hello: Header, entries: list[Entry], request: Entry) -> None:
         with self._membership.changed:
             if self._membership.is_newest(hello.worker, hello.incarnation):
-                self._told[hello.worker] = entries
-                self._know_ring(entries)
+                self._journals[hello.worker] = entries
+                self._learn_ring(entries)
                 if any(entry.get("op") == "met" for entry in entries):
                     self._met = self._met or time.monotonic()
-                    self._know_model(request)
-        self.look()
+                    self._learn_model(request)
+        self.poll()
 
-    def _know_ring(self, entries: list[Entry]) -> None:
-        with suppress(*UNREADABLE):  # `look` logs the error.
+    def _learn_ring(self, entries: list[Entry]) -> None:
+        with suppress(*UNREADABLE):  # `poll` logs the error.
             for entry in entries:
                 if entry.get("op") == "regroup" and (generation := int(entry["generation"])) > self._ring:
                     without = {int(worker): int(incarnation) for worker, incarnation in entry["without"].items()}
                     self._ring = generation
                     self.without = without
 
-    def _know_model(self, request: Entry) -> None:
+    def _learn_model(self, request: Entry) -> None:
         """Adopt a returning worker's signature as worker 0's. They matched earlier, and worker 0 may have exited."""
         with suppress(*UNREADABLE):  # A store connection has no signature, and the handler reports a bad one.
             self._membership.signatures.setdefault(0, Signature.from_json(request["signature"]))
@@ -106,12 +108,12 @@ class ReturningWorkers:
 
     def _wait_for_all(self, channel: Channel) -> None:
         membership = self._membership
-        if not membership.wait_or_fail(lambda: not self._waits, membership.patience, channel):
+        if not membership.wait_or_fail(lambda: not self._waits, membership.timeout, channel):
             names = worker_names(membership.never_connected())
-            raise PeerLost(f"waited {limits.words(membership.patience)} for {names} to reconnect")
+            raise PeerLost(f"waited {limits.words(membership.timeout)} for {names} to reconnect")
 
 
-def _told(channel: Channel) -> list[Entry]:
+def _read_journal(channel: Channel) -> list[Entry]:
     """Request a worker's journal and return its entries. Raises ProtocolError, PeerLost."""
     channel.send_json(Header(FrameKind.AGAIN, channel.training), {})
     entries = list[Entry]()

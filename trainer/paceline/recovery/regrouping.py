@@ -8,72 +8,74 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from paceline.control.key_value_store import Asker
+from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership, superseded, worker_names
 from paceline_core import limits
 from paceline_core.errors import PeerLost
 
 
-class Come(NamedTuple):
+class Arrival(NamedTuple):
     """A worker that has arrived to form the next group."""
 
     incarnation: int
     before: int  # The generation of its previous group, or -1.
-    told: Any = None  # Its reported progress.
-    asker: Asker | None = None  # Its newest request and connection.
+    progress: Any = None  # Its reported progress.
+    requester: Requester | None = None  # Its newest request and connection.
 
     @property
     def is_new(self) -> bool:
         """Return True if it has no training state yet: it was in no group, or its group broke before the handover."""
-        return self.told is None
+        return self.progress is None
 
     @property
     def divides(self) -> bool:
         """Return True if its data can be redistributed."""
-        shares = self.told.get("shares") if isinstance(self.told, Mapping) else None
+        shares = self.progress.get("shares") if isinstance(self.progress, Mapping) else None
         return isinstance(shares, Mapping) and bool(shares.get("divides"))
 
 
 @dataclass
-class Meeting:
+class Rendezvous:
     """The rendezvous of the workers that form one group."""
 
     generation: int
-    come: dict[int, Come] = field(default_factory=dict)
-    whole: bool = False
+    arrivals: dict[int, Arrival] = field(default_factory=dict)
+    is_complete: bool = False
     without: dict[int, int] = field(default_factory=dict)  # Lost workers, each with the first incarnation to admit.
 
 
-class FirstMeeting:
+class StartBarrier:
     """The barrier at which all workers wait before any of them starts.
 
     A worker that exits while waiting is treated as if it had never arrived, and is replaced.
     """
 
-    def __init__(self, membership: Membership, patience: float) -> None:
+    def __init__(self, membership: Membership, timeout: float) -> None:
         self._membership = membership
-        self._patience = patience
-        self._come: dict[int, Asker] = {}
+        self._timeout = timeout
+        self._arrived: dict[int, Requester] = {}
         self._is_over = False
 
-    def meet(self, asker: Asker, _: Mapping[str, Any]) -> None:
+    def meet(self, requester: Requester, _: Mapping[str, Any]) -> None:
         """Wait until every worker has arrived. Raises PeerLost, naming those that did not."""
         membership = self._membership
         with membership.changed:
-            self._come[asker.worker] = asker
-            if len(self._come) == membership.world_size:
-                self._come = {worker: waiter for worker, waiter in self._come.items() if not waiter.channel.is_broken()}
-            if len(self._come) == membership.world_size:
+            self._arrived[requester.worker] = requester
+            if len(self._arrived) == membership.world_size:
+                self._arrived = {
+                    worker: waiter for worker, waiter in self._arrived.items() if not waiter.channel.is_broken()
+                }
+            if len(self._arrived) == membership.world_size:
                 self.end()
             try:
-                over = membership.wait_or_fail(lambda: self._is_over, self._patience, asker.channel)
+                over = membership.wait_or_fail(lambda: self._is_over, self._timeout, requester.channel)
             except PeerLost:
-                if self._come.get(asker.worker) is asker:  # Unless it has retried over another connection.
-                    del self._come[asker.worker]
+                if self._arrived.get(requester.worker) is requester:  # Unless it has retried over another connection.
+                    del self._arrived[requester.worker]
                 raise
             if not over:
-                missing = worker_names(membership.members.keys() - self._come.keys())
-                waited = f"waited {limits.words(self._patience)} for {missing or 'another worker'}"
+                missing = worker_names(membership.members.keys() - self._arrived.keys())
+                waited = f"waited {limits.words(self._timeout)} for {missing or 'another worker'}"
                 raise PeerLost(f"{waited} to call paceline.distribute()")
 
     def end(self) -> None:
@@ -93,33 +95,33 @@ class Regrouping:
     def __init__(
         self,
         membership: Membership,
-        patience: float,
+        timeout: float,
         retire: Callable[[int], None] = lambda _: None,
         joined: Callable[[int], None] = lambda _: None,
     ) -> None:
         self._membership = membership
-        self._patience = patience
+        self._timeout = timeout
         self._retire = retire
         self._joined = joined
-        self._meeting = Meeting(0, whole=True)
+        self._meeting = Rendezvous(0, is_complete=True)
         self._ring = set(range(membership.world_size))  # The members of the newest complete group.
         self._first: dict[int, int] = {}  # The first incarnation of each worker that arrived.
-        # The update count when the newest group formed, which selects a joining worker's snapshot (Places.of). If all
+        # The update count when the newest group formed, which selects a joining worker's snapshot. If all
         # workers were between two steps, it includes the next step, because the joining worker then needs no replay.
         self.updates = 0
 
-    def go_on(self, generation: int) -> None:
+    def restore(self, generation: int) -> None:
         """Restore a generation that a worker reports to a replacement coordinator. All workers had already met."""
-        self._meeting = Meeting(max(generation, self._meeting.generation), whole=True)
+        self._meeting = Rendezvous(max(generation, self._meeting.generation), is_complete=True)
         self._ring = set(range(self._membership.world_size)) - self._membership.dropped
         self._first = dict.fromkeys(range(self._membership.world_size), 0)
 
-    def takes_place(self, asker: Asker, _: Mapping[str, Any]) -> bool:
+    def is_replacement(self, requester: Requester, _: Mapping[str, Any]) -> bool:
         """Return True if this process is a replacement. Each worker asks this after the first rendezvous."""
         with self._membership.changed:
-            return asker.incarnation > self._first.setdefault(asker.worker, asker.incarnation)
+            return requester.incarnation > self._first.setdefault(requester.worker, requester.incarnation)
 
-    def regroup(self, asker: Asker, ask: Mapping[str, Any]) -> dict[str, Any] | None:
+    def regroup(self, requester: Requester, ask: Mapping[str, Any]) -> dict[str, Any] | None:
         """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost.
 
         The answer holds the generation, each member's progress by rank, and the missing workers, each with the first
@@ -128,42 +130,45 @@ class Regrouping:
         before = int(ask["before"])
         with self._membership.changed:
             meeting = self._meeting
-            self._demand_newest(asker, is_new=ask["told"] is None)
-            known = meeting.come.get(asker.worker, Come(-1, 0))
-            if known[:2] == (asker.incarnation, before):
-                meeting.come[asker.worker] = known._replace(asker=asker)
+            self._check_newest(requester, is_new=ask["told"] is None)
+            known = meeting.arrivals.get(requester.worker, Arrival(-1, 0))
+            if known[:2] == (requester.incarnation, before):
+                meeting.arrivals[requester.worker] = known._replace(requester=requester)
             else:
-                if meeting.whole:
+                if meeting.is_complete:
                     self._retire(meeting.generation)
-                    meeting = Meeting(meeting.generation + 1)
+                    meeting = Rendezvous(meeting.generation + 1)
                     self._meeting = meeting
-                meeting.come[asker.worker] = Come(asker.incarnation, before, ask["told"], asker)
-            self.look()
-            self._membership.look_soon()
+                meeting.arrivals[requester.worker] = Arrival(requester.incarnation, before, ask["told"], requester)
+            self.poll()
+            self._membership.poll_soon()
             try:
-                self._wait_until_whole(meeting, asker)
+                self._wait_until_complete(meeting, requester)
             except PeerLost:
-                if not meeting.whole and meeting.come.get(asker.worker, Come(-1, 0)).asker is asker:
-                    del meeting.come[asker.worker]  # It is gone and has not retried over another connection.
+                if (
+                    not meeting.is_complete
+                    and meeting.arrivals.get(requester.worker, Arrival(-1, 0)).requester is requester
+                ):
+                    del meeting.arrivals[requester.worker]  # It is gone and has not retried over another connection.
                 raise
-            if not meeting.whole:
+            if not meeting.is_complete:
                 return None  # The others are training or evaluating, and will admit it later. It asks again.
-            self._demand_newest(asker, is_new=ask["told"] is None)
+            self._check_newest(requester, is_new=ask["told"] is None)
             return {
                 "generation": meeting.generation,
-                "members": {str(worker): member.told for worker, member in meeting.come.items()},
+                "members": {str(worker): member.progress for worker, member in meeting.arrivals.items()},
                 "without": {str(worker): incarnation for worker, incarnation in meeting.without.items()},
             }
 
     def waits_for(self) -> set[int]:
         """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
         with self._membership.changed:
-            arrived = self._meeting.come
-            if self._meeting.whole or not all(member.divides for member in arrived.values() if not member.is_new):
+            arrived = self._meeting.arrivals
+            if self._meeting.is_complete or not all(member.divides for member in arrived.values() if not member.is_new):
                 return set()
             return set(range(self._membership.world_size)) - arrived.keys() - self._membership.dropped
 
-    def is_needless(self, worker: int) -> bool:
+    def is_dispensable(self, worker: int) -> bool:
         """Return True if the others can finish without this lost worker, which is not so if it writes the weights."""
         with self._membership.changed:
             return worker in self._membership.dropped and worker != min(self._ring)
@@ -172,7 +177,7 @@ class Regrouping:
     def generation(self) -> int:
         """Return the generation of the newest complete group."""
         with self._membership.changed:
-            return self._meeting.generation - (not self._meeting.whole)
+            return self._meeting.generation - (not self._meeting.is_complete)
 
     def is_in_ring(self, worker: int) -> bool:
         """Return True if the worker is in the newest complete group and has not been dropped."""
@@ -182,7 +187,7 @@ class Regrouping:
     def members(self) -> set[int]:
         """Return the workers of the newest rendezvous, or an empty set while it is incomplete."""
         with self._membership.changed:
-            return {*self._meeting.come} if self._meeting.whole else set()
+            return {*self._meeting.arrivals} if self._meeting.is_complete else set()
 
     def lose(self, worker: int) -> None:
         """Retire the newest group's keys if it includes this lost worker, so that workers still forming it regroup."""
@@ -195,78 +200,86 @@ class Regrouping:
         with self._membership.changed:
             return self.waits_for() <= self._membership.absent()
 
-    def come(self) -> set[int]:
+    def waiting(self) -> set[int]:
         """Return the workers that are waiting in an incomplete rendezvous."""
         with self._membership.changed:
-            arrived = {} if self._meeting.whole else self._meeting.come
-            return {w for w, member in arrived.items() if member.asker is None or not member.asker.channel.is_broken()}
+            arrived = {} if self._meeting.is_complete else self._meeting.arrivals
+            return {
+                w
+                for w, member in arrived.items()
+                if member.requester is None or not member.requester.channel.is_broken()
+            }
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Complete the rendezvous if possible, for example because a lost worker has been dropped."""
         with self._membership.changed:
-            if not self._meeting.whole:
-                self._look_whether_whole(self._meeting)
+            if not self._meeting.is_complete:
+                self._complete_if_ready(self._meeting)
                 self._membership.changed.notify_all()
 
-    def another_has_come(self) -> bool:
+    def has_replacement(self) -> bool:
         """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
         with self._membership.changed:
-            if self._meeting.whole or self._membership.left:  # If one has left, the others are about to finish too.
+            if (
+                self._meeting.is_complete or self._membership.left
+            ):  # If one has left, the others are about to finish too.
                 return False
-            arrived = self._meeting.come.values()
+            arrived = self._meeting.arrivals.values()
             return bool(arrived) and all(member.is_new for member in arrived)
 
-    def takes_from(self, worker: int) -> int:
+    def snapshot_source(self, worker: int) -> int:
         """Return the rank whose snapshot a worker resumes from: its own, or that of a member that is up to date.
 
         Worker 0 is chosen only if there is no other, because its script may do extra work, such as inspecting a batch.
         """
         with self._membership.changed:
-            arrived = self._meeting.come
+            arrived = self._meeting.arrivals
             others = [other for other, member in sorted(arrived.items()) if not member.is_new and member.divides]
             return others[-1] if others and worker in arrived and arrived[worker].is_new else worker
 
-    def _demand_newest(self, asker: Asker, is_new: bool) -> None:
+    def _check_newest(self, requester: Requester, is_new: bool) -> None:
         """Raise PlaceTaken for a replaced process, or a former member that was dropped and so has outdated state."""
-        gone_without = asker.worker in self._membership.dropped and not is_new
-        if gone_without or not self._membership.is_newest(asker.worker, asker.incarnation):
-            raise superseded(asker.worker)
+        record_dropped = requester.worker in self._membership.dropped and not is_new
+        if record_dropped or not self._membership.is_newest(requester.worker, requester.incarnation):
+            raise superseded(requester.worker)
 
-    def _look_whether_whole(self, meeting: Meeting) -> None:
-        arrived = meeting.come
+    def _complete_if_ready(self, meeting: Rendezvous) -> None:
+        arrived = meeting.arrivals
         everyone = set(range(self._membership.world_size))
         if everyone <= arrived.keys() | self._membership.dropped:
-            for worker in arrived.keys() - self.come():
+            for worker in arrived.keys() - self.waiting():
                 del arrived[worker]  # It disconnected while waiting, and must arrive again.
         here = [w for w, member in arrived.items() if self._membership.is_newest(w, member.incarnation)]
         if here and everyone <= {*here, *self._membership.dropped}:
-            meeting.whole = True
+            meeting.is_complete = True
             self._ring = {*arrived}
             self._membership.dropped -= arrived.keys()
             meeting.without = {w: self._membership.incarnation(w) for w in self._membership.dropped}
-            self.updates = max((_updates(member.told) for member in arrived.values() if not member.is_new), default=0)
+            self.updates = max(
+                (_updates(member.progress) for member in arrived.values() if not member.is_new), default=0
+            )
             for worker, member in arrived.items():
                 if member.is_new:
                     self._joined(worker)
 
-    def _wait_until_whole(self, meeting: Meeting, asker: Asker) -> None:
+    def _wait_until_complete(self, meeting: Rendezvous, requester: Requester) -> None:
         membership = self._membership
 
         def over() -> bool:
-            left = bool(membership.left - meeting.come.keys()) and not self.is_needless(asker.worker)
-            return meeting.whole or left
+            left = bool(membership.left - meeting.arrivals.keys()) and not self.is_dispensable(requester.worker)
+            return meeting.is_complete or left
 
-        membership.wait_or_fail(over, self._patience, asker.channel)
-        if meeting.whole or self.another_has_come():
+        membership.wait_or_fail(over, self._timeout, requester.channel)
+        if meeting.is_complete or self.has_replacement():
             return
-        missing = set(range(membership.world_size)) - meeting.come.keys()
+        missing = set(range(membership.world_size)) - meeting.arrivals.keys()
         if left := missing & membership.left:
             raise PeerLost(
                 f"{worker_names(left)} left before the others: in a ring every worker must make the same steps"
             )
         raise PeerLost(
             f"cannot rebuild the ring: neither {worker_names(missing)} nor a replacement arrived within "
-            f"{limits.words(self._patience)}"
+            f"{limits.words(self._timeout)}"
         )
 
 

@@ -14,7 +14,7 @@ FOLDER = "places"
 LAYOUT = struct.Struct("!IQIQ")  # Incarnation, step, optimizer count and the size of the snapshot that follows.
 
 
-class PlaceFiles:
+class SnapshotFiles:
     """The snapshot files of a run: one per worker, with its newest snapshots.
 
     Write errors are ignored. If a replacement coordinator then needs the missing snapshot, the whole training restarts.
@@ -24,7 +24,7 @@ class PlaceFiles:
         self._folder = Path(run_folder, FOLDER)
         self._newest: dict[int, list[bytes]] = {}
 
-    def place(self, header: Header, data: bytes) -> None:
+    def store(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
         record = LAYOUT.pack(header.incarnation, header.step, header.bucket, len(data)) + data
         before = self._newest.get(header.worker, []) if header.flags != SUPERSEDES else []

@@ -13,7 +13,7 @@ KEPT = 2  # Snapshots per worker.
 ANY = 1 << 32  # Greater than every real incarnation.
 
 
-class KeptPlace(NamedTuple):
+class StoredSnapshot(NamedTuple):
     """One snapshot, taken after `step` updates by a script with `optimizers` optimizers."""
 
     incarnation: int
@@ -22,20 +22,20 @@ class KeptPlace(NamedTuple):
     data: bytes
 
 
-class Places:
+class SnapshotStore:
     """The newest snapshots that each worker has sent.
 
-    With `demanded`, the training fails if a replacement cannot resume from one. Otherwise the replacement starts its
+    With `required`, the training fails if a replacement cannot resume from one. Otherwise the replacement starts its
     script from the beginning.
     """
 
-    def __init__(self, demanded: bool = True) -> None:
-        self.demanded = demanded
+    def __init__(self, required: bool = True) -> None:
+        self.required = required
         self._lock = threading.Lock()
         self._newest: dict[int, int] = {}  # Each worker's latest incarnation that has trained.
-        self._held: dict[int, list[KeptPlace]] = {}  # Oldest first.
+        self._held: dict[int, list[StoredSnapshot]] = {}  # Oldest first.
 
-    def hear(self, header: Header, data: bytes) -> None:
+    def record(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
         with self._lock:
             snapshots = self._held.setdefault(header.worker, [])
@@ -44,7 +44,7 @@ class Places:
             if not data:
                 snapshots.clear()
                 return
-            snapshot = KeptPlace(header.incarnation, header.step, header.bucket, data)
+            snapshot = StoredSnapshot(header.incarnation, header.step, header.bucket, data)
             before = [kept for kept in snapshots if kept.step < header.step and header.flags != SUPERSEDES]
             snapshots[:] = [*before, snapshot][-KEPT:]
 

@@ -13,7 +13,7 @@ from paceline.backends.all_reduce import diagnosis
 from paceline.backends.all_reduce.coordinator import Coordinator
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.server_line import ServerLine
-from paceline.telemetry.server.same_loss import MOST_OPEN
+from paceline.telemetry.server.same_loss import MAX_OPEN
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
@@ -110,7 +110,7 @@ def test_who_neither_complains_nor_waits_broke_the_ring(
 
 def test_all_but_the_lost_worker_are_told_that_the_ring_is_broken(coordinator: Coordinator) -> None:
     members = [Member(coordinator.acceptor.address, ordinal, STEP) for ordinal in range(WORKERS)]
-    coordinator.diagnosis.tell_broken({0, 1, 3}, GENERATION)
+    coordinator.diagnosis.announce_broken({0, 1, 3}, GENERATION)
     assert all(members[ordinal].broken.wait(10) for ordinal in (0, 1, 3))
     assert members[0].says_that_the_ring_broke(too_late=True) == "nobody", "it still answers, and so do the others"
     assert not members[2].broken.is_set()
@@ -161,6 +161,6 @@ def test_rounds_are_made_of_steps_that_workers_report_many_at_a_time(coordinator
 
 def test_steps_that_only_one_worker_reports_are_not_kept_without_end(coordinator: Coordinator) -> None:
     status = coordinator.training_status
-    for step in range(MOST_OPEN + 100):
+    for step in range(MAX_OPEN + 100):
         status._ring(0, {"step": step, "phases": {}, "wall": 0.0})
-    assert len(status._waits) == MOST_OPEN
+    assert len(status._waits) == MAX_OPEN

@@ -38,42 +38,42 @@ def told(step: int, pair: int = 0, **sums: int) -> list[dict[str, object]]:
 
 def test_the_minority_is_named_with_its_parameters() -> None:
     comparison = ChecksumComparison(3)
-    comparison.hear(0, told(10, weight=1, bias=2))
-    comparison.hear(1, told(10, weight=5, bias=2))
-    comparison.hear(1, told(500, weight=5, bias=2))
+    comparison.record(0, told(10, weight=1, bias=2))
+    comparison.record(1, told(10, weight=5, bias=2))
+    comparison.record(1, told(500, weight=5, bias=2))
     with pytest.raises(
         WeightsDiffer, match="the weights of worker-1 differ from the others' after step 10: weight; do"
     ):
-        comparison.hear(2, told(10, weight=1, bias=2))
+        comparison.record(2, told(10, weight=1, bias=2))
 
 
 def test_of_two_workers_the_first_is_taken_for_right_and_few_parameters_are_named() -> None:
     comparison = ChecksumComparison(2)
-    comparison.hear(1, told(1, a=1, b=1, c=1, d=1, e=1))
+    comparison.record(1, told(1, a=1, b=1, c=1, d=1, e=1))
     with pytest.raises(WeightsDiffer, match=r"of worker-1 .* a, b, c and 1 more;"):
-        comparison.hear(0, told(1, a=2, b=2, c=2, d=2, e=1))
+        comparison.record(0, told(1, a=2, b=2, c=2, d=2, e=1))
 
 
 def test_workers_that_agree_and_pairs_by_themselves() -> None:
     comparison = ChecksumComparison(2)
     for step in range(1, 100):
         for worker in (0, 1):
-            comparison.hear(worker, told(step, weight=step))
-            comparison.hear(worker, told(step, pair=1, weight=7))
+            comparison.record(worker, told(step, weight=step))
+            comparison.record(worker, told(step, pair=1, weight=7))
     assert not comparison._steps
 
 
 def test_it_does_not_grow_with_what_a_single_worker_tells() -> None:
     comparison = ChecksumComparison(2)
     for step in range(1000):
-        comparison.hear(1, told(step, weight=step))
+        comparison.record(1, told(step, weight=step))
     assert len(comparison._steps) == KEPT_STEPS
 
 
 @pytest.mark.parametrize("bad", [[{}], [1], [{"step": 1, "pair": 0, "sums": {"a": "x"}}], 5, [{"step": "?"}]])
 def test_nonsense_is_refused(bad: object) -> None:
     with pytest.raises((KeyError, TypeError, ValueError)):
-        ChecksumComparison(2).hear(0, bad)  # type: ignore[arg-type]
+        ChecksumComparison(2).record(0, bad)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])

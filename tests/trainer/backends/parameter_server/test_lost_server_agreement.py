@@ -8,7 +8,7 @@ import pytest
 from paceline.backends.parameter_server.replication.agreement import (
     Reached,
     agreed,
-    demand_whole_rounds,
+    check_whole_rounds,
     from_wire,
     newest,
     to_wire,
@@ -91,8 +91,8 @@ def test_nothing_is_lost_where_nothing_was_made_since_the_beginning() -> None:
 
 
 def test_workers_repeat_whole_rounds_of_their_optimizers() -> None:
-    demand_whole_rounds([7, 7], [[5, 5], [7, 7]])
+    check_whole_rounds([7, 7], [[5, 5], [7, 7]])
     with pytest.raises(PeerLost, match="between two optimizers' updates"):
-        demand_whole_rounds([7, 6], [[5, 5]])
+        check_whole_rounds([7, 6], [[5, 5]])
     with pytest.raises(PeerLost):
-        demand_whole_rounds([4], [[5]])
+        check_whole_rounds([4], [[5]])

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.backends.parameter_server.replication.replica_holder import ShardCopy
+from paceline.backends.parameter_server.replication.replica_holder import ShardReplica
 from paceline.backends.parameter_server.replication.replication import Replication
 from paceline.backends.parameter_server.server.gradient_norm import REPLICATED
 from paceline.transport import endpoint
@@ -68,15 +68,15 @@ class Servers:
         assert found is not None
         return found
 
-    def copies(self, ordinal: int) -> dict[int, ShardCopy]:
+    def copies(self, ordinal: int) -> dict[int, ShardReplica]:
         """Of this server's shards."""
-        return self.replication((ordinal + 1) % len(self.served))._holder.copies
+        return self.replication((ordinal + 1) % len(self.served))._holder.replicas
 
     def demand_alike(self) -> None:
         """Each copy is its shard, once it has carried out what it holds."""
         for ordinal, served in enumerate(self.served):
             for pair, executor in served.service.connections.executors.items():
-                copy, steps = self.copies(ordinal)[pair], self.session.exchanges[pair].number
+                copy, steps = self.replicas(ordinal)[pair], self.session.exchanges[pair].number
                 eventually(lambda e=executor, n=steps: e.version == n)  # type: ignore[misc]
                 eventually(lambda c=copy, n=steps: (c.version, c.next_version) == (n - 1, n))  # type: ignore[misc]
                 copy.settle(copy.next_version)

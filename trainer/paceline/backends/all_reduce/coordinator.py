@@ -14,17 +14,17 @@ from typing import Any
 
 from paceline.backends.all_reduce.coordinator_checkpoints import RingCheckpoints
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
-from paceline.backends.all_reduce.non_finite_steps import RingGradients, Told
+from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
 from paceline.control.acceptor import Acceptor, Handler
-from paceline.control.gathering import Gathering, ToldCall
-from paceline.control.key_value_store import Asker, KeyValueStore
+from paceline.control.gathering import Gathering, JournaledCall
+from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import lost
 from paceline.control.reports import Reports
 from paceline.control.server_shell import ServerShell, for_peers
-from paceline.control.termination import ToldToEnd
-from paceline.recovery.coordinator_takeover import Entry, Retold, ReturningWorkers
-from paceline.recovery.regrouping import FirstMeeting, Regrouping
-from paceline.recovery.snapshot_files import PlaceFiles
+from paceline.control.termination import Termination
+from paceline.recovery.coordinator_takeover import Entry, JournalEntries, ReturningWorkers
+from paceline.recovery.regrouping import Regrouping, StartBarrier
+from paceline.recovery.snapshot_files import SnapshotFiles
 from paceline_core.errors import NotFinite, PeerLost, WeightsDiffer, WorkerQuarantined
 from paceline_core.launch import Launch
 
@@ -39,51 +39,51 @@ class Coordinator(ServerShell):
         membership = self.membership
         status = self.training_status
         self._is_broken = False  # A worker has reported that the ring is broken.
-        self._known_to_have_ended = set[int]()  # Exited workers that the others have been told about.
-        self._goes_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
-        self._place_files = PlaceFiles(launch.output) if launch.output and launch.replaced else None
+        self._announced_exits = set[int]()  # Exited workers that the others have been told about.
+        self._exit_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
+        self._snapshot_files = SnapshotFiles(launch.output) if launch.output and launch.replaced else None
         self.diagnosis = RingDiagnosis(launch, membership)
-        self.first_meeting = FirstMeeting(membership, launch.start_limit)
+        self.first_meeting = StartBarrier(membership, launch.start_limit)
         self.regrouping = Regrouping(
             membership,
             launch.start_limit,
             retire=lambda generation: self.store.keys.retire(f"generation-{generation}/"),
-            joined=self._joined_again,
+            joined=self._replacement_joined,
         )
         gathering = Gathering(
             membership,
             self._store_timeout,
             gathered=status.gathered,
             in_lockstep=self.knobs.minimum is None,
-            regrouping=self.regrouping.come,
+            regrouping=self.regrouping.waiting,
         )
         self.store: KeyValueStore = KeyValueStore(membership, self._store_timeout, gathering)
         self.gradients = RingGradients(membership, launch.step_limit, decide=self._decide_gradients)
         self.checkpoints = RingCheckpoints(
-            launch, membership, self.store, status.checkpoints, another_has_come=self.regrouping.another_has_come
+            launch, membership, self.store, status.checkpoints, has_replacement=self.regrouping.has_replacement
         )
         if launch.spec.coordinator_returns:
-            self.termination = ToldToEnd(
-                launch.end_limit, self._may_go, "waiting for any terminating workers to save a checkpoint"
+            self.termination = Termination(
+                launch.end_limit, self._can_exit, "waiting for any terminating workers to save a checkpoint"
             )
         else:
-            self.termination = ToldToEnd(launch.end_limit, self.checkpoints.may_end)
+            self.termination = Termination(launch.end_limit, self.checkpoints.can_exit)
         self.reports = Reports(
             membership,
             status,
             left=lambda *_: None,
             fail=membership.fail,
             states=self.checkpoints,
-            places=self.snapshots,
+            snapshots=self.snapshots,
             decided_steps=lambda _: self.regrouping.updates,
-            kept_elsewhere=self._place_files,
-            takes_from=self.regrouping.takes_from,
+            mirror=self._snapshot_files,
+            snapshot_source=self.regrouping.snapshot_source,
         )
         if launch.in_place:
             membership.started.update(range(launch.world_size))  # Assumed until more is known.
-            if self._place_files is not None:
-                self._take_places(self._place_files)
-        self.returning = ReturningWorkers(membership, launch.in_place, self._take_over())
+            if self._snapshot_files is not None:
+                self._restore_snapshots(self._snapshot_files)
+        self.returning = ReturningWorkers(membership, launch.in_place, self._journal_handlers())
         self.acceptor = Acceptor(launch, self._handlers(), self.metrics, membership.is_newest)
 
     def _handlers(self) -> dict[str, Handler]:
@@ -92,7 +92,7 @@ class Coordinator(ServerShell):
         if self.snapshots is not None:
             operations |= {
                 "gradients": self.gradients.report,
-                "takes_place": self._takes_place,
+                "takes_place": self._is_replacement,
                 "regroup": self._regroup,
             }
         return {
@@ -103,19 +103,19 @@ class Coordinator(ServerShell):
 
     def _poll(self) -> bool:
         try:
-            self.checkpoints.look()
-            finished = (self.membership.finished() or self._ends_without()) and self.checkpoints.idle()
+            self.checkpoints.poll()
+            finished = (self.membership.finished() or self._finished_without()) and self.checkpoints.idle()
             if self.membership.failure:  # Checked after `finished`: the last worker's final report may have set it.
                 raise self.membership.failure
             replaceable = self.launch.spec.coordinator_returns
-            if finished or self.termination.ends_now():
+            if finished or self.termination.should_exit():
                 self.termination.is_replaced = replaceable and not finished and self.membership.connected_workers() > 0
                 return True
             if self.termination and not replaceable:
                 self.training_status.servers_end = True
-            self.returning.look()
-            self._look_for_ended_workers()
-            self._look_for_lost_workers()
+            self.returning.poll()
+            self._check_absent_workers()
+            self._check_lost_workers()
         except (PeerLost, WeightsDiffer, NotFinite, OSError) as error:
             self.membership.fail(error)
             self._refuse_peers(for_peers(error, "the coordinator"), linger=self.store.gathering.waiting)
@@ -129,80 +129,84 @@ class Coordinator(ServerShell):
     def _close(self) -> None:
         self.training_status.close()
         self.trace.write(self.launch.output)
-        if self._place_files is not None and not self.termination.is_replaced:
-            self._place_files.remove()
+        if self._snapshot_files is not None and not self.termination.is_replaced:
+            self._snapshot_files.remove()
 
-    def _may_go(self) -> bool:
+    def _can_exit(self) -> bool:
         """Return True if the coordinator can exit after SIGTERM.
 
         Workers continue while it is replaced, but any that are terminating too must save a checkpoint first.
         """
-        self._goes_at = self._goes_at or time.monotonic() + self.launch.timeouts.coordinator_exit
+        self._exit_at = self._exit_at or time.monotonic() + self.launch.timeouts.coordinator_exit
         terminating = self.checkpoints.terminating() & self.membership.presence(0.0)[0]
         connected = self.membership.connected_workers()
         self.training_status.servers_end |= connected > 0 and len(terminating) == connected
-        return self.checkpoints.idle() and not terminating and (not connected or time.monotonic() > self._goes_at)
+        return self.checkpoints.idle() and not terminating and (not connected or time.monotonic() > self._exit_at)
 
-    def _take_over(self) -> dict[str, Callable[[Retold], object]]:
+    def _journal_handlers(self) -> dict[str, Callable[[JournalEntries], object]]:
         """Return the handler for each kind of journal entry that workers replay to a replacement coordinator."""
         keys = self.store.keys
         store = self.store
 
-        def for_each(take: Callable[[int, Entry], object]) -> Callable[[Retold], object]:
+        def for_each(take: Callable[[int, Entry], object]) -> Callable[[JournalEntries], object]:
             return lambda entries: [take(worker, entry) for worker, entry in entries]
 
         return {
-            "met": for_each(lambda *_: self._went_on()),
-            "regroup": self._take_rings,
+            "met": for_each(lambda *_: self._restore_started()),
+            "regroup": self._restore_ring,
             "set": for_each(lambda _, entry: keys.set(str(entry["key"]), base64.b64decode(entry["value"]))),
             "add": for_each(lambda _, entry: keys.add(str(entry["key"]), int(entry["amount"]))),
             "first": for_each(lambda _, entry: store.set_firsts({str(entry["name"]): str(entry["value"])})),
             "agree": for_each(
                 lambda worker, entry: store.comparisons.differs_from(worker, str(entry["name"]), str(entry["text"]))
             ),
-            "gather": lambda entries: store.gathering.go_on(
-                ToldCall(worker, int(entry["call"]), *(str(entry[name]) for name in ("what", "value", "place")))
+            "gather": lambda entries: store.gathering.restore(
+                JournaledCall(worker, int(entry["call"]), *(str(entry[name]) for name in ("what", "value", "place")))
                 for worker, entry in entries
             ),
             "gradients": for_each(self.gradients.record),
-            "save": for_each(lambda _, entry: self.checkpoints.go_on(entry)),
+            "save": for_each(lambda _, entry: self.checkpoints.restore(entry)),
             "reported": for_each(lambda worker, entry: self.training_status.report(worker, [], entry["values"])),
             "weights": for_each(lambda worker, entry: self.reports.compare_weights(worker, entry["told"])),
         }
 
-    def _take_places(self, files: PlaceFiles) -> None:
+    def _restore_snapshots(self, files: SnapshotFiles) -> None:
         for header, data in files.read():
-            self.reports.keep_place(header, data)
+            self.reports.store_snapshot(header, data)
             if self.snapshots is not None:
                 self.snapshots.begins(header.worker, header.incarnation)
 
-    def _take_rings(self, entries: Retold) -> None:
+    def _restore_ring(self, entries: JournalEntries) -> None:
         """Restore the newest ring generation. Some workers may report an older one."""
         for worker, incarnation in self.returning.without.items():
             self.membership.restore_dropped(worker, incarnation)
-            self.training_status.went_without(worker, incarnation - 1)
+            self.training_status.restore_dropped(worker, incarnation - 1)
         for _, entry in entries:
-            self.regrouping.go_on(int(entry["generation"]))
+            self.regrouping.restore(int(entry["generation"]))
 
-    def _went_on(self) -> None:
+    def _restore_started(self) -> None:
         self.first_meeting.end()
-        self.regrouping.go_on(0)
-        self.training_status.goes_on()
+        self.regrouping.restore(0)
+        self.training_status.resumed()
 
-    def _takes_place(self, asker: Asker, ask: dict[str, Any]) -> bool:
-        takes = self.regrouping.takes_place(asker, ask)
-        joins = asker.worker in self.membership.dropped
+    def _is_replacement(self, requester: Requester, ask: dict[str, Any]) -> bool:
+        takes = self.regrouping.is_replacement(requester, ask)
+        joins = requester.worker in self.membership.dropped
         # A worker that joins a ring that continued without it resumes from another worker's snapshot.
-        own_place = takes and not joins
-        if own_place and self.snapshots and not self.snapshots.newest(asker.worker, self.training_status.version):
-            self.membership.fail(lost(asker.worker))  # Its snapshot was lost with the previous coordinator.
+        needs_own_snapshot = takes and not joins
+        if (
+            needs_own_snapshot
+            and self.snapshots
+            and not self.snapshots.newest(requester.worker, self.training_status.version)
+        ):
+            self.membership.fail(lost(requester.worker))  # Its snapshot was lost with the previous coordinator.
         return takes
 
-    def _regroup(self, asker: Asker, ask: dict[str, Any]) -> dict[str, Any] | None:
+    def _regroup(self, requester: Requester, ask: dict[str, Any]) -> dict[str, Any] | None:
         self._is_broken = True
-        return self.regrouping.regroup(asker, ask)
+        return self.regrouping.regroup(requester, ask)
 
-    def _look_for_ended_workers(self) -> None:
+    def _check_absent_workers(self) -> None:
         """Treat a worker that never reconnects to a replacement coordinator as finished, or lost if the ring broke."""
         for worker in self.returning.absent() - self.membership.not_waited_for():
             if self._is_broken:
@@ -211,15 +215,15 @@ class Coordinator(ServerShell):
                 self.training_status.finishes(worker, done=True)
                 self.membership.leave(worker, 0)
 
-    def _look_for_lost_workers(self) -> None:
+    def _check_lost_workers(self) -> None:
         minimum = self.knobs.minimum
         seconds = self.knobs.lost_seconds
-        self._tell_of_ended_workers()
+        self._announce_exits()
         waited_for = self.regrouping.waits_for() if minimum is not None else set[int]()
         making = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
         # Terminating workers are excluded, because the others may be about to exit too.
         at_once = (waited_for | making) - self.checkpoints.terminating()
-        for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._trains):
+        for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._is_training):
             if self.snapshots is None or not self.training_status.replaceable(worker):
                 raise PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
             self._record_lost(worker)
@@ -227,14 +231,14 @@ class Coordinator(ServerShell):
             if worker in self.membership.dropped:
                 continue  # This was a replacement that had not joined the ring yet.
             self._log_waiting(worker)
-            self.diagnosis.tell_broken(set(range(self.launch.world_size)) - {worker}, self.regrouping.generation)
+            self.diagnosis.announce_broken(set(range(self.launch.world_size)) - {worker}, self.regrouping.generation)
         if minimum is not None and self.membership.started:
             waited_for = waited_for if self.regrouping.lacks_only_lost() else set()
-            self._go_on_without(waited_for | self.store.gathering.waits_for(), minimum, seconds)
+            self._drop_lost(waited_for | self.store.gathering.waits_for(), minimum, seconds)
         for worker in self.membership.not_replaced() if self.snapshots is not None else ():
             raise lost(worker)
 
-    def _trains(self, worker: int, since: float) -> bool:
+    def _is_training(self, worker: int, since: float) -> bool:
         """Return True if a worker, disconnected at `since`, is not replaceable alone and seems to be only cut off.
 
         Every step of a ring needs all workers, so a later step by the others proves that it is alive. If all workers
@@ -249,41 +253,41 @@ class Coordinator(ServerShell):
             return math.isfinite(since)
         return now < since + min(timeouts.cut_off, self.launch.return_limit) and self.membership.is_cut_off()
 
-    def _tell_of_ended_workers(self) -> None:
+    def _announce_exits(self) -> None:
         """Tell the remaining workers that the ring is broken, once for each member whose process has exited."""
         ended = {worker for worker in self.membership.exited() if self.regrouping.is_in_ring(worker)}
-        if ended - self._known_to_have_ended - self.checkpoints.terminating():
-            self.diagnosis.tell_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
-        self._known_to_have_ended = ended
+        if ended - self._announced_exits - self.checkpoints.terminating():
+            self.diagnosis.announce_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
+        self._announced_exits = ended
 
-    def _go_on_without(self, waited_for: set[int], minimum: int, seconds: float) -> None:
+    def _drop_lost(self, waited_for: set[int], minimum: int, seconds: float) -> None:
         """Let the others rebuild the ring without lost workers. A replacement that has arrived is admitted at once."""
-        here = self.regrouping.come()
+        here = self.regrouping.waiting()
         for worker, incarnation in self.membership.drop_lost(minimum, seconds, here) if waited_for else ():
             self.membership.retire(worker, incarnation)
             self._record_dropped(worker)
-        self.regrouping.look()
+        self.regrouping.poll()
 
-    def _ends_without(self) -> bool:
+    def _finished_without(self) -> bool:
         """Return True if all workers have left, except for lost ones that the others finished without."""
         absent = self.membership.dropped
-        needless = {worker for worker in absent if self.regrouping.is_needless(worker)}
+        needless = {worker for worker in absent if self.regrouping.is_dispensable(worker)}
         if not absent or self.membership.left | needless != set(range(self.launch.world_size)):
             return False
         for worker in absent - self.membership.left:
-            self.training_status.ends_without(worker)
+            self.training_status.finished_without(worker)
         return True
 
-    def _decide_gradients(self, pair: int, reports: Told) -> Mapping[int, WorkerQuarantined]:
-        quarantined = self.training_status.gradients(pair, reports)
-        self.training_status.demand_finite()
+    def _decide_gradients(self, group: int, reports: GradientReports) -> Mapping[int, WorkerQuarantined]:
+        quarantined = self.training_status.gradients(group, reports)
+        self.training_status.check_finite()
         return quarantined
 
-    def _joined_again(self, worker: int) -> None:
+    def _replacement_joined(self, worker: int) -> None:
         """Handle a replacement that joins the ring. The lost worker's checkpoint parts will never arrive."""
-        self.reports.choose_place(worker, self.membership.incarnation(worker))
+        self.reports.choose_snapshot(worker, self.membership.incarnation(worker))
         self.checkpoints.replaced(worker, lambda step: self.snapshots.at(worker, step) if self.snapshots else None)
 
-    def _broken(self, asker: Asker, ask: dict[str, Any]) -> None:
+    def _broken(self, requester: Requester, ask: dict[str, Any]) -> None:
         self._is_broken = True
-        self.diagnosis.broken(asker.worker, int(ask["step"]), bool(ask["too_late"]))
+        self.diagnosis.broken(requester.worker, int(ask["step"]), bool(ask["too_late"]))

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from paceline.checkpoint.controller import CheckpointController
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import folder_probe
-from paceline.control.key_value_store import Asker, KeyValueStore
+from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
@@ -29,28 +29,28 @@ class RingCheckpoints(CheckpointController):
         membership: Membership,
         store: KeyValueStore,
         record: CheckpointRecord,
-        another_has_come: Callable[[], bool] = lambda: False,
+        has_replacement: Callable[[], bool] = lambda: False,
     ) -> None:
-        beginning = Beginning.of(launch)
+        resume_point = ResumePoint.of(launch)
         super().__init__(
             launch,
-            beginning,
+            resume_point,
             membership,
             store,
             record,
             parts=launch.world_size,
             absent=membership.absent,
-            unsaved=lambda: self._answered > beginning.step,
+            unsaved=lambda: self._answered > resume_point.step,
         )
-        self._another_has_come = another_has_come
+        self._has_replacement = has_replacement
         self._lock = threading.Lock()
-        self._answered = beginning.step
-        self._answer = _answer(beginning.step + 1)
+        self._answered = resume_point.step
+        self._answer = _answer(resume_point.step + 1)
         self.operations |= {"save": self._save, "saved": self._saved, "resume": self._resume}
-        if beginning.probe is not None:
-            store.keys.set(folder_probe.KEY, beginning.probe.encode())
+        if resume_point.probe is not None:
+            store.keys.set(folder_probe.KEY, resume_point.probe.encode())
 
-    def go_on(self, entry: Mapping[str, Any]) -> None:
+    def restore(self, entry: Mapping[str, Any]) -> None:
         """Restore a worker's last request to the lost coordinator, and the answer that it got.
 
         Other workers may still be waiting for the same answer. A checkpoint that was in progress is skipped.
@@ -65,9 +65,9 @@ class RingCheckpoints(CheckpointController):
                 self._answered = step
                 self._answer = common_answer
                 if self._completion is not None:
-                    self._schedule.go_on(step, time.monotonic())
+                    self._schedule.restore(step, time.monotonic())
 
-    def _save(self, _: Asker, ask: dict[str, Any]) -> dict[str, Any]:
+    def _save(self, _: Requester, ask: dict[str, Any]) -> dict[str, Any]:
         """Tell a worker whether to save or rebuild the ring after a step, and after which step to ask again."""
         step = int(ask["step"])
         with self._lock:
@@ -75,17 +75,17 @@ class RingCheckpoints(CheckpointController):
                 now = time.monotonic()
                 # Every worker must write a part.
                 saves, last = (False, False) if self._membership.dropped else self._begin_if_due(step, now)
-                meet = not saves and self._another_has_come()
-                self._answer = _answer(self._schedule.next_question(step, now), saves, last, meet)
+                meet = not saves and self._has_replacement()
+                self._answer = _answer(self._schedule.next_poll(step, now), saves, last, meet)
                 self._answered = step
             elif step != self._answered:
                 raise ValueError(f"a save request for step {step} arrived after the one for step {self._answered}")
             return self._answer
 
-    def _saved(self, asker: Asker, ask: dict[str, Any]) -> None:
+    def _saved(self, requester: Requester, ask: dict[str, Any]) -> None:
         """Handle a worker's report that it wrote its part or failed to."""
         if self._completion is not None:
-            self._completion.hear_part(asker.worker, ask["part"])
+            self._completion.add_part(requester.worker, ask["part"])
 
     def _resume(self, *_: object) -> str | None:
         """Return the location of the checkpoint that the training resumes from, if any."""

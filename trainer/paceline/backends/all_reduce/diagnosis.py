@@ -26,7 +26,7 @@ class RingDiagnosis:
         self.verdict: str | None = None
         self._membership = membership
         self._world_size = launch.world_size
-        self._patience = launch.step_limit
+        self._timeout = launch.step_limit
         self._lines = WorkerLines()
         self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
         self._asked = False
@@ -50,17 +50,17 @@ class RingDiagnosis:
             already_asked = self._asked
             self._asked = True
         if not already_asked:
-            self._lines.tell({})
+            self._lines.send({})
         with self._news:
             self._news.wait_for(lambda: self._lines.workers <= self._answers.keys(), ANSWER_SECONDS)
             self._news.wait_for(lambda: self._is_late or not self._hangs(step), LATE_SECONDS)
-            self.verdict = self.verdict or self._who_broke_it(step, self._is_late)
+            self.verdict = self.verdict or self._name_culprits(step, self._is_late)
         if self.verdict is not None:
             raise PeerLost(self.verdict)
 
-    def tell_broken(self, workers: Collection[int], generation: int) -> None:
+    def announce_broken(self, workers: Collection[int], generation: int) -> None:
         """Tell `workers` that this ring generation is broken. A lost worker's connections may close late or never."""
-        self._lines.tell({"broken": generation}, workers)
+        self._lines.send({"broken": generation}, workers)
 
     def _answered(self, worker: int, answer: dict[str, Any]) -> None:
         try:
@@ -81,7 +81,7 @@ class RingDiagnosis:
         culprits = set(self._culprits(step))
         return bool(culprits) and culprits <= self._lines.workers
 
-    def _who_broke_it(self, step: int, too_late: bool) -> str | None:
+    def _name_culprits(self, step: int, too_late: bool) -> str | None:
         """Return a message that names the culprits, or None if all were waiting, which points to the network."""
         culprits = self._culprits(step)
         if not culprits:
@@ -90,5 +90,5 @@ class RingDiagnosis:
         if self._membership.left.issuperset(culprits):
             return f"{names} left before step {step}: in a ring every worker must make the same number of steps"
         if too_late:
-            return f"waited {limits.words(self._patience)} for {names}, which did not finish step {step}"
+            return f"waited {limits.words(self._timeout)} for {names}, which did not finish step {step}"
         return f"{names} disconnected in step {step}"

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from paceline.control.key_value_store import Ask, Asker
+from paceline.control.key_value_store import Ask, Requester
 from paceline.control.membership import PRESENCE_SECONDS, Membership
 from paceline.control.reports import NAME_LENGTH
 from paceline.telemetry.server import reported_rows
@@ -10,7 +10,7 @@ from paceline.telemetry.server.reported_rows import whole
 from paceline.terminal.text import printable
 from paceline_core.errors import NotFinite, PacelineError, WorkerQuarantined
 
-Told = Mapping[int, tuple[int, str | None]]
+GradientReports = Mapping[int, tuple[int, str | None]]
 
 
 class RingGradients:
@@ -21,57 +21,60 @@ class RingGradients:
     """
 
     def __init__(
-        self, membership: Membership, patience: float, decide: Callable[[int, Told], Mapping[int, WorkerQuarantined]]
+        self,
+        membership: Membership,
+        timeout: float,
+        decide: Callable[[int, GradientReports], Mapping[int, WorkerQuarantined]],
     ) -> None:
         self._membership = membership
-        self._patience = patience
+        self._timeout = timeout
         self._decide = decide
         # Each worker's latest report: optimizer group, step and parameter name.
-        self._told: dict[int, tuple[int, int, str | None]] = {}
+        self._reports: dict[int, tuple[int, int, str | None]] = {}
         # The latest decided step per optimizer group, so that a replayed step is not counted twice.
         self._decided: dict[int, int] = {}
         self._refusals: dict[tuple[int, int], PacelineError] = {}  # By worker and incarnation.
 
-    def report(self, asker: Asker, ask: Ask) -> None:
+    def report(self, requester: Requester, ask: Ask) -> None:
         """Record a worker's first parameter with a non-finite gradient, or None, and wait for the decision.
 
         The wait ends early if a worker is gone. Raises WorkerQuarantined, NotFinite.
         """
-        pair, step = self.record(asker.worker, ask)
-        self._membership.wait_or_fail(lambda: self._is_over(pair, step), self._patience, asker.channel)
-        if (refusal := self._refusals.get((asker.worker, asker.incarnation))) is not None:
+        group, step = self.record(requester.worker, ask)
+        self._membership.wait_or_fail(lambda: self._is_over(group, step), self._timeout, requester.channel)
+        if (refusal := self._refusals.get((requester.worker, requester.incarnation))) is not None:
             raise refusal
 
     def record(self, worker: int, ask: Ask) -> tuple[int, int]:
         """Record a worker's report without waiting, and return its optimizer group and step."""
-        pair = reported_rows.pair(ask["pair"])
+        group = reported_rows.group(ask["pair"])
         step = whole(ask["step"])
         name = ask["name"]
         with self._membership.changed:
-            self._told[worker] = pair, step, None if name is None else printable(str(name), NAME_LENGTH)
+            self._reports[worker] = group, step, None if name is None else printable(str(name), NAME_LENGTH)
             for gone in self._membership.dropped:
-                self._told.pop(gone, None)
-            all_here = len(self._told) + len(self._membership.dropped) == self._membership.world_size
-            is_complete = all_here and all(report[:2] == (pair, step) for report in self._told.values())
-            if is_complete and self._told and not self._is_decided(pair, step):
-                self._settle(pair, step)
+                self._reports.pop(gone, None)
+            all_here = len(self._reports) + len(self._membership.dropped) == self._membership.world_size
+            is_complete = all_here and all(report[:2] == (group, step) for report in self._reports.values())
+            if is_complete and self._reports and not self._is_decided(group, step):
+                self._settle(group, step)
             self._membership.changed.notify_all()
-        return pair, step
+        return group, step
 
-    def _settle(self, pair: int, step: int) -> None:
+    def _settle(self, group: int, step: int) -> None:
         """Decide on a step that all workers have reported."""
-        self._decided[pair] = step
-        reports = {worker: (step, name) for worker, (_, _, name) in self._told.items()}
+        self._decided[group] = step
+        reports = {worker: (step, name) for worker, (_, _, name) in self._reports.items()}
         try:
-            for worker, refusal in self._decide(pair, reports).items():
+            for worker, refusal in self._decide(group, reports).items():
                 self._refusals[worker, self._membership.incarnation(worker)] = refusal
         except NotFinite as error:
             self._membership.fail(error)
 
-    def _is_decided(self, pair: int, step: int) -> bool:
-        return step <= self._decided.get(pair, 0)
+    def _is_decided(self, group: int, step: int) -> bool:
+        return step <= self._decided.get(group, 0)
 
-    def _is_over(self, pair: int, step: int) -> bool:
+    def _is_over(self, group: int, step: int) -> bool:
         """Return True if the wait is over. A missing worker ends it too: the ring breaks and repeats this step."""
         membership = self._membership
-        return self._is_decided(pair, step) or bool(membership.presence(PRESENCE_SECONDS)[1] - membership.dropped)
+        return self._is_decided(group, step) or bool(membership.presence(PRESENCE_SECONDS)[1] - membership.dropped)

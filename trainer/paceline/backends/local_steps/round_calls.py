@@ -51,7 +51,7 @@ class RoundCalls:
     def _call(self, call: RequestChanges) -> None:
         """Request the workers' changes, then wait until the update is applied or the grace period expires."""
         version = call.version
-        self._lines.tell({"pair": 0, "version": version})
+        self._lines.send({"pair": 0, "version": version})
         seconds = SHARE * (time.monotonic() - self._began) if self._grace is None else self._grace
         seconds = max(seconds, SAVES_SECONDS) if call.saves else seconds
         with self._news:

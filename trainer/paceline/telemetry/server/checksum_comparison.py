@@ -21,7 +21,7 @@ class ChecksumComparison:
         self._steps: dict[tuple[int, int], dict[int, Sums]] = {}  # (step, optimizer group) -> worker -> checksums.
         self._lock = threading.Lock()
 
-    def hear(self, worker: int, reports: Iterable[Mapping[str, Any]], gone: Collection[int] = ()) -> None:
+    def record(self, worker: int, reports: Iterable[Mapping[str, Any]], gone: Collection[int] = ()) -> None:
         """Record a worker's checksums, and compare once all workers except those in `gone` have reported.
 
         Raises WeightsDiffer, or for malformed input KeyError, TypeError or ValueError.

@@ -10,12 +10,12 @@ from paceline.telemetry.server.non_finite_gradients import GradientRecord
 from paceline_core import finiteness
 from paceline_core.errors import NotFinite, WorkerQuarantined
 
-MOST_QUARANTINED = 10  # The most quarantine events that /status lists.
+MAX_QUARANTINED = 10  # The most quarantine events that /status lists.
 log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
-class OddLoss:
+class NonFiniteLoss:
     """A non-finite loss. `value` is text, because JSON has no such numbers.
 
     `version` is the update count after that step.
@@ -31,7 +31,7 @@ class OddLoss:
 
 
 class FinitenessRecord:
-    """The non-finite values of one training, each logged once. With `fails`, `demand` then raises NotFinite.
+    """The non-finite values of one training, each logged once. With `fails`, `check` then raises NotFinite.
 
     The first loss is the one with the lowest version, which caused the others. It need not be the first to be reported,
     because reports arrive with a delay.
@@ -39,18 +39,18 @@ class FinitenessRecord:
 
     def __init__(self, fails: bool) -> None:
         self._fails = fails
-        self.losses: dict[int, OddLoss] = {}  # By worker.
+        self.losses: dict[int, NonFiniteLoss] = {}  # By worker.
         self.weights: str | None = None  # The name of the first non-finite tensor.
         self.gradients = GradientRecord(fails)
         self.quarantined: list[dict[str, Any]] = []  # Oldest first.
         self._newest: dict[int, int] = {}  # The version of each worker's last step.
 
     @property
-    def first(self) -> OddLoss | None:
+    def first(self) -> NonFiniteLoss | None:
         """Return the non-finite loss with the lowest version, if any."""
         return min(self.losses.values(), key=lambda loss: loss.version, default=None)
 
-    def hear_loss(self, worker: int, row: Mapping[str, Any]) -> None:
+    def record_loss(self, worker: int, row: Mapping[str, Any]) -> None:
         """Check the loss of one step. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
         loss = row.get("loss")
         before = self.first
@@ -58,32 +58,32 @@ class FinitenessRecord:
         self._newest[worker] = version
         if loss is None or math.isfinite(float(loss)) or worker in self.losses:
             return
-        self.losses[worker] = OddLoss(version, worker, int(row["step"]), str(float(loss)))
+        self.losses[worker] = NonFiniteLoss(version, worker, int(row["step"]), str(float(loss)))
         if self.first is not before:
             log.warning("%s", self.first)
 
-    def put_in_quarantine(self, workers: Iterable[int], now: float) -> dict[int, WorkerQuarantined]:
+    def quarantine(self, workers: Iterable[int], now: float) -> dict[int, WorkerQuarantined]:
         """Quarantine those of `workers` that alone are at fault, and return their errors. `now` is Unix time."""
         at_fault = {w: message for w in workers if (message := self.gradients.alone_at_fault(w))}
         for worker, message in at_fault.items():
             self.gradients.quarantined(worker)
             self.quarantined.append({"worker": worker, "message": message, "time": now})
-            del self.quarantined[:-MOST_QUARANTINED]
+            del self.quarantined[:-MAX_QUARANTINED]
             log.warning("%s", message)
         return {worker: WorkerQuarantined(message) for worker, message in at_fault.items()}
 
-    def hear_weights(self, name: str) -> None:
+    def record_weights(self, name: str) -> None:
         """Record that a tensor of the final weights is not finite."""
         if self.weights is None:
             self.weights = name
             log.warning("%s", finiteness.of_weights(name))
 
-    def demand(self, training: Iterable[int]) -> None:
+    def check(self, training: Iterable[int]) -> None:
         """Raise NotFinite if a non-finite value must fail the training under the spec.
 
         A loss counts only once no earlier one can arrive: all `training` workers must have reported its version.
         """
-        self.gradients.demand()
+        self.gradients.check()
         first = self.first
         if self._fails and first and all(self._newest.get(w, 0) >= first.version for w in training):
             raise NotFinite(str(first))
@@ -95,7 +95,7 @@ class FinitenessRecord:
         first = self.first
         first_loss = {"worker": first.worker, "step": first.step, "value": first.value} if first else None
         steps: dict[str, int] = {}  # Summed over all optimizer groups.
-        for (worker, _), streak in sorted(self.gradients.odd.items()):
+        for (worker, _), streak in sorted(self.gradients.non_finite.items()):
             steps[f"worker-{worker}"] = steps.get(f"worker-{worker}", 0) + streak.steps
         return {
             "loss_not_finite": first_loss,

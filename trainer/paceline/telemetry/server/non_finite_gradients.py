@@ -13,21 +13,21 @@ log = logging.getLogger("paceline")
 
 
 @dataclass
-class OddGradients:
-    """One worker's non-finite steps in one optimizer group. A moment is a count of `GradientRecord.hear` calls."""
+class NonFiniteStreak:
+    """One worker's non-finite steps in one optimizer group. A moment is a count of `GradientRecord.record` calls."""
 
     steps: int = 0
     in_a_row: int = 0
     last: int = 0  # The latest non-finite step.
     began: str = ""
     since: int = 0  # The moment at which the streak began.
-    heard: int = 0  # The moment of the latest non-finite step.
+    last_arrival: int = 0  # The moment of the latest non-finite step.
     of_predecessor: int = 0  # The steps of the streak that a quarantined predecessor made.
     until: int = 0  # The predecessor's last step. A replacement may start earlier, and is healthy once it passes this.
 
 
 class GradientRecord:
-    """The non-finite gradients of all workers. Each worker's first is logged; with `fails`, it makes `demand` raise.
+    """The non-finite gradients of all workers. Each worker's first is logged; with `fails`, it makes `check` raise.
 
     Steps and streaks are counted per optimizer group, so finite steps in one group do not end a streak in another.
 
@@ -38,21 +38,21 @@ class GradientRecord:
     def __init__(self, fails: bool) -> None:
         self._fails = fails
         self._moment = 0
-        self.odd: dict[tuple[int, int], OddGradients] = {}  # By worker and optimizer group.
+        self.non_finite: dict[tuple[int, int], NonFiniteStreak] = {}  # By worker and optimizer group.
         self._finite: dict[tuple[int, int], int] = {}  # The moment of the latest finite gradient, with the same keys.
 
-    def hear(self, reports: Mapping[int, tuple[int, str | None]], pair: int = 0) -> None:
-        """Record the gradients of one decision in optimizer group `pair`.
+    def record(self, reports: Mapping[int, tuple[int, str | None]], group: int = 0) -> None:
+        """Record the gradients of one decision in optimizer group `group`.
 
         `reports` maps each worker to its step and its first parameter with a non-finite gradient, or None.
         """
         self._moment += 1
         for worker, (step, name) in reports.items():
             if name is not None:
-                self._hear_odd(worker, pair, step, name)
+                self._record_non_finite(worker, group, step, name)
                 continue
-            self._finite[worker, pair] = self._moment
-            streak = self.odd.get((worker, pair))
+            self._finite[worker, group] = self._moment
+            streak = self.non_finite.get((worker, group))
             # Healthy: any later streak is a new one.
             if streak is not None and streak.of_predecessor and step > streak.until:
                 streak.of_predecessor = 0
@@ -62,8 +62,8 @@ class GradientRecord:
                 # Not past its predecessor yet, but its own part of the streak ends.
                 streak.in_a_row = streak.of_predecessor
 
-    def _hear_odd(self, worker: int, pair: int, step: int, name: str) -> None:
-        streak = self.odd.setdefault((worker, pair), OddGradients())
+    def _record_non_finite(self, worker: int, group: int, step: int, name: str) -> None:
+        streak = self.non_finite.setdefault((worker, group), NonFiniteStreak())
         follows = step == streak.last + 1 or (streak.of_predecessor and step <= streak.until + 1)
         if not streak.steps or not follows:
             streak.began = finiteness.of_gradient(worker, step, name)
@@ -75,17 +75,17 @@ class GradientRecord:
         streak.steps = streak.steps + 1
         streak.in_a_row = streak.in_a_row + 1
         streak.last = step
-        streak.heard = self._moment
+        streak.last_arrival = self._moment
 
     def alone_at_fault(self, worker: int) -> str | None:
         """Return the quarantine message if this worker alone has had enough non-finite steps in a row, or None."""
         if self._fails or any(streak.of_predecessor for streak in self._of(worker).values()):
             return None
-        for pair, streak in self._of(worker).items():
-            if streak.heard != self._moment or streak.in_a_row < QUARANTINED_IN_A_ROW:
+        for group, streak in self._of(worker).items():
+            if streak.last_arrival != self._moment or streak.in_a_row < QUARANTINED_IN_A_ROW:
                 continue
-            others_finite = (moment for (w, p), moment in self._finite.items() if w != worker and p == pair)
-            others_non_finite = (other.heard for (w, _), other in self.odd.items() if w != worker)
+            others_finite = (moment for (w, p), moment in self._finite.items() if w != worker and p == group)
+            others_non_finite = (other.last_arrival for (w, _), other in self.non_finite.items() if w != worker)
             if any(moment >= streak.since for moment in others_finite) and not any(
                 moment >= streak.since for moment in others_non_finite
             ):
@@ -95,19 +95,19 @@ class GradientRecord:
     def quarantined(self, worker: int) -> None:
         """Record that a worker is being replaced because of the latest reports."""
         for streak in self._of(worker).values():
-            if streak.heard == self._moment:
+            if streak.last_arrival == self._moment:
                 streak.of_predecessor = streak.in_a_row
                 streak.until = streak.last
             else:
                 streak.in_a_row = 0
                 streak.last = NO_STEP
 
-    def _of(self, worker: int) -> dict[int, OddGradients]:
-        return {pair: streak for (w, pair), streak in self.odd.items() if w == worker}
+    def _of(self, worker: int) -> dict[int, NonFiniteStreak]:
+        return {group: streak for (w, group), streak in self.non_finite.items() if w == worker}
 
-    def demand(self) -> None:
+    def check(self) -> None:
         """Raise NotFinite if non-finite gradients must end the training."""
-        for (worker, _), streak in self.odd.items():
+        for (worker, _), streak in self.non_finite.items():
             if streak.in_a_row < (1 if self._fails else MOST_IN_A_ROW):
                 continue
             if streak.of_predecessor:

@@ -29,7 +29,7 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def pair(value: Any) -> int:
+def group(value: Any) -> int:
     """Validate and return an optimizer group's index. Raises ValueError."""
     if whole(value) >= MOST_PAIRS:
         raise ValueError(f"{str(value)[:20]} is not an optimizer group")

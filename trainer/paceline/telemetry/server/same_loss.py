@@ -4,8 +4,8 @@ import math
 from collections.abc import Hashable
 
 STEPS = 20  # Consecutive steps with identical losses.
-FEWEST_LOSSES = 10  # Distinct values among those steps. A constant loss, such as 0, says nothing about the data.
-MOST_OPEN = 50_000  # Steps that not all workers have reported yet. One report may hold thousands.
+MIN_LOSSES = 10  # Distinct values among those steps. A constant loss, such as 0, says nothing about the data.
+MAX_OPEN = 50_000  # Steps that not all workers have reported yet. One report may hold thousands.
 
 
 class SameLoss:
@@ -25,7 +25,7 @@ class SameLoss:
             return False
         losses = self._open.setdefault(step, {})
         losses[worker] = math.nan if loss is None else float(loss)
-        if len(self._open) > MOST_OPEN:
+        if len(self._open) > MAX_OPEN:
             del self._open[next(iter(self._open))]
         if len(losses) < self._world_size:
             return False
@@ -33,7 +33,7 @@ class SameLoss:
         same = len(set(losses.values())) == 1 and math.isfinite(losses[worker])
         self._run = [*self._run, losses[worker]][-STEPS:] if same else []
         self._steps = self._steps + 1
-        in_a_row = len(self._run) == STEPS and len(set(self._run)) >= FEWEST_LOSSES
+        in_a_row = len(self._run) == STEPS and len(set(self._run)) >= MIN_LOSSES
         self._over = in_a_row and self._averages < self._steps / 2
         if self._over:
             self._open.clear()

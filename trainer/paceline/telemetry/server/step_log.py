@@ -15,13 +15,13 @@ LAST_BYTES = 16 << 20  # The size of the file's tail that is searched first for 
 class StepLog:
     """A step log that is written as reports arrive. Without a folder, it writes nothing. Raises OSError.
 
-    With `goes_on`, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's latest
+    With `resumed`, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's latest
     step in that log. Rows that were written but not acknowledged are sent again, and are skipped.
     """
 
-    def __init__(self, folder: str | None, goes_on: bool = False, workers: int = 0) -> None:
+    def __init__(self, folder: str | None, append: bool = False, workers: int = 0) -> None:
         path = Path(folder, FILE) if folder else None
-        self.reached = _keep_whole_rows(path, workers) if path and goes_on and path.exists() else {}
+        self.reached = _keep_whole_rows(path, workers) if path and append and path.exists() else {}
         self._file = PatientLog(path, appends=bool(self.reached)) if path else None
         if self._file and not self.reached:
             self._file.write_rows([[*COLUMNS, *PHASES]])

@@ -13,7 +13,7 @@ from paceline_core.knobs import Knobs
 from paceline_core.simulation import StepTimes
 
 EVERY_SECONDS = 600.0
-MOST_WORKERS = 32  # Simulating this many workers takes about one CPU second.
+MAX_WORKERS = 32  # Simulating this many workers takes about one CPU second.
 log = logging.getLogger("paceline")
 
 
@@ -26,7 +26,7 @@ class StrategyAdvice:
         self._due = 0.0
         self._found: advice.Advice | None = None
 
-    def told(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> dict[str, Any] | None:
+    def current(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> dict[str, Any] | None:
         """Return the advice for /status, or None if no worker waits or no other strategy is worthwhile.
 
         The simulation runs in a background thread, so this call does not block.
@@ -34,14 +34,14 @@ class StrategyAdvice:
         if not someone_waits:
             return None
         now = time.monotonic()
-        if now >= self._due and len(workers) <= MOST_WORKERS:
+        if now >= self._due and len(workers) <= MAX_WORKERS:
             times = advice.step_times({worker: stats.steps.split() for worker, stats in workers.items()})
             if times is not None:
                 self._due = now + EVERY_SECONDS
-                threading.Thread(target=self._look, args=(times,), name="advice", daemon=True).start()
+                threading.Thread(target=self._estimate, args=(times,), name="advice", daemon=True).start()
         return asdict(self._found) if self._found else None
 
-    def _look(self, times: StepTimes) -> None:
+    def _estimate(self, times: StepTimes) -> None:
         try:
             self._found = advice.best(advice.compared(times, self._mode, self._knobs), self._mode)
         except Exception as error:  # The advice is optional.

@@ -12,7 +12,7 @@ from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.report.step_history import StepHistory
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline.telemetry.server.finiteness_record import FinitenessRecord
-from paceline.telemetry.server.same_loss import MOST_OPEN, STEPS, SameLoss
+from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
 from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.verdicts import Verdicts
@@ -25,10 +25,10 @@ from paceline_core.number_ranges import ranges
 from paceline_core.spec import OnNonFinite
 
 REPORTED = 20  # The most reported values in a summary.
-DONE_LETTERS = 500  # The most characters in a summary's list of finished workers.
+DONE_LENGTH = 500  # The most characters in a summary's list of finished workers.
 # A replacement may replay this many steps, or as many as took this long.
-FEW_REPEATS = 2
-REPEATED_SECONDS = 60.0
+MAX_REPLAY_STEPS = 2
+MAX_REPLAY_SECONDS = 60.0
 ACCOUNT_SECONDS = 1.0  # The interval between updates of the verdict and goodput.
 log = logging.getLogger("paceline")
 
@@ -65,7 +65,7 @@ class TrainingStatus:
         # At the last accounting: seconds lost waiting, gradients applied and gradients rejected.
         self._since = (0.0, 0, 0)
         self._last_round = 0.0
-        self._awaits_another = False  # The current round is waiting for a replacement.
+        self._awaits_replacement = False  # The current round is waiting for a replacement.
         self._restarting = 0.0  # Seconds spent in such rounds since the last accounting.
         self._waits: dict[int, dict[int, tuple[float, float]]] = {}  # In a ring: step -> worker -> (wait, wall).
         self._same_loss = SameLoss(spec.world_size)
@@ -76,7 +76,7 @@ class TrainingStatus:
         self.checkpoints = CheckpointRecord(instruments)
         self._lock = threading.Lock()
         self.has_gathered = False  # Workers have made a collective call.
-        self.makes_calls_again = True  # A replacement could replay those calls.
+        self.can_replay_calls = True  # A replacement could replay those calls.
         self.servers_end = False  # A server is terminating, so the whole training will restart.
         self._kept_at: dict[int, float] = {}  # When each worker's snapshot was stored.
         self.stepped = 0.0  # When a worker last reported a step.
@@ -97,14 +97,14 @@ class TrainingStatus:
             stats.state = state
             stats.total_steps = total_steps or stats.total_steps
 
-    def are_away(self, workers: Set[int]) -> None:
+    def set_absent(self, workers: Set[int]) -> None:
         """Record the disconnected workers. One that all others wait for costs their time, and is not counted absent."""
         with self._lock:
             self._away = workers
             counted = workers & self._without if self._knobs.waits_for_all else workers
             self._absence.are_away(len(counted), time.monotonic())
 
-    def goes_on(self) -> None:
+    def resumed(self) -> None:
         """Record that the workers have been training since before this process started."""
         with self._lock:
             self._goodput.begun = True
@@ -115,10 +115,10 @@ class TrainingStatus:
         with self._lock:
             self.workers[worker].done = done
 
-    def ends_without(self, worker: int) -> None:
+    def finished_without(self, worker: int) -> None:
         """Record that the others finished the training without a lost worker, so it needs no replacement."""
         with self._lock:
-            self.workers[worker].is_needless = True
+            self.workers[worker].is_dispensable = True
 
     def lost(self, worker: int, incarnation: int) -> None:
         """Record a lost worker that the training continues without, or whose replacement it waits for."""
@@ -129,21 +129,21 @@ class TrainingStatus:
     def replaced(self) -> None:
         """Record a replacement, so that the time spent waiting for it does not count as any worker's lag."""
         with self._lock:
-            self._awaits_another = True
+            self._awaits_replacement = True
 
-    def goes_without(self, worker: int) -> None:
+    def record_dropped(self, worker: int) -> None:
         """Record that the others continue without a lost worker, so its replacement's replay stops growing."""
         with self._lock:
             self._without.add(worker)
 
-    def went_without(self, worker: int, incarnation: int) -> None:
+    def restore_dropped(self, worker: int, incarnation: int) -> None:
         """Record that the others dropped this incarnation of a worker before this process started."""
         self.kept(worker, self.version)
         if self.workers[worker].state == "waiting":
             self.lost(worker, incarnation)
-        self.goes_without(worker)
+        self.record_dropped(worker)
 
-    def went_on(self, worker: int, step: int) -> None:
+    def record_resumed(self, worker: int, step: int) -> None:
         """Record that a worker has resumed from a checkpoint at `step`."""
         with self._lock:
             stats = self.workers[worker]
@@ -179,7 +179,7 @@ class TrainingStatus:
         return may_begin and worker not in self._kept_at and worker not in self._pushed
 
     def _replaceable(self, worker: int) -> bool:
-        if not self.makes_calls_again or self.servers_end:
+        if not self.can_replay_calls or self.servers_end:
             return False
         # A replacement simply starts from the beginning.
         if worker not in self._begun or self._has_done_nothing(worker):
@@ -189,9 +189,9 @@ class TrainingStatus:
             return False
         if worker in self._without:
             return True
-        return self.version - step <= FEW_REPEATS or self._updated - self._kept_at[worker] <= REPEATED_SECONDS
+        return self.version - step <= MAX_REPLAY_STEPS or self._updated - self._kept_at[worker] <= MAX_REPLAY_SECONDS
 
-    def _may_go(self, worker: int) -> bool:
+    def _can_replace(self, worker: int) -> bool:
         """Return True if this worker can be replaced alone, while the others continue or wait."""
         if not self._replaces or self.servers_end:
             return False
@@ -238,7 +238,7 @@ class TrainingStatus:
             for row in rows:
                 self._metrics.observe(metrics.TRAINING_LATENCY, row["latency"])
                 self._compare_loss(worker, row)
-                self._finiteness.hear_loss(worker, row)
+                self._finiteness.record_loss(worker, row)
             if rows:
                 latest = self.workers[worker].steps.latency_mean_and_max()
                 for stat, value in zip(("mean", "max"), latest, strict=True):
@@ -252,32 +252,32 @@ class TrainingStatus:
                 self._account(self.stepped)
         self.history.report(worker, rows, reported)
 
-    def gradient_not_finite(self, worker: int, pair: int, step: int, name: str) -> None:
+    def gradient_not_finite(self, worker: int, group: int, step: int, name: str) -> None:
         """Record a worker's non-finite gradient for a parameter, which caused a skipped update."""
         with self._lock:
-            self._finiteness.gradients.hear({worker: (step, name)}, pair)
+            self._finiteness.gradients.record({worker: (step, name)}, group)
 
-    def gradients(self, pair: int, reports: Mapping[int, tuple[int, str | None]]) -> dict[int, WorkerQuarantined]:
-        """Record the gradients of one decision (see GradientRecord.hear), and return the workers to quarantine."""
+    def gradients(self, group: int, reports: Mapping[int, tuple[int, str | None]]) -> dict[int, WorkerQuarantined]:
+        """Record the gradients of one decision (see GradientRecord.record), and return the workers to quarantine."""
         with self._lock:
-            self._finiteness.gradients.hear(reports, pair)
-            return self._finiteness.put_in_quarantine([w for w in reports if self._may_go(w)], time.time())
+            self._finiteness.gradients.record(reports, group)
+            return self._finiteness.quarantine([w for w in reports if self._can_replace(w)], time.time())
 
     def weights_not_finite(self, name: str) -> None:
         """Record that a tensor of the final weights is not finite."""
         with self._lock:
-            self._finiteness.hear_weights(name)
+            self._finiteness.record_weights(name)
 
-    def demand_finite(self) -> None:
+    def check_finite(self) -> None:
         """Raise NotFinite if a non-finite loss, gradient or weight must fail the training under the spec."""
         with self._lock:
-            self._finiteness.demand([w for w, stats in self.workers.items() if stats.state == "training"])
+            self._finiteness.check([w for w, stats in self.workers.items() if stats.state == "training"])
 
     def gathered(self, is_kept: bool) -> None:
         """Record a completed collective call. `is_kept` means that a replacement can replay all calls so far."""
         with self._lock:
             self.has_gathered = True
-            self.makes_calls_again = is_kept
+            self.can_replay_calls = is_kept
             self._same_loss.averaged()
 
     def end(self) -> None:
@@ -287,7 +287,7 @@ class TrainingStatus:
                 self.finished = True
                 if self._updated > self._accounted:
                     self._divide(self._updated)
-                self._tell_goodput(lambda: self._goodput.ended(time.monotonic()))
+                self._update_goodput(lambda: self._goodput.ended(time.monotonic()))
 
     def to_json(self) -> dict[str, Any]:
         """Return the body of /status."""
@@ -311,7 +311,7 @@ class TrainingStatus:
                 ],
                 "verdict": recent,
                 "overall_verdict": self._verdicts.overall(),
-                "advice": self._advice.told(self.workers, recent is not None and not self.finished),
+                "advice": self._advice.current(self.workers, recent is not None and not self.finished),
                 "goodput": self._goodput.to_json(),
                 "checkpoint": self.checkpoints.to_json(self.version) if self._saves else None,
                 **self._finiteness.to_json(),
@@ -332,7 +332,7 @@ class TrainingStatus:
             "checkpoint": status["checkpoint"],
             "loss_not_finite": status["loss_not_finite"],
             "weights_not_finite": status["weights_not_finite"],
-            "done": done if len(done) <= DONE_LETTERS else "",
+            "done": done if len(done) <= DONE_LENGTH else "",
         }
 
     def at_failure(self) -> dict[str, Any]:
@@ -358,8 +358,8 @@ class TrainingStatus:
         self._metrics.set(metrics.WORKER_DELAY, smoothed, str(worker))
 
     def _round(self, round_: Round) -> None:
-        if self._awaits_another:
-            self._awaits_another = False
+        if self._awaits_replacement:
+            self._awaits_replacement = False
             self._restarting = self._restarting + round_.seconds
             return
         self.lags.add(round_)
@@ -373,7 +373,7 @@ class TrainingStatus:
         """Collect the workers' wait times for a step, which arrive separately, and combine them into a round."""
         waits = self._waits.setdefault(row["step"], {})
         waits[worker] = (row["phases"].get("wait", 0.0), row["wall"])
-        if len(self._waits) > MOST_OPEN:
+        if len(self._waits) > MAX_OPEN:
             del self._waits[next(iter(self._waits))]
         if len(waits.keys() | self._without) < len(self.workers):
             return
@@ -409,7 +409,7 @@ class TrainingStatus:
     def _divide(self, now: float) -> None:
         """Attribute the time since the last accounting to productive work and losses."""
         shares = self._shares(now - self._accounted, self._absence.share(now))
-        self._tell_goodput(lambda: self._goodput.trained(now, shares))
+        self._update_goodput(lambda: self._goodput.trained(now, shares))
         self._accounted = now
 
     def _shares(self, seconds: float, absent: float) -> dict[Loss, float]:
@@ -441,7 +441,7 @@ class TrainingStatus:
             statistics.median((step["wait"] - least) / (sum(step.values()) or 1.0) for step in steps) if steps else 0.0
         )
 
-    def _tell_goodput(self, change: Callable[[], None]) -> None:
+    def _update_goodput(self, change: Callable[[], None]) -> None:
         """Call `change`, and add the resulting growth in productive and lost time to the metrics."""
         productive = self._goodput.productive
         lost = dict(self._goodput.lost)
@@ -460,7 +460,7 @@ class TrainingStatus:
             "worker": worker,
             "state": stats.state,
             "away": worker in self._away and stats.state == "training",
-            "done": (stats.done and stats.state == "finished") or stats.is_needless,
+            "done": (stats.done and stats.state == "finished") or stats.is_dispensable,
             "lost": _lost(stats),
             "step": stats.step,
             "total_steps": stats.total_steps,

@@ -27,7 +27,7 @@ class Verdicts:
 
     def verdict(self, now: float) -> dict[str, Any] | None:
         """Return the worker that currently delays the others, or None if rounds name none. `now` is Unix time."""
-        verdict = self._told(self._lags.recent)
+        verdict = self._describe(self._lags.recent)
         named = verdict["worker"] if verdict else None
         if named != self._named:
             self._named = named
@@ -36,19 +36,19 @@ class Verdicts:
 
     def overall(self) -> dict[str, Any] | None:
         """Return the worker that delayed the others over the whole run, if any."""
-        return self._told(self._lags.whole)
+        return self._describe(self._lags.whole)
 
     def of_workers(self) -> dict[int, tuple[list[str], Cause]]:
         """Return the verdicts and their cause for each worker that has any."""
         if self._waits_for_all:
-            named = self._told(self._lags.recent)
+            named = self._describe(self._lags.recent)
             return {named["worker"]: ([MAKES_WAIT], named["cause"])} if named else {}
         own = {w: own_seconds(p) if (p := stats.phases()) else None for w, stats in self._workers.items()}
         slow = outstanding(own, SLOW_SECONDS)
         stale = outstanding({w: mean(self._workers[w].contended) for w in self._workers}, STALE_UPDATES) if slow else ()
         return {w: ([SLOW, STALE] if w in stale else [SLOW], self._cause(w, None)) for w in slow}
 
-    def _told(self, tally: Tally) -> dict[str, Any] | None:
+    def _describe(self, tally: Tally) -> dict[str, Any] | None:
         verdict = tally.verdict()
         return (
             None if verdict is None else {**asdict(verdict), "cause": self._cause(verdict.worker, verdict.lag_seconds)}

@@ -18,7 +18,7 @@ from paceline_core.launch import Launch, replicas
 ENDPOINTS = "endpoints.json"  # In the run folder, which only its owner can read.
 OWN_PATH = re.compile(r"/[\w-]{16,}/")  # Too long to guess.
 LOG_LINES = 200
-MOST_LOGS = 200
+MAX_LOGS = 200
 FRESH_SECONDS = 1.5  # How long a page is cached, because rendering takes time from the server's work.
 
 
@@ -32,7 +32,7 @@ class WatchPage:
         self._private = _private_path(self._folder)
         # The render time and the page, keyed by whether it links to the logs.
         self._made: dict[bool, tuple[float, Html]] = {}
-        self._logs = [f"{role}-{ordinal}" for role, ordinal in replicas(launch.spec)][:MOST_LOGS]
+        self._logs = [f"{role}-{ordinal}" for role, ordinal in replicas(launch.spec)][:MAX_LOGS]
 
     @property
     def pages(self) -> Mapping[str, Page]:

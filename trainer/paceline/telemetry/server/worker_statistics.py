@@ -11,11 +11,11 @@ from paceline_core.attribution import PHASES
 from paceline_core.finiteness import NONFINITE
 
 # The most and fewest steps kept per worker, and the budget for all workers together.
-MOST_STEPS = 200
-FEWEST_STEPS = 20
+MAX_STEPS = 200
+MIN_STEPS = 20
 ALL_STEPS = 200_000
-FEWEST_FOR_VERDICT = 5
-MOST_REPORTED = 100  # Values that a script may report.
+MIN_STEPS_FOR_VERDICT = 5
+MAX_REPORTED = 100  # Values that a script may report.
 NAME_LENGTH = 100  # Maximum characters in a value's name.
 EWMA_WEIGHT = 0.1  # The weight of the newest sample in a worker's smoothed staleness.
 
@@ -23,9 +23,9 @@ EWMA_WEIGHT = 0.1  # The weight of the newest sample in a worker's smoothed stal
 class RecentSteps:
     """A worker's most recent steps, with running sums, because up to 10,000 workers are read every second."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, limit: int) -> None:
         self._steps: deque[tuple[float, ...]] = deque()  # Wall time, latency, then each phase.
-        self._most = most
+        self._limit = limit
         self._sums = [0.0] * (2 + len(PHASES))
 
     def __len__(self) -> int:
@@ -37,7 +37,7 @@ class RecentSteps:
         step = (float(row["wall"]), float(row["latency"]), *(float(phases.get(p, 0.0)) for p in PHASES))
         self._steps.append(step)
         self._sums = [a + b for a, b in zip(self._sums, step, strict=True)]
-        if len(self._steps) > self._most:
+        if len(self._steps) > self._limit:
             oldest = self._steps.popleft()
             self._sums = [a - b for a, b in zip(self._sums, oldest, strict=True)]
 
@@ -73,16 +73,16 @@ class WorkerStatistics:
     steps: RecentSteps
     state: str = "waiting"  # One of waiting, training, finished and lost.
     done: bool = False  # Finished, and its replica has nothing left to run.
-    is_needless: bool = False  # The others finished the training without it.
+    is_dispensable: bool = False  # The others finished the training without it.
     lost: tuple[int, float] | None = None  # The lost incarnation, and when it was lost (time.monotonic).
     total_steps: int | None = None
     step: int = 0  # The script's step count, without repeated steps.
     repeated: int = 0
     kept_step: int | None = None  # The update count of its latest snapshot.
     loss: float | None = None
-    staleness: deque[int] = field(default_factory=lambda: deque(maxlen=MOST_STEPS))
+    staleness: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
     # Staleness while all workers were training.
-    contended: deque[int] = field(default_factory=lambda: deque(maxlen=MOST_STEPS))
+    contended: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
     smoothed: float | None = None  # Smoothed staleness.
     applied: int = 0
     rejected: Counter[str] = field(default_factory=Counter)
@@ -111,18 +111,18 @@ class WorkerStatistics:
             # A script may report its loss only occasionally.
             self.loss = self.loss if row.get("loss") is None else row["loss"]
         for name, value in reported.items():
-            if len(self.reported) < MOST_REPORTED or name in self.reported:
+            if len(self.reported) < MAX_REPORTED or name in self.reported:
                 self.reported[str(name)[:NAME_LENGTH]] = float(value)
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, or nothing while there are too few steps for a verdict."""
-        return self.steps.phases() if len(self.steps) >= FEWEST_FOR_VERDICT else {}
+        return self.steps.phases() if len(self.steps) >= MIN_STEPS_FOR_VERDICT else {}
 
 
 def new_workers(count: int) -> dict[int, WorkerStatistics]:
     """Return statistics for workers 0 to count - 1. The more workers, the fewer steps are kept for each."""
-    most = max(FEWEST_STEPS, min(MOST_STEPS, ALL_STEPS // count))
-    return {w: WorkerStatistics(RecentSteps(most)) for w in range(count)}
+    limit = max(MIN_STEPS, min(MAX_STEPS, ALL_STEPS // count))
+    return {w: WorkerStatistics(RecentSteps(limit)) for w in range(count)}
 
 
 def mean(values: Iterable[float]) -> float | None:

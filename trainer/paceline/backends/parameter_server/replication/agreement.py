@@ -25,24 +25,24 @@ def agreed(shards: Sequence[Shards]) -> dict[int, int]:
     if any(shard.keys() != shards[0].keys() for shard in shards):
         raise PeerLost("the surviving servers hold different models: the training had not started on all of them")
     versions = {}
-    for pair in shards[0]:
-        progress = [shard[pair] for shard in shards]
+    for group in shards[0]:
+        progress = [shard[group] for shard in shards]
         common = min(reached.reachable for reached in progress)
         if common < max(reached.version for reached in progress):
-            raise PeerLost(f"model {pair + 1} is at different versions: {[tuple(reached) for reached in progress]}")
-        versions[pair] = common
+            raise PeerLost(f"model {group + 1} is at different versions: {[tuple(reached) for reached in progress]}")
+        versions[group] = common
     return versions
 
 
 def newest(shards: Sequence[Shards]) -> int:
     """Return the highest version that any shard can reach, summed over all optimizer groups."""
-    pairs = {pair for shard in shards for pair in shard}
-    return sum(max(shard[pair].reachable for shard in shards if pair in shard) for pair in pairs)
+    groups = {group for shard in shards for group in shard}
+    return sum(max(shard[group].reachable for shard in shards if group in shard) for group in groups)
 
 
-def demand_whole_rounds(versions: Sequence[int], places: Sequence[Sequence[int]]) -> None:
+def check_whole_rounds(versions: Sequence[int], snapshots: Sequence[Sequence[int]]) -> None:
     """Raise PeerLost unless each worker can replay whole rounds of all its optimizers from its snapshot."""
-    for snapshot_steps in places:
+    for snapshot_steps in snapshots:
         rounds = {version - step for version, step in zip(versions, snapshot_steps, strict=True)}
         if len(rounds) > 1 or min(rounds) < 0:
             raise PeerLost("the server was lost between two optimizers' updates for the same batch")
@@ -50,9 +50,9 @@ def demand_whole_rounds(versions: Sequence[int], places: Sequence[Sequence[int]]
 
 def to_wire(shards: Shards) -> dict[str, list[int]]:
     """Encode a shard's versions as JSON."""
-    return {str(pair): list(reached) for pair, reached in shards.items()}
+    return {str(group): list(reached) for group, reached in shards.items()}
 
 
 def from_wire(value: Mapping[str, Sequence[int]]) -> dict[int, Reached]:
     """Decode a shard's versions. Raises ValueError, TypeError, AttributeError."""
-    return {int(pair): Reached(*map(int, reached)) for pair, reached in value.items()}
+    return {int(group): Reached(*map(int, reached)) for group, reached in value.items()}

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from paceline.backends.parameter_server.replication.agreement import demand_whole_rounds
+from paceline.backends.parameter_server.replication.agreement import check_whole_rounds
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.commit import new_manifest, write_state
 from paceline.checkpoint.manifest import Manifest, StoredFile
@@ -13,23 +13,23 @@ from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import WorkerSnapshot, with_replay
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointPlace
-from paceline.recovery.snapshot_store import Places
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 
 
 @dataclass(frozen=True)
-class WorkersKept:
+class WorkerStates:
     """The worker state that the lowest surviving server has."""
 
-    places: Places
+    snapshots: SnapshotStore
     left: Mapping[int, bytes]  # The final states of finished workers.
     firsts: Mapping[str, str]  # The first value that worker 0 sent under each name.
     unrepeatable: bool  # Steps cannot be replayed.
     restored: Restored | None  # The checkpoint that the training resumed from.
 
 
-def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[int, bytes]:
+def states(kept: WorkerStates, world_size: int, versions: Sequence[int]) -> dict[int, bytes]:
     """Return each worker's state for a checkpoint of these versions. Raises PeerLost if a worker could not resume."""
     if kept.unrepeatable:
         raise PeerLost(
@@ -42,19 +42,19 @@ def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[
         if worker in kept.left:
             by_worker[worker] = kept.left[worker]
             continue
-        state = _place(kept, worker, sum(versions))
+        state = _snapshot(kept, worker, sum(versions))
         decoded = WorkerSnapshot.decode(state)
         if decoded.max_steps_per_batch != 1:
             raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not asked for a second batch")
         snapshot_steps.append(decoded.steps)
         by_worker[worker] = with_replay(state, versions)
-    demand_whole_rounds(versions, snapshot_steps)
+    check_whole_rounds(versions, snapshot_steps)
     return by_worker
 
 
-def _place(kept: WorkersKept, worker: int, updates: int) -> bytes:
+def _snapshot(kept: WorkerStates, worker: int, updates: int) -> bytes:
     """Return a worker's snapshot or, if it has sent none, the state that it resumed from."""
-    snapshot = kept.places.newest(worker, updates)
+    snapshot = kept.snapshots.newest(worker, updates)
     if snapshot is None and kept.restored is not None:
         saved = kept.restored.worker_state(worker)
         snapshot = saved if saved and WorkerSnapshot.decode(saved).replay_until is not None else None
@@ -72,7 +72,7 @@ def commit(
     launch: Launch,
     root: CheckpointPlace,
     versions: Sequence[int],
-    kept: WorkersKept,
+    kept: WorkerStates,
     workers: Mapping[int, bytes],
     files: Sequence[StoredFile],
 ) -> Manifest:

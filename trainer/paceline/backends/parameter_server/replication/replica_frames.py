@@ -1,7 +1,7 @@
 """The frames that a server sends to the holder of its replica: a REPLICA frame, then the data that it describes.
 
 The `what` in REPLICA's JSON is ALL (one optimizer group's whole shard), UPDATE (the update to its next version) or,
-from shard 0 only, PLACE (a worker's snapshot) or LEFT (a worker's final state). The holder replies READY once it has
+from shard 0 only, SNAPSHOT (a worker's snapshot) or LEFT (a worker's final state). The holder replies READY once it has
 the data.
 
 The frames that REPLICA announces follow in this order: INITIAL (parameters, by bucket), STATE (the optimizer state),
@@ -22,15 +22,15 @@ from paceline_core.errors import ProtocolError
 
 ALL = "all"
 UPDATE = "update"
-PLACE = "place"
+SNAPSHOT = "place"
 LEFT = "left"
 
 
 def send_all(
-    channel: Channel, head: Header, pair: int, shard: Shard, untrained: UntrainedTensors, version: int
+    channel: Channel, head: Header, group: int, shard: Shard, untrained: UntrainedTensors, version: int
 ) -> None:
     """Send a whole shard, which is at `version`."""
-    value = {"what": ALL, "pair": pair, "version": version}
+    value = {"what": ALL, "pair": group, "version": version}
     channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
     for index, bucket in enumerate(shard.parameters):
         channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (bucket.view,))
@@ -39,14 +39,14 @@ def send_all(
 
 
 def send_update(
-    channel: Channel, head: Header, pair: int, shard: Shard, update: PreparedUpdate, shared: Mapping[str, Any]
+    channel: Channel, head: Header, group: int, shard: Shard, update: PreparedUpdate, shared: Mapping[str, Any]
 ) -> None:
     """Send the update to a shard's next version, along with the state that all workers share."""
     changes = update.changes
     buckets = range(0 if update.skipped else len(shard.buckets))
     value = {
         "what": UPDATE,
-        "pair": pair,
+        "pair": group,
         "version": update.version,
         "settings": update.settings,
         "factor": update.factor,
@@ -88,21 +88,21 @@ def receive_untrained(channel: Channel, shard: Shard) -> dict[int, bytes]:
     return untrained_codec.decode(receive_payload(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
 
 
-def receive_payload(channel: Channel, kind: FrameKind, most: int) -> bytes:
+def receive_payload(channel: Channel, kind: FrameKind, limit: int) -> bytes:
     """Receive a frame's payload. Raises ProtocolError."""
-    return bytes(channel.bytes(_expect(channel, kind, most)))
+    return bytes(channel.bytes(_expect(channel, kind, limit)))
 
 
-def whole_numbers(values: Any, most: int) -> Sequence[int]:
+def whole_numbers(values: Any, limit: int) -> Sequence[int]:
     """Return `values` as integers. Raises ValueError unless all are in range(most)."""
     numbers = [int(value) for value in values]
-    if any(not 0 <= value < most for value in numbers):
-        raise ValueError(f"an index is outside range({most})")
+    if any(not 0 <= value < limit for value in numbers):
+        raise ValueError(f"an index is outside range({limit})")
     return numbers
 
 
-def _expect(channel: Channel, kind: FrameKind, most: int) -> Header:
+def _expect(channel: Channel, kind: FrameKind, limit: int) -> Header:
     header = channel.expect(kind)
-    if header.nbytes > most:
-        raise ProtocolError("too_large", f"{kind.name} of {header.nbytes} bytes, at most {most} expected")
+    if header.nbytes > limit:
+        raise ProtocolError("too_large", f"{kind.name} of {header.nbytes} bytes, at most {limit} expected")
     return header

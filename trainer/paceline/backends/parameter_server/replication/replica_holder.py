@@ -16,7 +16,7 @@ from paceline.backends.parameter_server.server.untrained_tensors import Untraine
 from paceline.control.reports import STATE_BYTES
 from paceline.model import optimizers
 from paceline.model.tensor_bytes import Bytes
-from paceline.recovery.snapshot_store import Places
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.transport.channel import Channel
 from paceline.transport.frames import PLACE_LIMIT, UNREADABLE, FrameKind, Header
 from paceline_core.errors import ProtocolError
@@ -34,7 +34,7 @@ class Shared:
 
 
 @dataclass(frozen=True)
-class Held:
+class PendingUpdate:
     """A received update that the replica has not applied yet."""
 
     update: PreparedUpdate
@@ -42,14 +42,14 @@ class Held:
     without: list[list[int]]  # By bucket: the positions of slices without a gradient. Empty for a skipped update.
 
 
-class ShardCopy:
+class ShardReplica:
     """The replica of one optimizer group's shard at `version`, with the pending update to the next version."""
 
     def __init__(self, shard: Shard) -> None:
         self.shard = shard
         self.version = 0
         self.untrained = UntrainedTensors(shard.signature.untrained)
-        self._prepared: list[Held] = []  # Oldest first. Briefly holds two.
+        self._prepared: list[PendingUpdate] = []  # Oldest first. Briefly holds two.
         self._spare: list[list[Bytes]] = []  # Reusable gradient buffers.
 
     @property
@@ -65,7 +65,7 @@ class ShardCopy:
         """Release gradient buffers for reuse."""
         self._spare.append(mean)
 
-    def hold(self, pending: Held) -> None:
+    def hold(self, pending: PendingUpdate) -> None:
         """Queue the update to the next version."""
         self._prepared.append(pending)
 
@@ -75,19 +75,19 @@ class ShardCopy:
             pending = self._prepared.pop(0)
             for index, without in enumerate(pending.without):
                 self.shard.take_mean(index, pending.mean[index], without)
-            pending.update.carry_out(self.shard, self.untrained)
+            pending.update.apply(self.shard, self.untrained)
             self.version = pending.update.version
             self.spare(pending.mean)
 
 
-class CopyHolder:
+class ReplicaHolder:
     """The holder of the previous server's replica. It serves that server's connections."""
 
     def __init__(self, ordinal: int, shards: int, workers: int, new_shard: NewShard) -> None:
         self._workers = workers  # The world size.
         self.of = (ordinal - 1) % shards  # The server whose replica this is.
-        self.copies: dict[int, ShardCopy] = {}
-        self.places = Places()
+        self.replicas: dict[int, ShardReplica] = {}
+        self.snapshots = SnapshotStore()
         self.left = dict[int, bytes]()
         self.shared = Shared({})
         self._new_shard = new_shard
@@ -121,7 +121,7 @@ class CopyHolder:
                 self._take_all(channel, int(value["pair"]), int(value["version"]))
             case replica_frames.UPDATE:
                 self._take_update(channel, value)
-            case replica_frames.PLACE | replica_frames.LEFT:
+            case replica_frames.SNAPSHOT | replica_frames.LEFT:
                 self._take_state(channel, value)
             case other:
                 raise ProtocolError("bad_payload", f"a REPLICA of unknown kind {other!r}")
@@ -129,45 +129,45 @@ class CopyHolder:
     def _ready(self, channel: Channel) -> None:
         channel.send_json(Header(FrameKind.READY, channel.training), {})
 
-    def _demand_open(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise EOFError(f"ps-{self.of} was declared lost, and its shard is being saved")
 
-    def _take_all(self, channel: Channel, pair: int, version: int) -> None:
-        shard = self._new_shard(pair, self.of)
+    def _take_all(self, channel: Channel, group: int, version: int) -> None:
+        shard = self._new_shard(group, self.of)
         if shard is None:
-            raise ProtocolError("unexpected", f"a shard of the unknown model {pair + 1}")
-        copy = ShardCopy(shard)
+            raise ProtocolError("unexpected", f"a shard of the unknown model {group + 1}")
+        replica = ShardReplica(shard)
         for index, bucket in enumerate(shard.parameters):
             replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
         shard.load_optimizer_state(replica_frames.receive_state(channel, shard))
-        copy.untrained.take(0, replica_frames.receive_untrained(channel, shard))
-        copy.version = version
+        replica.untrained.take(0, replica_frames.receive_untrained(channel, shard))
+        replica.version = version
         with self.lock:
-            self._demand_open()
-            self.copies[pair] = copy
+            self._check_open()
+            self.replicas[group] = replica
         self._ready(channel)
 
     def _take_update(self, channel: Channel, value: dict[str, Any]) -> None:
-        copy = self.copies[int(value["pair"])]
+        replica = self.replicas[int(value["pair"])]
         version = int(value["version"])
-        again = int(value["version"]) == copy.next_version
-        if version != copy.next_version + (0 if again else 1):
-            raise ProtocolError("bad_version", f"version {version} after {copy.next_version}")
-        mean = copy.memory()
-        pending = _received(channel, copy.shard, value, mean)
+        again = int(value["version"]) == replica.next_version
+        if version != replica.next_version + (0 if again else 1):
+            raise ProtocolError("bad_version", f"version {version} after {replica.next_version}")
+        mean = replica.memory()
+        pending = _received(channel, replica.shard, value, mean)
         sent_firsts = value["shared"]["firsts"]
         firsts = None if sent_firsts is None else {str(name): str(text) for name, text in sent_firsts.items()}
         with self.lock:
-            self._demand_open()
+            self._check_open()
             kept = self.shared.firsts if firsts is None else firsts
             self.shared = Shared(kept, bool(value["shared"]["unrepeatable"]))
             if again:
-                copy.spare(mean)
+                replica.spare(mean)
             else:
-                copy.hold(pending)
+                replica.hold(pending)
             self._ready(channel)
-            copy.settle(version - 1)
+            replica.settle(version - 1)
 
     def _take_state(self, channel: Channel, value: dict[str, Any]) -> None:
         worker = int(value["worker"])
@@ -186,11 +186,11 @@ class CopyHolder:
                 int(value["step"]),
                 bucket=int(value["optimizers"]),
             )
-            self.places.hear(header, replica_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
+            self.snapshots.record(header, replica_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
         self._ready(channel)
 
 
-def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: list[Bytes]) -> Held:
+def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: list[Bytes]) -> PendingUpdate:
     """Receive an update, reading its gradient into `mean`."""
     signature = shard.signature
     skipped = bool(value["skipped"])
@@ -213,4 +213,6 @@ def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: li
     changes = Changes(int(value["worker"]), changed, values, state, untrained)
     factor = float(value["factor"])
     scale = float(value["scale"])
-    return Held(PreparedUpdate(int(value["version"]), settings, factor, scale, skipped, changes), mean, without)
+    return PendingUpdate(
+        PreparedUpdate(int(value["version"]), settings, factor, scale, skipped, changes), mean, without
+    )

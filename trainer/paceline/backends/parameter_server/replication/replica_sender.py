@@ -23,7 +23,7 @@ CLOSE_SECONDS = 1.0  # The wait for an interrupted exchange to end.
 Exchange = Callable[[Channel, Header], None]
 
 
-class CopyConnection:
+class ReplicaConnection:
     """One connection to the next server, reopened when it breaks. `interrupt` ends every wait."""
 
     def __init__(self, launch: Launch) -> None:
@@ -93,7 +93,7 @@ class CopyConnection:
         self._channel = None
 
 
-class CopySender:
+class ReplicaSender:
     """The sender of all optimizer groups' updates. `agree` blocks until every server has replicated an update.
 
     `shared` returns the worker state to send with each update, and `sent` is called with the payload size in bytes.
@@ -110,31 +110,31 @@ class CopySender:
         self._agree = agree
         self._shared = shared
         self._sent = sent
-        self._connections: dict[int, CopyConnection] = {}
+        self._connections: dict[int, ReplicaConnection] = {}
         self._known_firsts: Mapping[str, str] | None = None  # The first values that the replica already has.
         self._interrupted = False
         self._lock = threading.Lock()
 
-    def replicate(self, pair: int, executor: Executor, update: PreparedUpdate) -> None:
+    def replicate(self, group: int, executor: Executor, update: PreparedUpdate) -> None:
         """Replicate an update, and wait until every shard has done so. Raises Interrupted, PeerLost, ProtocolError."""
-        connection = self._of(pair)
-        if not executor.is_copied:
+        connection = self._of(group)
+        if not executor.is_replicated:
             connection.exchange(
                 lambda channel, head: replica_frames.send_all(
-                    channel, head, pair, executor.shard, executor.untrained, executor.version
+                    channel, head, group, executor.shard, executor.untrained, executor.version
                 )
             )
-            executor.is_copied = True
+            executor.is_replicated = True
         shared = dict(self._shared())
         if (firsts := shared["firsts"]) == self._known_firsts:
             shared["firsts"] = None  # Unchanged.
         self._sent(
             connection.exchange(
-                lambda channel, head: replica_frames.send_update(channel, head, pair, executor.shard, update, shared)
+                lambda channel, head: replica_frames.send_update(channel, head, group, executor.shard, update, shared)
             )
         )
         self._known_firsts = firsts
-        self._agree((pair, update.version, REPLICATED))
+        self._agree((group, update.version, REPLICATED))
 
     def interrupt(self) -> None:
         """Stop sending because a server was lost, and raise Interrupted in waiting threads."""
@@ -144,29 +144,29 @@ class CopySender:
         for connection in connections:
             connection.interrupt()
 
-    def _of(self, pair: int) -> CopyConnection:
+    def _of(self, group: int) -> ReplicaConnection:
         with self._lock:
             if self._interrupted:
                 raise Interrupted
-            if pair not in self._connections:
-                self._connections[pair] = CopyConnection(self._launch)
-            return self._connections[pair]
+            if group not in self._connections:
+                self._connections[group] = ReplicaConnection(self._launch)
+            return self._connections[group]
 
 
-class PlaceSender:
+class SnapshotSender:
     """Shard 0's background sender of worker snapshots to the next server. Only each worker's newest is sent."""
 
     def __init__(self, launch: Launch) -> None:
-        self._connection = CopyConnection(launch)
+        self._connection = ReplicaConnection(launch)
         self._waiting: dict[tuple[str, int], tuple[Mapping[str, Any], bytes]] = {}
         self._news = threading.Condition()
         self._ended = False
         threading.Thread(target=self._run, name="places", daemon=True).start()
 
-    def place(self, header: Header, data: bytes) -> None:
+    def store(self, header: Header, data: bytes) -> None:
         """Queue a worker's snapshot. Empty `data` means that no replacement can resume from its snapshots."""
         value = {"incarnation": header.incarnation, "step": header.step, "optimizers": header.bucket}
-        self._put(replica_frames.PLACE, header.worker, value, data)
+        self._put(replica_frames.SNAPSHOT, header.worker, value, data)
 
     def left(self, worker: int, data: bytes) -> None:
         """Queue the final state of a worker that has finished."""
@@ -192,7 +192,7 @@ class PlaceSender:
                     if self._ended:
                         return
                     (what, _), (value, data) = self._waiting.popitem()
-                kind = FrameKind.KEPT if what == replica_frames.PLACE else FrameKind.SNAPSHOT
+                kind = FrameKind.KEPT if what == replica_frames.SNAPSHOT else FrameKind.SNAPSHOT
                 self._connection.exchange(partial(_send, kind=kind, value=value, data=data))
         except (Interrupted, PeerLost, ProtocolError):
             pass  # The executors' connections report a lost server.

@@ -9,11 +9,11 @@ from typing import Any
 from paceline.backends.parameter_server.replication import emergency_checkpoint
 from paceline.backends.parameter_server.replication import survivors as meeting
 from paceline.backends.parameter_server.replication.agreement import Reached, Shards, agreed, from_wire, newest, to_wire
-from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkersKept
-from paceline.backends.parameter_server.replication.replica_holder import CopyHolder
-from paceline.backends.parameter_server.replication.replica_sender import CopySender, PlaceSender
-from paceline.backends.parameter_server.replication.survivors import RescueMeeting
-from paceline.backends.parameter_server.server.checkpointing import Checkpointing, copied
+from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkerStates
+from paceline.backends.parameter_server.replication.replica_holder import ReplicaHolder
+from paceline.backends.parameter_server.replication.replica_sender import ReplicaSender, SnapshotSender
+from paceline.backends.parameter_server.replication.survivors import RescueRendezvous
+from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints, copied
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms
 from paceline.backends.parameter_server.server.prepared_update import Interrupted
@@ -50,43 +50,43 @@ class Replication:
         restored: Restored | None,
         norms: Norms,
         agree: Callable[[Key], object],
-        kept: Callable[[], WorkersKept],
+        kept: Callable[[], WorkerStates],
         sent: Callable[[int], None],
     ) -> None:
         self._launch = launch
         self._executors = executors
         self._restored = restored
         self._norms = norms
-        self._patience = min(MEET_SECONDS, launch.end_limit or MEET_SECONDS)
-        self._kept = kept if launch.ordinal == 0 else self._kept_of_copy
-        self._holder = CopyHolder(launch.ordinal, launch.spec.server.replicas, launch.world_size, self._new_shard)
-        self._sender = CopySender(launch, agree, self._shared, sent)
-        self.places = PlaceSender(launch) if launch.ordinal == 0 else None
-        self._meeting = RescueMeeting(self._patience, launch.step_limit)
+        self._timeout = min(MEET_SECONDS, launch.end_limit or MEET_SECONDS)
+        self._kept = kept if launch.ordinal == 0 else self._states_of_replica
+        self._holder = ReplicaHolder(launch.ordinal, launch.spec.server.replicas, launch.world_size, self._new_shard)
+        self._sender = ReplicaSender(launch, agree, self._shared, sent)
+        self.snapshots = SnapshotSender(launch) if launch.ordinal == 0 else None
+        self._meeting = RescueRendezvous(self._timeout, launch.step_limit)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handlers for other servers' connections."""
         return {"replica": self._holder.serve, "rescue": self._meeting.serve}
 
-    def replicate(self, pair: int) -> Callable[..., None]:
+    def replicate(self, group: int) -> Callable[..., None]:
         """Return the function that sends this optimizer group's updates to the replica."""
-        return partial(self._sender.replicate, pair)
+        return partial(self._sender.replicate, group)
 
     def close(self) -> None:
         """End every wait for other servers."""
         self._sender.interrupt()
         self._norms.end(Interrupted())
-        if self.places is not None:
-            self.places.interrupt()
+        if self.snapshots is not None:
+            self.snapshots.interrupt()
 
-    def rescue(self, lost: int, checkpointing: Checkpointing) -> int | None:
+    def rescue(self, lost: int, checkpoints: ShardCheckpoints) -> int | None:
         """Save a checkpoint with the other survivors. Returns its step, or None if none was needed or possible."""
         began = time.monotonic()
         try:
             self._stop()
             lowest = min({*range(self._launch.spec.server.replicas)} - {lost})
             leads = self._launch.ordinal == lowest
-            step = self._lead(lost, checkpointing) if leads else self._follow(lost, lowest, checkpointing)
+            step = self._lead(lost, checkpoints) if leads else self._follow(lost, lowest, checkpoints)
         except Exception as error:  # The training resumes from the newest checkpoint, as without replication.
             why = str(error) or type(error).__name__
             self._meeting.end({"step": None, "why": why})
@@ -102,52 +102,52 @@ class Replication:
         self.close()
         self._holder.close()
 
-    def _lead(self, lost: int, checkpointing: Checkpointing) -> int | None:
+    def _lead(self, lost: int, checkpoints: ShardCheckpoints) -> int | None:
         launch = self._launch
         root = self._root()
         began = time.monotonic()
         others = {*range(launch.spec.server.replicas)} - {lost, launch.ordinal}
-        arrived = self._meeting.all_came(others)
+        arrived = self._meeting.wait_for_reports(others)
         if any(report["lost"] != lost for report in arrived.values()):
             raise PeerLost("more than one server was lost")
-        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in _told_shards(report))]
-        checkpointing.close()  # A checkpoint in progress may be for the same step.
+        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in _parse_shards(report))]
+        checkpoints.close()  # A checkpoint in progress may be for the same step.
         if newest(shards) <= (self._restored.manifest.step if self._restored else 0):
             self._meeting.end(NOTHING_LOST)
             return None
         versions = agreed(shards)
-        in_order = [versions[pair] for pair in sorted(versions)]
+        in_order = [versions[group] for group in sorted(versions)]
         step = sum(in_order)
         kept = self._kept()
-        if _is_whole(root, step):
+        if _is_complete(root, step):
             self._meeting.end(NOTHING_LOST)
             return None
         workers = emergency_checkpoint.states(kept, launch.world_size, in_order)
         lookup.of_step(root, step).begin()
         self._meeting.order({"versions": in_order})
         files = self._write(lost, in_order)
-        for report in self._meeting.all_written(others):
-            files += _told_files(report)
+        for report in self._meeting.wait_for_files(others):
+            files += _parse_files(report)
         manifest = emergency_checkpoint.commit(launch, root, in_order, kept, workers, files)
-        checkpointing.saved(manifest, time.monotonic() - began)
+        checkpoints.saved(manifest, time.monotonic() - began)
         self._meeting.end({"step": step})
         return step
 
-    def _follow(self, lost: int, lowest: int, checkpointing: Checkpointing) -> int | None:
+    def _follow(self, lost: int, lowest: int, checkpoints: ShardCheckpoints) -> int | None:
         shards = [to_wire(shard) for shard in self._reached(lost)]
 
         def write(orders: Mapping[str, Any]) -> dict[str, Any]:
             if "versions" not in orders:
                 return {"files": []}
             try:
-                checkpointing.close()
+                checkpoints.close()
                 return emergency_checkpoint.to_wire(self._write(lost, [int(v) for v in orders["versions"]]))
             except Exception as error:  # The leader receives the error and logs it.
                 return {"error": f"ps-{self._launch.ordinal}: {error}"}
 
         report = {"lost": lost, "shards": shards}
         limit = self._launch.step_limit
-        result = meeting.attend(self._launch, lowest, report, write, self._patience, limit)
+        result = meeting.attend(self._launch, lowest, report, write, self._timeout, limit)
         if result.get("why"):
             raise PeerLost(str(result["why"]))
         return None if result["step"] is None else int(result["step"])
@@ -157,27 +157,27 @@ class Replication:
         if any(executor.unsound for executor in dict(self._executors).values()):
             raise PeerLost("the script had changed parameters outside an update")
         shards: list[Shards] = [
-            {p: e.ask(partial(_reached, e), self._patience) for p, e in dict(self._executors).items()}
+            {p: e.ask(partial(_reached, e), self._timeout) for p, e in dict(self._executors).items()}
         ]
         if self._holder.of == lost:
             with self._holder.lock:
-                shards.append({p: Reached(c.version, c.next_version) for p, c in self._holder.copies.items()})
+                shards.append({p: Reached(c.version, c.next_version) for p, c in self._holder.replicas.items()})
         return shards
 
     def _write(self, lost: int, versions: list[int]) -> list[StoredFile]:
         """Advance this shard and, if held here, the lost shard's replica to these versions, and write them."""
         parts: list[tuple[int, Part]] = []
-        for pair, version in enumerate(versions):
+        for group, version in enumerate(versions):
             save = Save(sum(versions), len(versions), asks=False)
-            executor = self._executors[pair]
-            own = executor.ask(partial(_part, executor, pair, version, save), self._patience)
+            executor = self._executors[group]
+            own = executor.ask(partial(_part, executor, group, version, save), self._timeout)
             parts.append((self._launch.ordinal, own))
             if self._holder.of == lost:
                 with self._holder.lock:
-                    copy = self._holder.copies[pair]
-                    copy.settle(version)
-                    _demand(copy.version, version)
-                    parts.append((lost, copied(copy.shard, copy.untrained, version, pair, save)))
+                    replica = self._holder.replicas[group]
+                    replica.settle(version)
+                    _check_version(replica.version, version)
+                    parts.append((lost, copied(replica.shard, replica.untrained, version, group, save)))
         return emergency_checkpoint.write_parts(lookup.of_step(self._root(), sum(versions)), parts)
 
     def _root(self) -> CheckpointPlace:
@@ -193,12 +193,14 @@ class Replication:
         kept = self._kept()
         return {"firsts": dict(kept.firsts), "unrepeatable": kept.unrepeatable}
 
-    def _kept_of_copy(self) -> WorkersKept:
+    def _states_of_replica(self) -> WorkerStates:
         shared = self._holder.shared
-        return WorkersKept(self._holder.places, self._holder.left, shared.firsts, shared.unrepeatable, self._restored)
+        return WorkerStates(
+            self._holder.snapshots, self._holder.left, shared.firsts, shared.unrepeatable, self._restored
+        )
 
-    def _new_shard(self, pair: int, ordinal: int) -> Shard | None:
-        executor = self._executors.get(pair)
+    def _new_shard(self, group: int, ordinal: int) -> Shard | None:
+        executor = self._executors.get(group)
         return None if executor is None else new_shard(self._launch, executor.shard.signature, ordinal)
 
 
@@ -207,29 +209,29 @@ def _reached(executor: Executor) -> Reached:
     return Reached(executor.version, executor.version if prepared is None else prepared.version)
 
 
-def _part(executor: Executor, pair: int, version: int, save: Save) -> Part:
+def _part(executor: Executor, group: int, version: int, save: Save) -> Part:
     executor.settle(version)
-    _demand(executor.version, version)
-    return copied(executor.shard, executor.untrained, version, pair, save)
+    _check_version(executor.version, version)
+    return copied(executor.shard, executor.untrained, version, group, save)
 
 
-def _demand(version: int, wanted: int) -> None:
+def _check_version(version: int, wanted: int) -> None:
     if version != wanted:
         raise PeerLost(f"a shard is at version {version}, but the servers agreed on {wanted}")
 
 
-def _is_whole(root: CheckpointPlace, step: int) -> bool:
+def _is_complete(root: CheckpointPlace, step: int) -> bool:
     return lookup.of_step(root, step).manifest() is not None
 
 
-def _told_shards(report: Mapping[str, Any]) -> list[Shards]:
+def _parse_shards(report: Mapping[str, Any]) -> list[Shards]:
     try:
         return [from_wire(shard) for shard in report["shards"]]
     except UNREADABLE as error:
         raise PeerLost(f"another server sent a malformed report: {error}") from error
 
 
-def _told_files(report: Mapping[str, Any]) -> list[StoredFile]:
+def _parse_files(report: Mapping[str, Any]) -> list[StoredFile]:
     if "error" in report:
         raise PeerLost(str(report["error"]))
     try:

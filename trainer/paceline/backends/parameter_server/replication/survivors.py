@@ -16,28 +16,28 @@ from paceline_core import limits
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 
-Told = Mapping[str, Any]
-TOLD_SECONDS = 2.0  # The wait for the others to receive the result before this process exits.
+Message = Mapping[str, Any]
+RESULT_SECONDS = 2.0  # The wait for the others to receive the result before this process exits.
 
 
-class RescueMeeting:
+class RescueRendezvous:
     """The leader's side of the rescue rendezvous. `serve` runs in one thread per other survivor."""
 
-    def __init__(self, patience: float, to_write: float) -> None:
-        self._patience = patience
+    def __init__(self, timeout: float, to_write: float) -> None:
+        self._timeout = timeout
         self._to_write = to_write
-        self._came: dict[int, Told] = {}
-        self._written: dict[int, Told] = {}
+        self._reports: dict[int, Message] = {}
+        self._written: dict[int, Message] = {}
         self._gone = set[int]()  # Servers that arrived and then got the result or were disconnected.
-        self._orders: Told | None = None
-        self._result: Told | None = None
+        self._orders: Message | None = None
+        self._result: Message | None = None
         self._news = threading.Condition()
 
     def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve one other survivor until it has the result."""
-        self._put(self._came, hello.worker, request)
+        self._put(self._reports, hello.worker, request)
         try:
-            self._answer(channel, "orders", lambda: self._orders, self._patience)
+            self._answer(channel, "orders", lambda: self._orders, self._timeout)
             channel.patience(self._to_write)
             self._put(self._written, hello.worker, channel.control(FrameKind.SAVED))
             self._answer(channel, "the result of the rescue", lambda: self._result, self._to_write)
@@ -46,19 +46,19 @@ class RescueMeeting:
                 self._gone.add(hello.worker)
                 self._news.notify_all()
 
-    def all_came(self, others: set[int]) -> dict[int, Told]:
+    def wait_for_reports(self, others: set[int]) -> dict[int, Message]:
         """Wait for the other survivors and return their initial reports. Raises PeerLost."""
         description = f"{', '.join(f'ps-{ordinal}' for ordinal in sorted(others))} to join the rescue"
-        self._wait(lambda: others <= self._came.keys() or None, description, self._patience)
-        return {ordinal: self._came[ordinal] for ordinal in others}
+        self._wait(lambda: others <= self._reports.keys() or None, description, self._timeout)
+        return {ordinal: self._reports[ordinal] for ordinal in others}
 
-    def order(self, orders: Told) -> None:
+    def order(self, orders: Message) -> None:
         """Send the other survivors their instructions."""
         with self._news:
             self._orders = orders
             self._news.notify_all()
 
-    def all_written(self, others: set[int]) -> list[Told]:
+    def wait_for_files(self, others: set[int]) -> list[Message]:
         """Wait for the others' lists of written files and return them. Raises PeerLost as soon as one is gone."""
 
         def written() -> bool | None:
@@ -69,18 +69,20 @@ class RescueMeeting:
         self._wait(written, "the other servers to write their shards", self._to_write)
         return [self._written[ordinal] for ordinal in sorted(others)]
 
-    def end(self, result: Told) -> None:
+    def end(self, result: Message) -> None:
         """Publish the result, and wait briefly until the others have it."""
         with self._news:
             self._orders = self._orders or {}
             self._result = result
             self._news.notify_all()
-            self._news.wait_for(lambda: self._gone >= self._came.keys(), TOLD_SECONDS)
+            self._news.wait_for(lambda: self._gone >= self._reports.keys(), RESULT_SECONDS)
 
-    def _answer(self, channel: Channel, description: str, get_value: Callable[[], Told | None], seconds: float) -> None:
+    def _answer(
+        self, channel: Channel, description: str, get_value: Callable[[], Message | None], seconds: float
+    ) -> None:
         channel.send_json(Header(FrameKind.READY, channel.training), self._wait(get_value, description, seconds))
 
-    def _put(self, where: dict[int, Told], ordinal: int, report: Told) -> None:
+    def _put(self, where: dict[int, Message], ordinal: int, report: Message) -> None:
         with self._news:
             where[ordinal] = report
             self._news.notify_all()
@@ -93,22 +95,22 @@ class RescueMeeting:
 
 
 def attend(
-    launch: Launch, lowest: int, report: Told, write: Callable[[Told], Told], patience: float, to_write: float
-) -> Told:
+    launch: Launch, lowest: int, report: Message, write: Callable[[Message], Message], timeout: float, to_write: float
+) -> Message:
     """Take part in the rescue that server `lowest` leads, and return its result. Raises PeerLost, ProtocolError."""
     training = bytes.fromhex(launch.training_id)
-    limit = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)
     while True:
-        left = max(0.0, limit - time.monotonic())
+        left = max(0.0, deadline - time.monotonic())
         address = launch.servers[lowest]
         peer = f"ps-{lowest}"
-        channel = endpoint.connect(address, training, peer, launch.tls, left, 2 * patience)
+        channel = endpoint.connect(address, training, peer, launch.tls, left, 2 * timeout)
         try:
             orders = channel.introduce(hello, {"role": "server", "channel": "rescue", **report})
             break
         except PeerLost:
-            if time.monotonic() > limit:
+            if time.monotonic() > deadline:
                 raise
     try:
         channel.patience(to_write)

@@ -12,7 +12,7 @@ from paceline.backends.parameter_server.server.untrained_tensors import Untraine
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.controller import CheckpointController
 from paceline.checkpoint.part_writer import Part, PartWriter
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.schedule import StepEnds
 from paceline.checkpoint.storage import lookup
 from paceline.control.key_value_store import KeyValueStore
@@ -26,7 +26,7 @@ from paceline_core.launch import Launch
 OrderOf = Callable[[int], Callable[[Event, Sequence[Action]], None]]
 
 
-class Checkpointing(CheckpointController):
+class ShardCheckpoints(CheckpointController):
     """The checkpointing of one shard. Shard 0 also completes each checkpoint.
 
     `executors` is keyed by optimizer group. `report_part` reports a written part to shard 0, and is None on shard 0.
@@ -35,7 +35,7 @@ class Checkpointing(CheckpointController):
     def __init__(
         self,
         launch: Launch,
-        beginning: Beginning,
+        resume_point: ResumePoint,
         membership: Membership,
         store: KeyValueStore,
         record: CheckpointRecord,
@@ -48,10 +48,10 @@ class Checkpointing(CheckpointController):
         self._executors = executors
         self._waits = spec.replaces_alone and spec.knobs.waits_for_all
         self._step_ends = StepEnds(mixed=not spec.knobs.waits_for_all)
-        self._versions = dict(enumerate(beginning.restored.manifest.versions)) if beginning.restored else {}
+        self._versions = dict(enumerate(resume_point.restored.manifest.versions)) if resume_point.restored else {}
         super().__init__(
             launch,
-            beginning,
+            resume_point,
             membership,
             store,
             record,
@@ -63,23 +63,23 @@ class Checkpointing(CheckpointController):
         )
         self._writer: PartWriter | None = None
         if spec.checkpoint is not None and (root := lookup.root(launch)) is not None:
-            self._writer = PartWriter(launch.ordinal, root, report_part or partial(self.hear_part, 0))
+            self._writer = PartWriter(launch.ordinal, root, report_part or partial(self.add_part, 0))
 
-    def version(self, pair: int) -> int:
+    def version(self, group: int) -> int:
         """Return an optimizer group's starting version."""
-        return self.restored.version(pair) if self.restored else 0
+        return self.restored.version(group) if self.restored else 0
 
-    def prepare(self, executor: Executor, pair: int) -> bool:
+    def prepare(self, executor: Executor, group: int) -> bool:
         """Restore an optimizer group's shard. Returns False if there is nothing to restore.
 
         Raises ModelMismatch, CheckpointDamaged.
         """
-        if self.restored is None or self.restored.lacks(pair):
+        if self.restored is None or self.restored.lacks(group):
             return False
-        fill(executor, self.restored, pair)
+        fill(executor, self.restored, group)
         return True
 
-    def after(self, pair: int, event: Event, actions: Sequence[Action], order_of: OrderOf) -> Sequence[Action]:
+    def after(self, group: int, event: Event, actions: Sequence[Action], order_of: OrderOf) -> Sequence[Action]:
         """Return the actions, plus a Save if a checkpoint is due and this update completes a step. Shard 0 only.
 
         The other optimizer groups get their Save at the same moment, each through its own sequencer.
@@ -87,17 +87,17 @@ class Checkpointing(CheckpointController):
         versions = [a.version for a in actions if isinstance(a, Apply)]
         if self._completion is None or not versions:
             return actions
-        self._versions[pair] = max(versions)
-        pairs = list(self._executors)
-        if not self._step_ends.with_update(pair, pairs) or not self._has_all(actions):
+        self._versions[group] = max(versions)
+        groups = list(self._executors)
+        if not self._step_ends.with_update(group, groups) or not self._has_all(actions):
             return actions
         step = sum(self._versions.values())
         started, last = self._begin_if_due(step, time.monotonic())
         if not started:
             return actions
-        for other in sorted({*pairs} - {pair}):
-            order_of(other)(event, (Save(step, len(pairs), asks=False, last=last),))
-        return (*actions, Save(step, len(pairs), asks=True, last=last))
+        for other in sorted({*groups} - {group}):
+            order_of(other)(event, (Save(step, len(groups), asks=False, last=last),))
+        return (*actions, Save(step, len(groups), asks=True, last=last))
 
     def _has_all(self, actions: Sequence[Action]) -> bool:
         """Return False for an update that a replacement makes alone while it catches up with waiting workers.
@@ -108,10 +108,12 @@ class Checkpointing(CheckpointController):
         here = set(range(self._membership.world_size)) - self._membership.not_waited_for()
         return not self._waits or here <= pushed
 
-    def write_part(self, pair: int, executor: Executor, save: Save) -> None:
+    def write_part(self, group: int, executor: Executor, save: Save) -> None:
         """Copy an optimizer group's part and queue it for writing. Runs on the executor thread, which does not wait."""
         if self._writer is not None:
-            part = part_writer.attempt(lambda: copied(executor.shard, executor.untrained, executor.version, pair, save))
+            part = part_writer.attempt(
+                lambda: copied(executor.shard, executor.untrained, executor.version, group, save)
+            )
             self._writer.write(save.step, part)
 
     def close(self) -> None:
@@ -121,7 +123,7 @@ class Checkpointing(CheckpointController):
         super().close()
 
 
-def copied(shard: Shard, untrained: UntrainedTensors, version: int, pair: int, save: Save) -> Part:
+def copied(shard: Shard, untrained: UntrainedTensors, version: int, group: int, save: Save) -> Part:
     """Return a copy of a shard's current state as one optimizer group's part of a checkpoint."""
     tensors = {name: part_writer.copy(tensor) for name, tensor in shard.state().items()}
     state = [(cut, {k: part_writer.copy(v) for k, v in values.items()}) for cut, values in shard.optimizer_states()]
@@ -129,4 +131,4 @@ def copied(shard: Shard, untrained: UntrainedTensors, version: int, pair: int, s
     if shard.ordinal == 0:
         tensors |= weights.untrained_tensors(shard.signature, untrained.all())
         signature = shard.signature.to_json()
-    return Part(save.step, pair, save.pairs, version, tensors, state, signature)
+    return Part(save.step, group, save.pairs, version, tensors, state, signature)

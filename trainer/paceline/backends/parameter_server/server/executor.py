@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from paceline.backends.local_steps.merging import Merging
 from paceline.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
-from paceline.backends.parameter_server.server.sent_parameters import GivenParameters
+from paceline.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.telemetry.process_trace import Update
@@ -102,7 +102,7 @@ class Executor:
         self._held = dict[int, tuple[bool, bool, frozenset[int]]]()
         self.final: dict[int, Push] = {}  # The changes that each script made after its last step.
         self._watched = frozenset[int]()  # Parameters that scripts have changed between steps.
-        self._given = GivenParameters(shard)
+        self._sent = SentParameters(shard)
         self.untrained = UntrainedTensors(shard.signature.untrained)
         self.version = 0
         self.lowest = 0
@@ -111,7 +111,7 @@ class Executor:
         self._asked = set[int]()  # Workers that were already asked for theirs.
         self.failure: Exception | None = None
         self.prepared: PreparedUpdate | None = None  # Prepared, but not yet applied.
-        self.is_copied = False  # The replica held the complete shard before the latest update.
+        self.is_replicated = False  # The replica held the complete shard before the latest update.
         self.unsound = False  # The shard changed outside an update, so shards may disagree until the next one.
         self._halted = False
         self._orders: queue.SimpleQueue[tuple[float, Sequence[Action]] | Callable[[], None] | None]
@@ -151,7 +151,7 @@ class Executor:
     def settle(self, version: int) -> None:
         """Apply the prepared update if it produces `version`. Call this through `ask`, after `halt`."""
         if self.prepared is not None and self.prepared.version == version:
-            self.prepared.carry_out(self.shard, self.untrained)
+            self.prepared.apply(self.shard, self.untrained)
             self.version = version
             self.prepared = None
 
@@ -169,13 +169,13 @@ class Executor:
             return
         worker = max(self.final.copy(), key=lambda worker: (self.final[worker].version, -worker))
         last = self.final[worker]
-        if last.version >= self.version - self._under_way():
+        if last.version >= self.version - self._max_trailing_updates():
             self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)
             self.untrained.take(worker, self._sent_by(worker))
         elif last.certain:
             log.warning("worker-%d's changes after its last step are not saved: other workers made more steps", worker)
 
-    def _under_way(self) -> int:
+    def _max_trailing_updates(self) -> int:
         """Return how many updates may follow a worker that ends with the others: two each, in flight and last."""
         return 0 if self.rules.reads_parameters else 2 * len(self.outcomes)
 
@@ -215,7 +215,7 @@ class Executor:
                     order()
                 elif not self._halted:
                     try:
-                        self._carry_out(*order)
+                        self._execute(*order)
                     except Interrupted:
                         self._halted = True
         except (UsageError, NotFinite) as error:
@@ -230,7 +230,7 @@ class Executor:
         except (TypeError, ValueError) as error:  # Possible with a custom optimizer.
             raise UsageError(f"the optimizer's state cannot be sent: {error}") from error
 
-    def _carry_out(self, ordered: float, actions: Sequence[Action]) -> None:
+    def _execute(self, ordered: float, actions: Sequence[Action]) -> None:
         replies = [a for a in actions if isinstance(a, Reply)]
         for save in (a for a in actions if isinstance(a, Save) and a.asks):
             self._asking = save.step
@@ -249,10 +249,10 @@ class Executor:
                     self._send_current(action.worker, _outcome(action, skipped, ignored), touched=touched)
                 case Admit():
                     self.lowest = action.lowest
-                    self.is_copied = False
+                    self.is_replicated = False
                     self.pushes.pop(action.worker, None)  # Left over from its previous incarnation.
                     # Only the first process to join sends untrained tensors.
-                    incarnation = action.incarnation if self.untrained.have_come else None
+                    incarnation = action.incarnation if self.untrained.are_initialized else None
                     self.untrained.take(action.worker, self._sent_by(action.worker, incarnation))
                     joined = Outcome(
                         action.incarnation, 0, True, action.version, reached=action.step, watched=self._watched
@@ -381,8 +381,8 @@ class Executor:
             self._merging.average(index, pushes, self.version)
         else:
             self.shard.average(index, pushes)
-        if self.rules.checks_gradients and (odd := self.shard.not_finite(index, pushes)):
-            worker, parameter = odd
+        if self.rules.checks_gradients and (non_finite := self.shard.not_finite(index, pushes)):
+            worker, parameter = non_finite
             name = self.shard.signature.parameters[parameter].name
             raise NotFinite(
                 f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and the worker did not report it"
@@ -415,8 +415,8 @@ class Executor:
     def _change(self, worker: int, push: Push, untrained: Mapping[int, bytes], newest: bool = False) -> None:
         self._watched |= push.certain
         if not newest:
-            self._given.keep_others(worker, push.values)
-        _changes(worker, push, untrained, newest).carry_out(self.shard, self.untrained)
+            self._sent.keep_others(worker, push.values)
+        _changes(worker, push, untrained, newest).apply(self.shard, self.untrained)
 
     def _refuse(self, worker: int, push: Push, first: Push, untrained: Mapping[int, bytes]) -> None:
         signature = self.shard.signature
@@ -451,7 +451,7 @@ class Executor:
         untrained = self._sent_by(worker)
         if push is not None and worker == self.lowest:
             self._change(worker, push, untrained)
-            self.is_copied = False
+            self.is_replicated = False
             self.unsound = True
         self._send_current(worker, outcome, touched=push.touched if push is not None else ())
 
@@ -467,7 +467,7 @@ class Executor:
             for worker in workers:
                 self.shard.copy_for(worker, index)
             if self.lowest in workers and not self._merging:
-                self._given.remember(self.lowest, index, self._watched)
+                self._sent.remember(self.lowest, index, self._watched)
         self._advance(progress)
 
     def _decided(self, worker: int, incarnation: int, step: int) -> bool:

@@ -18,21 +18,21 @@ def not_finite(executor: Executor) -> str | None:
     return weights.first_not_finite(trained, _untrained(executor, shard).items())
 
 
-def write(executor: Executor, pair: int, folder: Path) -> None:
+def write(executor: Executor, group: int, folder: Path) -> None:
     """Write this shard's weights. Shard 0 adds the untrained tensors and the model signature. Raises OSError.
 
     Shard 0 writes nothing if the training ended before all workers joined. Without its signature, no weights are
     merged.
     """
     shard = executor.shard
-    if shard.ordinal == 0 and not executor.untrained.have_come:
+    if shard.ordinal == 0 and not executor.untrained.are_initialized:
         return
     if shard.ordinal == 0:
-        (folder / weight_files.signature_file(pair)).write_text(json_text.dumps(shard.signature.to_json()))
-    weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, pair))
+        (folder / weight_files.signature_file(group)).write_text(json_text.dumps(shard.signature.to_json()))
+    weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, group))
 
 
 def _untrained(executor: Executor, shard: Shard) -> dict[str, torch.Tensor]:
-    if shard.ordinal != 0 or not executor.untrained.have_come:
+    if shard.ordinal != 0 or not executor.untrained.are_initialized:
         return {}
     return weights.untrained_tensors(shard.signature, executor.untrained.all())

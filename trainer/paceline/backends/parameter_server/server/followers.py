@@ -35,7 +35,7 @@ class Follower:
         self.arrivals = ResumableReceiver()
         self.orders = ResumableSender(0, lambda: self.arrivals.received)
         self.ended = False  # The follower has acknowledged the end of the training.
-        self.told_to_end = False  # The follower got SIGTERM and is waiting for a checkpoint.
+        self.is_terminating = False  # The follower got SIGTERM and is waiting for a checkpoint.
         self._open: Counter[str] = Counter()
         self._broken: dict[str, float] = {}  # When each missing connection broke.
         self._lock = threading.Lock()
@@ -70,31 +70,31 @@ class FollowerConnections:
         fail: Callable[[Exception], None],
         norms: Norms,
         saved: Callable[[int, dict[str, Any]], None] = lambda *_: None,
-        begins_at: int = 0,
+        start_step: int = 0,
         probe: str | None = None,
         retry_seconds: float = Timeouts.retry,
     ) -> None:
         self._retry_seconds = retry_seconds
         self._probe = probe  # What followers must see in the checkpoint folder.
-        self._begins_at = begins_at  # The step of the checkpoint that the training resumes from.
+        self._start_step = start_step  # The step of the checkpoint that the training resumes from.
         self._arrived = arrived
         self._fail = fail
         self._norms = norms
         self._saved = saved
         self._followers = {ordinal: Follower() for ordinal in range(1, shards)}
         self._over_since: float | None = None
-        self._let_end = False  # Terminating followers have been allowed to exit.
+        self._exit_allowed = False  # Terminating followers have been allowed to exit.
         self._news = threading.Condition()  # Notified when a follower acknowledges the end.
 
-    def send_order(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
+    def send_order(self, group: int, event: Event, actions: Sequence[Action]) -> None:
         """Send an order to every follower. Must be called in decision order."""
         if self._followers:
-            self._tell(FrameKind.ORDER, to_wire(pair, event, actions))
+            self._broadcast(FrameKind.ORDER, to_wire(group, event, actions))
 
     def add_norm(self, shard: int, key: Key, squares: float) -> None:
         """Add one shard's part of a squared norm. Once the sum is complete, publish it on every shard."""
         if (total := self._norms.add(shard, key, squares)) is not None:
-            self._tell(FrameKind.NORM, norm_to_wire(key, total))
+            self._broadcast(FrameKind.NORM, norm_to_wire(key, total))
             self._norms.known(key, total)
 
     def end(self, seconds: float) -> bool:
@@ -102,19 +102,19 @@ class FollowerConnections:
         with self._news:
             if self._over_since is None:
                 self._over_since = time.monotonic()
-                self._tell(FrameKind.END, {})
+                self._broadcast(FrameKind.END, {})
             all_ended = self._news.wait_for(lambda: all(f.ended for f in self._followers.values()), seconds)
             return all_ended or time.monotonic() > self._over_since + self._retry_seconds
 
     def has_terminating(self) -> bool:
         """Return True if a terminating follower is waiting for a checkpoint."""
-        return not self._let_end and any(f.told_to_end for f in self._followers.values())
+        return not self._exit_allowed and any(f.is_terminating for f in self._followers.values())
 
-    def let_end(self) -> None:
+    def allow_exit(self) -> None:
         """Tell every follower that it may exit on SIGTERM without waiting."""
-        if not self._let_end:
-            self._let_end = True
-            self._tell(FrameKind.ENDING, {})
+        if not self._exit_allowed:
+            self._exit_allowed = True
+            self._broadcast(FrameKind.ENDING, {})
 
     def away(self, seconds: float) -> int | None:
         """Return a follower that has been disconnected for more than `seconds`, unless the training is over."""
@@ -122,18 +122,18 @@ class FollowerConnections:
         gone = (
             o
             for o, f in self._followers.items()
-            if f.away_seconds() > seconds and not (f.told_to_end and self._let_end)
+            if f.away_seconds() > seconds and not (f.is_terminating and self._exit_allowed)
         )
         return None if over else next(gone, None)
 
-    def tell_lost(self, ordinal: int) -> None:
+    def announce_lost(self, ordinal: int) -> None:
         """Tell every follower that a server is lost, so that they save its shard."""
-        self._tell(FrameKind.RESCUE, {"lost": ordinal})
+        self._broadcast(FrameKind.RESCUE, {"lost": ordinal})
 
     def lost(self) -> PeerLost | None:
         """Return the error for a follower that disconnected and did not reconnect, if there is one."""
         for ordinal, follower in self._followers.items():
-            ends = follower.told_to_end and self._let_end
+            ends = follower.is_terminating and self._exit_allowed
             if ends and follower.away_seconds() > 0:
                 return PeerLost(f"ps-{ordinal} has exited after SIGTERM")
             limit = self._retry_seconds
@@ -144,7 +144,7 @@ class FollowerConnections:
     def serve_orders(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve a follower's `orders` connection, on which it only receives."""
         follower = self._followers[hello.worker]
-        ready = {BEGINS_AT: self._begins_at, folder_probe.KEY: self._probe}
+        ready = {BEGINS_AT: self._start_step, folder_probe.KEY: self._probe}
         channel.send_json(Header(FrameKind.READY, channel.training), ready)
         with follower.connected("orders"):
             follower.orders.resume(channel, request.get(RECEIVED))
@@ -162,7 +162,7 @@ class FollowerConnections:
                     header = channel.header(idle=True)
                     value = channel.json(header)
                     follower.orders.acknowledged(header.version)
-                    follower.arrivals.take(header, partial(self._hear, hello.worker, header.kind, value))
+                    follower.arrivals.take(header, partial(self._handle, hello.worker, header.kind, value))
             except (PeerLost, EOFError, ProtocolError):
                 raise
             except Exception as error:  # No other thread handles this shard's arrivals.
@@ -170,17 +170,17 @@ class FollowerConnections:
                 self._fail(error)
                 raise
 
-    def _hear(self, ordinal: int, kind: FrameKind, value: dict[str, Any]) -> None:
+    def _handle(self, ordinal: int, kind: FrameKind, value: dict[str, Any]) -> None:
         match kind:
             case FrameKind.NORM:
                 self.add_norm(ordinal, *norm_from_wire(value))
             case FrameKind.ARRIVED:
-                pair, event = event_from_wire(value)
-                self._arrived(pair, ordinal, event)
+                group, event = event_from_wire(value)
+                self._arrived(group, ordinal, event)
             case FrameKind.SAVED:
                 self._saved(ordinal, value)
             case FrameKind.ENDING:
-                self._followers[ordinal].told_to_end = True
+                self._followers[ordinal].is_terminating = True
             case FrameKind.ERROR:
                 self._fail(remote_error(value))
             case FrameKind.END:
@@ -188,6 +188,6 @@ class FollowerConnections:
                     self._followers[ordinal].ended = True
                     self._news.notify_all()
 
-    def _tell(self, kind: FrameKind, value: dict[str, Any]) -> None:
+    def _broadcast(self, kind: FrameKind, value: dict[str, Any]) -> None:
         for follower in self._followers.values():
             follower.orders.send(kind, value)

@@ -53,7 +53,7 @@ class IncomingPush:
         with self._lock:
             self._received.add(bucket)
 
-    def begins_anew(self, connection: int) -> None:
+    def restart(self, connection: int) -> None:
         """Forget a connection's commit, because its replacement resends the whole push."""
         with self._lock:
             self._committed.discard(connection)

@@ -16,9 +16,9 @@ class LateGradients:
         # By optimizer group and worker. A worker is removed once it has been warned.
         self._versions = defaultdict[int, dict[int, int]](dict)
 
-    def follow(self, pair: int, actions: Sequence[Action]) -> None:
+    def follow(self, group: int, actions: Sequence[Action]) -> None:
         """Track the actions and warn workers that have become too stale. Must be called in decision order."""
-        versions = self._versions[pair]
+        versions = self._versions[group]
         newest = 0
         for action in actions:
             match action:
@@ -28,6 +28,6 @@ class LateGradients:
                     newest = action.version
         late = {worker for worker, version in versions.items() if newest - version > self._greatest_delay}
         if late:
-            self._lines.tell({"pair": pair, "version": newest}, late)
+            self._lines.send({"pair": group, "version": newest}, late)
             for worker in late:
                 del versions[worker]

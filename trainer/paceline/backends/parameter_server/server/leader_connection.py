@@ -9,7 +9,7 @@ from typing import Any
 from paceline.backends.parameter_server.server.followers import BEGINS_AT
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
 from paceline.backends.parameter_server.server.sequencer import event_to_wire, from_wire
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import folder_probe
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel, error_to_wire, remote_error, wait_for_bytes
@@ -56,10 +56,10 @@ class Reopened:
 class LeaderConnection:
     """A follower's link to shard 0: it reports arrivals and receives orders."""
 
-    def __init__(self, launch: Launch, norms: Norms, beginning: Beginning) -> None:
+    def __init__(self, launch: Launch, norms: Norms, resume_point: ResumePoint) -> None:
         self._launch = launch
         self._norms = norms
-        self._beginning = beginning
+        self._resume_point = resume_point
         self._answered = time.monotonic()  # While terminating: when the connection was last seen intact.
         self.may_exit = False  # This shard may exit on SIGTERM.
         self._asked_to_end = False
@@ -78,19 +78,19 @@ class LeaderConnection:
         arrivals = persist(lambda: self._open_arrivals(timeout), retry)
         self._arrivals = Reopened(arrivals, self._open_arrivals, lambda: self._sent.delivered, Attempts(retry))
 
-    def arrived(self, pair: int, event: Joined | Pushed) -> None:
+    def arrived(self, group: int, event: Joined | Pushed) -> None:
         """Tell shard 0 that a push is complete on this shard."""
-        self._sent.send(FrameKind.ARRIVED, event_to_wire(pair, event))
+        self._sent.send(FrameKind.ARRIVED, event_to_wire(group, event))
 
-    def tell_norm(self, key: Key, squares: float) -> None:
+    def send_norm(self, key: Key, squares: float) -> None:
         """Send shard 0 the squared norm of this shard's part of a gradient."""
         self._sent.send(FrameKind.NORM, norm_to_wire(key, squares))
 
-    def tell_saved(self, value: dict[str, Any]) -> None:
+    def send_saved(self, value: dict[str, Any]) -> None:
         """Tell shard 0 that this shard's part of a checkpoint is written."""
         self._sent.send(FrameKind.SAVED, value)
 
-    def lets_end(self) -> bool:
+    def can_exit(self) -> bool:
         """Return True if this terminating shard may exit. The first call asks shard 0 to save a checkpoint first."""
         if not self.may_exit and not self._asked_to_end:
             self._asked_to_end = True
@@ -112,7 +112,7 @@ class LeaderConnection:
             self._seen = now
         return 0 if now - self._seen > seconds and not self.may_exit else None
 
-    def tell_failure(self, error: Exception) -> None:
+    def send_failure(self, error: Exception) -> None:
         """Send shard 0 the error that ends this shard."""
         self._sent.send(FrameKind.ERROR, error_to_wire(error))
 
@@ -170,7 +170,7 @@ class LeaderConnection:
         channel, ready = self._connect("orders", {RECEIVED: self._received.received}, timeout)
         self.probe = ready.get(folder_probe.KEY)
         step = int(ready.get(BEGINS_AT, 0))
-        if (here := self._beginning.align(step)) != step:
+        if (here := self._resume_point.align(step)) != step:
             channel.close()
             raise CheckpointDamaged(
                 f"{self._launch.name} resumes from step {here} but ps-0 from step {step}: one of them cannot read the "

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from paceline.backends.local_steps.round_calls import RoundCalls
-from paceline.backends.parameter_server.server.checkpointing import Checkpointing
+from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.followers import FollowerConnections
 from paceline.backends.parameter_server.server.late_gradients import LateGradients
@@ -49,7 +49,7 @@ class Ordering:
         instruments: Instruments,
         *,
         executors: Mapping[int, Executor],
-        checkpoints: Checkpointing,
+        checkpoints: ShardCheckpoints,
         counter: UpdateCounter,
         leader: LeaderConnection | None,
         followers: FollowerConnections,
@@ -77,19 +77,19 @@ class Ordering:
         elif leader is None and knobs.greatest_delay is not None:
             self._late_gradients = LateGradients(self.lines, knobs.greatest_delay)
 
-    def arrived(self, pair: int, event: Joined | Pushed) -> None:
+    def arrived(self, group: int, event: Joined | Pushed) -> None:
         """Handle a push or join that is complete on this shard."""
         if self._leader:
-            self._leader.arrived(pair, event)
+            self._leader.arrived(group, event)
         else:
-            self.sequence(pair, 0, event)
+            self.sequence(group, 0, event)
 
-    def sequence(self, pair: int, shard: int, event: Joined | Pushed) -> None:
+    def sequence(self, group: int, shard: int, event: Joined | Pushed) -> None:
         """Sequence a push or join that is complete on one shard. Shard 0 only."""
         if isinstance(event, Pushed):
             self._status.pushed(event.worker)
         with self._failing_on_error():
-            self._sequencer(pair).arrived(shard, event)
+            self._sequencer(group).arrived(shard, event)
 
     def left(self, worker: int, incarnation: int) -> None:
         """Remove a worker that has left or was lost from every state machine."""
@@ -97,37 +97,37 @@ class Ordering:
 
     def submit_to_all(self, event: Gathers | Gathered | Wanted | Left) -> None:
         """Pass an event to every optimizer group's state machine."""
-        for pair in self._pairs():
-            self._submit(pair, event)
+        for group in self._groups():
+            self._submit(group, event)
 
-    def skip_silent(self, pair: int) -> None:
+    def skip_silent(self, group: int) -> None:
         """Stop waiting for workers that have not pushed within the timeout, as during evaluation."""
-        for worker in self.waiting_for(pair):
-            self._submit(pair, Gathers(worker, self._membership.incarnation(worker), SILENT))
+        for worker in self.waiting_for(group):
+            self._submit(group, Gathers(worker, self._membership.incarnation(worker), SILENT))
 
-    def waiting_for(self, pair: int) -> tuple[int, ...]:
+    def waiting_for(self, group: int) -> tuple[int, ...]:
         """Return the workers that the others are waiting for. Only shard 0 knows them."""
-        return () if self._leader else self._sequencer(pair).waiting_for()
+        return () if self._leader else self._sequencer(group).waiting_for()
 
-    def local_steps(self, pair: int, worker: int, step: int) -> int:
+    def local_steps(self, group: int, worker: int, step: int) -> int:
         """Return the number of local steps for a worker's push in a replay, or 0 in a live run."""
-        return self._sequencer(pair).local_steps(worker, step) if self._launch.replay and not self._leader else 0
+        return self._sequencer(group).local_steps(worker, step) if self._launch.replay and not self._leader else 0
 
     def decided_steps(self, worker: int) -> list[int]:
         """Return a worker's last decided step in each optimizer group."""
-        return [self._sequencer(pair).last_step(worker) for pair in sorted(self._pairs())]
+        return [self._sequencer(group).last_step(worker) for group in sorted(self._groups())]
 
-    def execute(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
+    def execute(self, group: int, event: Event, actions: Sequence[Action]) -> None:
         """Log an order and queue it on this shard's executor."""
         launch = self._launch
         try:
-            if pair not in self._logs:
-                self._logs[pair] = ArrivalLog(launch.output, launch.ordinal, pair, is_legacy_replay(launch))
-            self._logs[pair].write(actions, event)
+            if group not in self._logs:
+                self._logs[group] = ArrivalLog(launch.output, launch.ordinal, group, is_legacy_replay(launch))
+            self._logs[group].write(actions, event)
         except OSError as error:
             self._fail(error)
-        if pair in self._executors:
-            self._executors[pair].order(actions)
+        if group in self._executors:
+            self._executors[group].order(actions)
         if isinstance(event, Left) and self._leader:
             self._membership.leave(event.worker, event.incarnation)
 
@@ -136,38 +136,38 @@ class Ordering:
         for arrival_log in list(self._logs.values()):
             arrival_log.close()
 
-    def _pairs(self) -> list[int]:
+    def _groups(self) -> list[int]:
         with self._lock:
             return list(self._sequencers)
 
-    def _sequencer(self, pair: int) -> Sequencer:
+    def _sequencer(self, group: int) -> Sequencer:
         """Return an optimizer group's sequencer, creating it on first use."""
         assert self._leader is None, "only shard 0 decides"
         with self._lock:
-            if pair not in self._sequencers:
-                state = machine(self._launch, pair, self._checkpoints.version(pair))
+            if group not in self._sequencers:
+                state = machine(self._launch, group, self._checkpoints.version(group))
                 shards = self._launch.spec.server.replicas
-                self._sequencers[pair] = Sequencer(state, shards, partial(self._decided, pair))
-            return self._sequencers[pair]
+                self._sequencers[group] = Sequencer(state, shards, partial(self._decided, group))
+            return self._sequencers[group]
 
-    def _submit(self, pair: int, event: Gathers | Gathered | Wanted | Left | Elapsed) -> None:
+    def _submit(self, group: int, event: Gathers | Gathered | Wanted | Left | Elapsed) -> None:
         with self._failing_on_error():
-            self._sequencer(pair).submit(event)
+            self._sequencer(group).submit(event)
 
     def _end_round(self, event: Elapsed) -> None:
         with suppress(Exception):  # `_submit` has already failed the training.
             self._submit(0, event)  # Local steps allow only one optimizer group.
 
-    def _decided(self, pair: int, event: Event, actions: Sequence[Action]) -> None:
+    def _decided(self, group: int, event: Event, actions: Sequence[Action]) -> None:
         """Execute an order on shard 0 and forward it to the followers. Must be called in decision order."""
-        actions = self._checkpoints.after(pair, event, actions, lambda other: self._sequencer(other).order)
-        self._counter.count(pair, actions, self._sequencer(pair).arrivals)
-        self.execute(pair, event, actions)
-        self._followers.send_order(pair, event, actions)
+        actions = self._checkpoints.after(group, event, actions, lambda other: self._sequencer(other).order)
+        self._counter.count(group, actions, self._sequencer(group).arrivals)
+        self.execute(group, event, actions)
+        self._followers.send_order(group, event, actions)
         if self.round_calls:
             self.round_calls.follow(actions)
         if self._late_gradients:
-            self._late_gradients.follow(pair, actions)
+            self._late_gradients.follow(group, actions)
 
     @contextmanager
     def _failing_on_error(self) -> Iterator[None]:

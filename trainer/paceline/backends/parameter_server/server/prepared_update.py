@@ -23,7 +23,7 @@ class Changes:
     state: bytes | None = None  # The optimizer state that the script has loaded.
     untrained: Mapping[int, bytes] = field(default_factory=dict)
 
-    def carry_out(self, shard: Shard, untrained: UntrainedTensors) -> None:
+    def apply(self, shard: Shard, untrained: UntrainedTensors) -> None:
         """Apply the changes to a shard or its replica. Raises ProtocolError for an unreadable optimizer state."""
         untrained.take(self.worker, self.untrained)
         shard.install(self.changed, self.values)
@@ -43,11 +43,9 @@ class PreparedUpdate:
     changes: Changes
     first: int = 0  # The lowest worker that pushed. Its buffer may hold the mean.
 
-    def carry_out(
-        self, shard: Shard, untrained: UntrainedTensors, updated: Callable[[int], None] = lambda _: None
-    ) -> None:
+    def apply(self, shard: Shard, untrained: UntrainedTensors, updated: Callable[[int], None] = lambda _: None) -> None:
         """Apply the update to a shard or its replica, bucket by bucket."""
-        self.changes.carry_out(shard, untrained)
+        self.changes.apply(shard, untrained)
         for index in range(len(shard.buckets)):
             if not self.skipped:
                 shard.step(index, self.settings, self.factor, self.scale)

@@ -12,7 +12,7 @@ from paceline.backends.parameter_server.server.shard import Shard
 from paceline.model.tensor_bytes import Bytes
 
 
-class GivenParameters:
+class SentParameters:
     """The watched parameter values that one shard last sent to the lowest worker."""
 
     def __init__(self, shard: Shard) -> None:
@@ -25,8 +25,8 @@ class GivenParameters:
         if worker != self._worker:
             self._worker = worker
             self._held = {}
-        pairs = zip(self._shard.buckets[index].slices, self._shard.parameters[index].slices, strict=True)
-        self._held |= {(index, n): piece.clone() for n, (cut, piece) in enumerate(pairs) if cut.parameter in watched}
+        groups = zip(self._shard.buckets[index].slices, self._shard.parameters[index].slices, strict=True)
+        self._held |= {(index, n): piece.clone() for n, (cut, piece) in enumerate(groups) if cut.parameter in watched}
 
     def keep_others(self, worker: int, values: Mapping[int, Bytes]) -> None:
         """Overwrite the elements of `values` (by bucket) that the worker did not change with their current values."""

@@ -29,7 +29,7 @@ MESSAGES: Mapping[str, Any] = {kind.__name__: kind for kind in (*get_args(Event)
 # All message fields that are not listed here are integers.
 FLAGS = ("asks", "last", "partial", "late", "saves")
 FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}
-MOST_DIGITS = 19  # Enough for a 64-bit number.
+MAX_DIGITS = 19  # Enough for a 64-bit number.
 
 
 class Machine(Protocol):
@@ -48,9 +48,9 @@ class Machine(Protocol):
         """Return the number of local steps for a worker's push, or 0 to use its configured number."""
 
 
-def arrivals_file(ordinal: int, pair: int = 0) -> str:
+def arrivals_file(ordinal: int, group: int = 0) -> str:
     """Return the file name of a shard's arrival log. Optimizer groups are numbered from 0."""
-    return f"arrivals-ps-{ordinal}{f'.{pair}' if pair else ''}.csv"
+    return f"arrivals-ps-{ordinal}.{group}.csv" if group else f"arrivals-ps-{ordinal}.csv"
 
 
 class ArrivalLog:
@@ -59,9 +59,9 @@ class ArrivalLog:
     The replay of a `legacy` run writes the legacy columns, so that it can be replayed in turn.
     """
 
-    def __init__(self, folder: str | None, ordinal: int, pair: int = 0, legacy: bool = False) -> None:
+    def __init__(self, folder: str | None, ordinal: int, group: int = 0, legacy: bool = False) -> None:
         self._columns = LEGACY_COLUMNS if legacy else COLUMNS
-        self._file = PatientLog(Path(folder, arrivals_file(ordinal, pair))) if folder else None
+        self._file = PatientLog(Path(folder, arrivals_file(ordinal, group))) if folder else None
         if self._file:
             self._file.write_rows([self._columns])
 
@@ -76,8 +76,8 @@ class ArrivalLog:
             self._file.close()
 
 
-def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
-    """Read an arrival log, or its first `most` entries. Raises ReplayError if it is missing or malformed."""
+def read_arrivals(path: Path, limit: int | None = None) -> list[Entry]:
+    """Read an arrival log, or its first `limit` entries. Raises ReplayError if it is missing or malformed."""
     try:
         file = bounded_reading.opened(path.parent, path.name)
     except SpecError as error:
@@ -91,7 +91,7 @@ def read_arrivals(path: Path, most: int | None = None) -> list[Entry]:
             if header not in (COLUMNS, LEGACY_COLUMNS):
                 raise ValueError(f"its first line is not {','.join(COLUMNS)}")
             padding = ["0"] if header == LEGACY_COLUMNS else []  # A legacy run has no local steps.
-            return [_entry([*row, *padding]) for row in islice(rows, most)]
+            return [_entry([*row, *padding]) for row in islice(rows, limit)]
         except (ValueError, csv.Error) as error:
             raise ReplayError(f"{path} is not a valid arrival log: {error}") from error
 
@@ -104,7 +104,7 @@ def _lines(file: BinaryIO) -> Iterator[str]:
 
 
 def _entry(row: Sequence[str]) -> Entry:
-    if len(row) != len(COLUMNS) or any(len(number) > MOST_DIGITS for number in (*row[1:-2], row[-1])):
+    if len(row) != len(COLUMNS) or any(len(number) > MAX_DIGITS for number in (*row[1:-2], row[-1])):
         raise ValueError(f"{printable(','.join(row), 60)!r} is not a valid row")
     kind, *numbers, reason, local = row
     version, worker, incarnation, step, delay = map(int, numbers)
@@ -114,10 +114,10 @@ def _entry(row: Sequence[str]) -> Entry:
 class Sequencer:
     """The sequencer of one optimizer group: it collects arrivals, runs the state machine and issues orders."""
 
-    def __init__(self, machine: Machine, shards: int, give: Callable[[Event, Sequence[Action]], None]) -> None:
+    def __init__(self, machine: Machine, shards: int, issue: Callable[[Event, Sequence[Action]], None]) -> None:
         self._machine = machine
         self._shards = shards
-        self._give = give
+        self._issue = issue
         self._seen: dict[Key, set[int]] = {}
         self._lock = threading.Lock()
         self.arrivals: dict[int, float] = {}  # When each worker's last push was complete (time.monotonic).
@@ -141,7 +141,7 @@ class Sequencer:
     def order(self, event: Event, actions: Sequence[Action]) -> None:
         """Issue actions that do not come from the state machine, in sequence with those that do."""
         with self._lock:
-            self._give(event, actions)
+            self._issue(event, actions)
 
     def waiting_for(self) -> tuple[int, ...]:
         """Return the workers that the others are waiting for."""
@@ -160,21 +160,21 @@ class Sequencer:
 
     def _decide(self, event: Event) -> None:
         self._machine, actions = self._machine.advance(event)
-        self._give(event, actions)
+        self._issue(event, actions)
 
 
-def machine(launch: Launch, pair: int, version: int) -> Machine:
+def machine(launch: Launch, group: int, version: int) -> Machine:
     """Return an optimizer group's state machine, starting at `version` or replaying a run. Raises ReplayError."""
     knobs = launch.spec.knobs
     if launch.replay:
-        recorded = Path(launch.replay).with_name(arrivals_file(0, pair))
+        recorded = Path(launch.replay).with_name(arrivals_file(0, group))
         return follow(read_arrivals(recorded), knobs, launch.world_size)
     return start(knobs, launch.world_size, version)
 
 
-def to_wire(pair: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
+def to_wire(group: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
     """Encode an order as JSON."""
-    return {"pair": pair, "event": _pack(event), "actions": [_pack(a) for a in actions]}
+    return {"pair": group, "event": _pack(event), "actions": [_pack(a) for a in actions]}
 
 
 def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
@@ -185,21 +185,21 @@ def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
         raise ProtocolError("bad_payload", f"malformed order: {error}") from error
 
 
-def event_to_wire(pair: int, event: Event) -> dict[str, Any]:
+def event_to_wire(group: int, event: Event) -> dict[str, Any]:
     """Encode an event as JSON."""
-    return {"pair": pair, "event": _pack(event)}
+    return {"pair": group, "event": _pack(event)}
 
 
 def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
     """Decode a push or join event. Raises ProtocolError."""
     try:
-        pair = int(value["pair"])
+        group = int(value["pair"])
         event = _unpack(value["event"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise ProtocolError("bad_payload", f"malformed event: {error}") from error
     if not isinstance(event, Joined | Pushed):
         raise ProtocolError("bad_payload", "the event is neither a push nor a join")
-    return pair, event
+    return group, event
 
 
 def _pack(item: Event | Action) -> dict[str, Any]:

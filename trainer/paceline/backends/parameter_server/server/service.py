@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 
 from paceline.backends.local_steps.merging import Merging
-from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkersKept
+from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkerStates
 from paceline.backends.parameter_server.replication.replication import Replication
 from paceline.backends.parameter_server.server import final_weights
-from paceline.backends.parameter_server.server.checkpointing import Checkpointing
+from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints
 from paceline.backends.parameter_server.server.executor import Executor, UpdateRules
 from paceline.backends.parameter_server.server.followers import FollowerConnections
 from paceline.backends.parameter_server.server.gradient_norm import NORM, Key, Norms
@@ -19,7 +19,7 @@ from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.update_counter import UpdateCounter
 from paceline.backends.parameter_server.server.worker_connections import WorkerConnections
-from paceline.checkpoint.resume_point import Beginning
+from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.snapshot import with_replay
 from paceline.checkpoint.storage import folder_probe
 from paceline.control.acceptor import Acceptor, Handler
@@ -28,8 +28,8 @@ from paceline.control.key_value_store import KeyValueStore
 from paceline.control.membership import lost
 from paceline.control.reports import Reports
 from paceline.control.server_shell import TICK_SECONDS, ServerShell, for_peers
-from paceline.control.termination import ToldToEnd
-from paceline.recovery.snapshot_store import Places
+from paceline.control.termination import Termination
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.telemetry import metrics
 from paceline.telemetry.process_trace import Update
 from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken, UsageError
@@ -48,10 +48,10 @@ class ParameterService(ServerShell):
     and holds the frozen parameters and buffers.
     """
 
-    checkpoints: Checkpointing
+    checkpoints: ShardCheckpoints
 
     def __init__(self, launch: Launch) -> None:
-        beginning = Beginning.of(launch)
+        resume_point = ResumePoint.of(launch)
         knobs = launch.spec.knobs
         timeouts = launch.timeouts
         shards = launch.spec.server.replicas
@@ -63,28 +63,28 @@ class ParameterService(ServerShell):
             self.metrics.set(metrics.MAX_STALENESS, knobs.greatest_delay)
         self._over = threading.Event()  # Set when shard 0 declares the training over.
         self.executors: dict[int, Executor] = {}  # By optimizer group.
-        self.termination = ToldToEnd(launch.end_limit, self._may_end)
+        self.termination = Termination(launch.end_limit, self._can_exit)
         self.norms = Norms(shards, launch.step_limit)
-        self.leader = None if self.first else LeaderConnection(launch, self.norms, beginning)
+        self.leader = None if self.first else LeaderConnection(launch, self.norms, resume_point)
         self.store = self._new_store()
-        self.checkpoints = Checkpointing(
+        self.checkpoints = ShardCheckpoints(
             launch,
-            beginning,
+            resume_point,
             membership,
             self.store,
             status.checkpoints,
             executors=self.executors,
-            report_part=self.leader.tell_saved if self.leader else None,
+            report_part=self.leader.send_saved if self.leader else None,
             lacks_server=lambda: self.followers.away(GONE_SECONDS) is not None,
         )
         self.followers: FollowerConnections = FollowerConnections(
             shards,
-            arrived=lambda pair, shard, event: self.ordering.sequence(pair, shard, event),
+            arrived=lambda group, shard, event: self.ordering.sequence(group, shard, event),
             fail=self.fail,
             norms=self.norms,
-            saved=self.checkpoints.hear_part,
-            begins_at=beginning.step,
-            probe=beginning.probe,
+            saved=self.checkpoints.add_part,
+            start_step=resume_point.step,
+            probe=resume_point.probe,
             retry_seconds=timeouts.retry,
         )
         counter = UpdateCounter(
@@ -123,9 +123,9 @@ class ParameterService(ServerShell):
             left=self.ordering.left,
             fail=self.fail,
             states=self.checkpoints,
-            places=self.snapshots,
+            snapshots=self.snapshots,
             decided_steps=self._decided_steps,
-            kept_elsewhere=self.replication.places if self.replication else None,
+            mirror=self.replication.snapshots if self.replication else None,
         )
         self.acceptor = Acceptor(launch, self._handlers(), self.metrics, membership.is_newest)
 
@@ -152,7 +152,7 @@ class ParameterService(ServerShell):
             restored=self.checkpoints.restored,
             norms=self.norms,
             agree=lambda key: self._sum(key, 0.0),
-            kept=self._workers_kept,
+            kept=self._worker_states,
             sent=lambda nbytes: self.metrics.add(metrics.SERVER_BYTES, nbytes, "copied"),
         )
 
@@ -170,7 +170,7 @@ class ParameterService(ServerShell):
             handlers["inquiry"] = self.ordering.lines.serve
         return handlers | (self.replication.handlers() if self.replication else {})
 
-    def _new_executor(self, pair: int, shard: Shard) -> Executor:
+    def _new_executor(self, group: int, shard: Shard) -> Executor:
         others = [executor.shard for executor in self.executors.values()]
         self.metrics.set(metrics.PARAMETER_BYTES, sum(b.nbytes for s in (*others, shard) for b in s.buckets))
         gradients = self.launch.spec.gradients
@@ -180,19 +180,19 @@ class ParameterService(ServerShell):
             all_change_alike=not self.knobs.goes_on_without,
             max_norm=gradients.max_norm,
             checks_gradients=gradients.on_non_finite.checks_gradients,
-            total_norm=lambda version, part: self._sum((pair, version, NORM), part),
-            replicate=self.replication.replicate(pair) if self.replication else None,
+            total_norm=lambda version, part: self._sum((group, version, NORM), part),
+            replicate=self.replication.replicate(group) if self.replication else None,
             merging=Merging(shard, local, partial(self.metrics.set, metrics.OUTER_GAIN)) if local else None,
         )
-        executor = Executor(shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, pair))
-        if self.checkpoints.prepare(executor, pair):
-            self.connections.initialised.add(pair)
+        executor = Executor(shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, group))
+        if self.checkpoints.prepare(executor, group):
+            self.connections.initialised.add(group)
         return executor
 
     def _sum(self, key: Key, part: float) -> float:
         """Return the sum of a value over all shards. Raises PeerLost, or Interrupted if a server is lost."""
         if self.leader:
-            self.leader.tell_norm(key, part)
+            self.leader.send_norm(key, part)
         else:
             self.followers.add_norm(0, key, part)
         return self.norms.total(key)
@@ -251,23 +251,23 @@ class ParameterService(ServerShell):
         if failure is not None:
             error = for_peers(failure, f"ps-{self.launch.ordinal}")
             if self.leader:
-                self.leader.tell_failure(error)
+                self.leader.send_failure(error)
             self._refuse_peers(error, linger=True)
             raise failure
         if self.first:  # Only shard 0 receives the workers' reports.
-            self._look_for_lost_workers()
+            self._check_lost_workers()
         if (gone := self.followers.lost()) is not None:
             self.fail(gone)
-        self.checkpoints.look(None if self.knobs.waits_for_all else self._snapshot_of)
+        self.checkpoints.poll(None if self.knobs.waits_for_all else self._snapshot_of)
         if self.ordering.round_calls and self.checkpoints.waits_for_update():
             self.ordering.submit_to_all(Wanted())
-        if self._finished() or (self._lost_server(0.0) is None and self.termination.ends_now()):
+        if self._finished() or (self._lost_server(0.0) is None and self.termination.should_exit()):
             return True
         if terminating:
             self.training_status.servers_end = True
         # A server that holds the only replica of a lost shard must stay until that is saved.
-        if self.followers.has_terminating() and self._lost_server(0.0) is None and self._may_end():
-            self.followers.let_end()
+        if self.followers.has_terminating() and self._lost_server(0.0) is None and self._can_exit():
+            self.followers.allow_exit()
         self.metrics.set(metrics.QUEUE, sum(len(executor.pushes) for executor in executors))
         return False
 
@@ -276,13 +276,13 @@ class ParameterService(ServerShell):
             return self.membership.finished() and self.checkpoints.idle() and self.followers.end(TICK_SECONDS)
         return self._over.is_set()
 
-    def _may_end(self) -> bool:
+    def _can_exit(self) -> bool:
         """Return True if this terminating server has no checkpoint to wait for."""
         if self.launch.spec.checkpoint is None:
             return True
-        return self.leader.lets_end() if self.leader else self.checkpoints.may_end()
+        return self.leader.can_exit() if self.leader else self.checkpoints.can_exit()
 
-    def _look_for_lost_workers(self) -> None:
+    def _check_lost_workers(self) -> None:
         # Terminating workers are excluded, because the others may be about to exit too.
         for worker in self.membership.overdue(at_once=self.membership.started - self.checkpoints.terminating()):
             self._on_lost(worker)
@@ -304,7 +304,7 @@ class ParameterService(ServerShell):
         log.warning("%s; the others continue without it", lost(worker))
         self.ordering.left(worker, self.membership.incarnation(worker))
         if snapshot := self._snapshot_of(worker):
-            self.checkpoints.gone_without(worker, snapshot)
+            self.checkpoints.record_dropped(worker, snapshot)
 
     def _drop(self, worker: int, incarnation: int) -> None:
         """Let the others continue without a lost worker until its replacement joins."""
@@ -319,7 +319,7 @@ class ParameterService(ServerShell):
             if self.membership.retire(worker, incarnation):
                 taken = PlaceTaken(f"the training has continued without worker-{worker}, which is being replaced")
                 self.connections.refuse(worker, incarnation, taken)  # In case it is still alive.
-                self.checkpoints.gone_without(worker, state)
+                self.checkpoints.record_dropped(worker, state)
                 self._record_dropped(worker)
 
     def _snapshot_of(self, worker: int) -> bytes | None:
@@ -339,42 +339,42 @@ class ParameterService(ServerShell):
         """Save a checkpoint that includes a lost server's shard, then fail so that the training resumes from it."""
         assert self.replication is not None, "only a replicated shard can be rescued"
         if self.first:
-            self.followers.tell_lost(server)
+            self.followers.announce_lost(server)
         step = self.replication.rescue(server, self.checkpoints)
         saved = "" if step is None else f"; step {step} is saved, including its shard"
         self.fail(PeerLost(f"ps-{server} was lost: its connection broke and it did not come back{saved}"))
 
-    def _workers_kept(self) -> WorkersKept:
+    def _worker_states(self) -> WorkerStates:
         """Return the worker state that shard 0 replicates to the next server."""
-        snapshots = self.snapshots or Places()
+        snapshots = self.snapshots or SnapshotStore()
         unrepeatable = self.training_status.has_gathered or snapshots.cleared()
-        left = self.checkpoints.ended_with()
-        return WorkersKept(snapshots, left, self.store.firsts(), unrepeatable, self.checkpoints.restored)
+        left = self.checkpoints.final_states()
+        return WorkerStates(snapshots, left, self.store.firsts(), unrepeatable, self.checkpoints.restored)
 
     def _write_output(self) -> None:
         if self.replication:
             self.replication.close()
         if self.termination:
-            self.followers.let_end()
-        for pair, executor in sorted(self.executors.items()):
+            self.followers.allow_exit()
+        for group, executor in sorted(self.executors.items()):
             if executor.failure is None:
                 executor.stop()
-            if self.launch.output and pair in self.connections.initialised:
+            if self.launch.output and group in self.connections.initialised:
                 try:
-                    self._write_weights(pair, executor, Path(self.launch.output))
+                    self._write_weights(group, executor, Path(self.launch.output))
                 except OSError as error:  # A checkpoint in progress must still be written.
                     self.membership.fail(error)
 
-    def _write_weights(self, pair: int, executor: Executor, folder: Path) -> None:
+    def _write_weights(self, group: int, executor: Executor, folder: Path) -> None:
         if (name := final_weights.not_finite(executor)) is not None:
             self.training_status.weights_not_finite(name)
             try:
-                self.training_status.demand_finite()
+                self.training_status.check_finite()
             except NotFinite as error:
                 self.membership.fail(error)
         if self.first:
             self._write_status(folder)
-        self._retry_write(partial(final_weights.write, executor, pair, folder))
+        self._retry_write(partial(final_weights.write, executor, group, folder))
 
     def _close(self) -> None:
         if self.leader:

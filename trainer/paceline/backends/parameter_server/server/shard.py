@@ -173,8 +173,8 @@ class Shard:
 
     def _normed(self, index: int) -> list[torch.Tensor]:
         """Return the gradients of one bucket that are subject to clipping."""
-        pairs = zip(self.buckets[index].slices, self.leaves[index], strict=True)
-        return [leaf.grad for cut, leaf in pairs if leaf.grad is not None and cut.parameter not in self.without_norm]
+        groups = zip(self.buckets[index].slices, self.leaves[index], strict=True)
+        return [leaf.grad for cut, leaf in groups if leaf.grad is not None and cut.parameter not in self.without_norm]
 
     def install(self, changed: frozenset[int], values: Mapping[int, Bytes]) -> None:
         """Overwrite the `changed` parameters with a script's values."""

@@ -21,23 +21,23 @@ class UntrainedTensors:
     def __init__(self, infos: Sequence[TensorInfo]) -> None:
         self._infos = infos
         self._held: dict[int, UntrainedTensor] = {}
-        self._came = 0
-        self._told: dict[int, int] = {}  # By worker: the last sequence number that it has seen.
+        self._clock = 0
+        self._sent_at: dict[int, int] = {}  # By worker: the last sequence number that it has seen.
 
     @property
-    def have_come(self) -> bool:
+    def are_initialized(self) -> bool:
         """Return True once a worker's tensors have been stored, which happens only after all have joined."""
-        return self._came > 0
+        return self._clock > 0
 
     def take(self, worker: int, tensors: Mapping[int, bytes]) -> None:
         """Store the tensors that a worker sent."""
-        self._came += 1
-        self._held |= {number: UntrainedTensor(data, self._came, worker) for number, data in tensors.items()}
+        self._clock += 1
+        self._held |= {number: UntrainedTensor(data, self._clock, worker) for number, data in tensors.items()}
 
     def news(self, worker: int, everything: bool = False, touched: Collection[int] = ()) -> dict[int, bytes]:
         """Return the tensors that others sent since this worker's last reply, and the `touched` ones to reset."""
-        known = self._told.get(worker, -1)
-        self._told[worker] = self._came
+        known = self._sent_at.get(worker, -1)
+        self._sent_at[worker] = self._clock
         return {
             number: tensor.data
             for number, tensor in sorted(self._held.items())

@@ -36,57 +36,57 @@ class UpdateCounter:
         self._refuse = refuse
         self._fail = fail
 
-    def count(self, pair: int, actions: Sequence[Action], arrivals: Mapping[int, float]) -> None:
+    def count(self, group: int, actions: Sequence[Action], arrivals: Mapping[int, float]) -> None:
         """Count an order before it is executed. `arrivals` holds when each worker's last push was complete."""
         for action in actions:
             if isinstance(action, Apply):
-                self._count_applied(pair, action, arrivals)
+                self._count_applied(group, action, arrivals)
             elif isinstance(action, Postpone):
-                self._count_merged(pair, action.version, {action.worker: action.delay}, {action.worker: action.step})
+                self._count_merged(group, action.version, {action.worker: action.delay}, {action.worker: action.step})
             elif isinstance(action, Reject):
                 self._status.rejected(action.worker, action.reason, action.delay)
-                self._count_not_finite(pair, {action.worker: action.step})
+                self._count_not_finite(group, {action.worker: action.step})
 
-    def _count_applied(self, pair: int, action: Apply, arrivals: Mapping[int, float]) -> None:
+    def _count_applied(self, group: int, action: Apply, arrivals: Mapping[int, float]) -> None:
         delays = {push.worker: action.version - 1 - push.version for push in action.pushes}
         steps = {push.worker: push.step for push in action.pushes}
         if self._knobs.local is not None:
-            self._count_merged(pair, action.version, delays, steps)
+            self._count_merged(group, action.version, delays, steps)
             return
-        self._count_not_finite(pair, steps)
-        if not all(self._executors[pair].pushes[worker].applicable for worker in delays):
+        self._count_not_finite(group, steps)
+        if not all(self._executors[group].pushes[worker].applicable for worker in delays):
             for worker, delay in delays.items():
                 self._status.rejected(worker, NONFINITE, delay)
             return
         times = {worker: arrivals[worker] for worker in delays} if self._knobs.names_lag else None
-        self._status.applied(action.version + self._versions_beside(pair), delays, times)
+        self._status.applied(action.version + self._versions_beside(group), delays, times)
 
-    def _count_merged(self, pair: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:
+    def _count_merged(self, group: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:
         """Count local-step pushes one by one. A non-finite push is rejected without affecting the others."""
-        pushes = self._executors[pair].pushes
+        pushes = self._executors[group].pushes
         non_finite = {worker for worker in delays if not pushes[worker].applicable}
-        self._count_not_finite(pair, steps)
+        self._count_not_finite(group, steps)
         for worker in non_finite:
             self._status.rejected(worker, NONFINITE, delays[worker])
         merged = {worker: delay for worker, delay in delays.items() if worker not in non_finite}
-        self._status.applied(version + self._versions_beside(pair), merged, None)
+        self._status.applied(version + self._versions_beside(group), merged, None)
 
-    def _versions_beside(self, pair: int) -> int:
+    def _versions_beside(self, group: int) -> int:
         executors = dict(self._executors)  # Another thread may add one.
-        return sum(executor.version for number, executor in executors.items() if number != pair)
+        return sum(executor.version for number, executor in executors.items() if number != group)
 
-    def _count_not_finite(self, pair: int, steps: Mapping[int, int]) -> None:
+    def _count_not_finite(self, group: int, steps: Mapping[int, int]) -> None:
         """Record which of these steps had non-finite gradients, and quarantine workers or fail if necessary."""
-        executor = self._executors[pair]
+        executor = self._executors[group]
         names = executor.shard.signature.parameters
         reports: dict[int, tuple[int, str | None]] = {}
         for worker, step in steps.items():
             push = executor.pushes.get(worker)
             if push is not None and push.step == step and not push.found_inf:
                 reports[worker] = step, None if push.not_finite is None else names[push.not_finite].name
-        for worker, refusal in self._status.gradients(pair, reports).items():
+        for worker, refusal in self._status.gradients(group, reports).items():
             self._refuse(worker, self._membership.incarnation(worker), refusal)
         try:
-            self._status.demand_finite()
+            self._status.check_finite()
         except NotFinite as error:
             self._fail(error)

@@ -31,7 +31,7 @@ from paceline_core.events import Joined, Pushed
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
-MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
+MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
 
 
 def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
@@ -76,21 +76,21 @@ class WorkerConnections:
         try:
             signature = Signature.from_json(request["signature"])
             number = int(request["lane"])
-            pair = int(request["pair"])
+            group = int(request["pair"])
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
         if not 0 <= number < self.count:
             raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
-        if not 0 <= pair < MOST_PAIRS:
-            raise ProtocolError("bad_channel", f"optimizer group {pair} is out of range: the limit is {MOST_PAIRS}")
-        self.demand_wanted(hello.worker, hello.incarnation)
+        if not 0 <= group < MOST_PAIRS:
+            raise ProtocolError("bad_channel", f"optimizer group {group} is out of range: the limit is {MOST_PAIRS}")
+        self.check_not_refused(hello.worker, hello.incarnation)
         self.membership.connected(hello.worker, hello.incarnation)
         try:
-            executor = self._prepare(pair, self.membership.agree(hello.worker, signature, channel, pair))
-            incoming = self._replace(pair, hello.worker, number, channel, len(executor.shard.buckets))
+            executor = self._prepare(group, self.membership.agree(hello.worker, signature, channel, group))
+            incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.patience(self.launch.step_limit)
-            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": pair in self.initialised})
-            WorkerConnection(self, pair, executor, channel, incoming, hello.worker, number).run()
+            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": group in self.initialised})
+            WorkerConnection(self, group, executor, channel, incoming, hello.worker, number).run()
         finally:
             self.membership.disconnected(hello.worker)
 
@@ -98,17 +98,17 @@ class WorkerConnections:
         """Answer this process's pushes with `error` instead of their outcomes, which ends its connections."""
         self._refusals[worker] = incarnation, error
 
-    def demand_wanted(self, worker: int, incarnation: int) -> None:
+    def check_not_refused(self, worker: int, incarnation: int) -> None:
         """Raise the stored error if this process has been refused."""
         refused = self._refusals.get(worker)
         if refused is not None and refused[0] == incarnation:
             raise refused[1]
 
-    def _prepare(self, pair: int, signature: Signature) -> Executor:
+    def _prepare(self, group: int, signature: Signature) -> Executor:
         with self._lock:
-            if pair not in self.executors:
-                self.executors[pair] = self._new_executor(pair, self._new_shard(signature))
-            return self.executors[pair]
+            if group not in self.executors:
+                self.executors[group] = self._new_executor(group, self._new_shard(signature))
+            return self.executors[group]
 
     def _new_shard(self, signature: Signature) -> Shard:
         try:
@@ -116,16 +116,16 @@ class WorkerConnections:
         except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
             raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
 
-    def _replace(self, pair: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
+    def _replace(self, group: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
         """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
         with self._lock:
-            incoming = self._incoming.setdefault((pair, worker), IncomingPush(buckets, self.count))
-            before = self._open.get((pair, worker, number))
-            self._open[pair, worker, number] = channel
+            incoming = self._incoming.setdefault((group, worker), IncomingPush(buckets, self.count))
+            before = self._open.get((group, worker, number))
+            self._open[group, worker, number] = channel
         if before is not None:
             before.close()
         with incoming.connection_locks[number]:
-            incoming.begins_anew(number)
+            incoming.restart(number)
             return incoming
 
 
@@ -135,7 +135,7 @@ class WorkerConnection:
     def __init__(
         self,
         connections: WorkerConnections,
-        pair: int,
+        group: int,
         executor: Executor,
         channel: Channel,
         incoming: IncomingPush,
@@ -143,7 +143,7 @@ class WorkerConnection:
         number: int,
     ) -> None:
         self.connections = connections
-        self.pair = pair
+        self.group = group
         self.executor = executor
         self.shard = executor.shard
         self.channel = channel
@@ -161,7 +161,7 @@ class WorkerConnection:
     @property
     def initialised(self) -> bool:
         """Return True if the initial parameters have arrived."""
-        return self.pair in self.connections.initialised
+        return self.group in self.connections.initialised
 
     def run(self) -> None:
         """Handle frames until the worker closes the connection."""
@@ -179,7 +179,7 @@ class WorkerConnection:
                 case FrameKind.COMMIT:
                     self._commit(header)
                 case FrameKind.ASK_STATE:
-                    self._tell_state(header)
+                    self._send_state(header)
 
     def _receive(self, header: Header) -> None:
         if header.bucket not in self.buckets:
@@ -243,14 +243,14 @@ class WorkerConnection:
             if self.incoming.wants((header.incarnation, header.step)):
                 self.incoming.state = bytes(data)
 
-    def _payload(self, header: Header, most: int) -> bytearray:
-        if header.nbytes > most:
-            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {most} expected")
+    def _payload(self, header: Header, limit: int) -> bytearray:
+        if header.nbytes > limit:
+            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {limit} expected")
         data = bytearray(header.nbytes)
         self.channel.into(header, memoryview(data))
         return data
 
-    def _tell_state(self, header: Header) -> None:
+    def _send_state(self, header: Header) -> None:
         self.channel.skip(header)
         try:
             data = self.executor.optimizer_state(self.connections.launch.step_limit)
@@ -264,8 +264,8 @@ class WorkerConnection:
         first = self.worker == 0 and not self.initialised
         if self.incoming.commit(key, self.number, needs_buckets=first):
             if self.worker == 0:
-                self.connections.initialised.add(self.pair)
-            self.connections.ordering.arrived(self.pair, Joined(self.worker, header.incarnation, header.step))
+                self.connections.initialised.add(self.group)
+            self.connections.ordering.arrived(self.group, Joined(self.worker, header.incarnation, header.step))
         self._reply(self._outcome(key, self.connections.launch.start_limit))
 
     def _commit(self, header: Header) -> None:
@@ -284,7 +284,7 @@ class WorkerConnection:
                 self.executor.pushes[self.worker] = push
                 position = header.incarnation, header.step, header.version
                 flags = push.partial, push.last, push.late
-                self.connections.ordering.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
+                self.connections.ordering.arrived(self.group, Pushed(self.worker, *position, push.local, *flags))
         if final:
             self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
             return
@@ -322,7 +322,7 @@ class WorkerConnection:
             self._settings = push.settings
         if not (0 < push.unscale < math.inf):
             raise ProtocolError("bad_payload", f"a COMMIT whose scale is {push.unscale}")
-        if not (0 < push.weight <= MOST_WEIGHT) or push.local < 0:
+        if not (0 < push.weight <= MAX_WEIGHT) or push.local < 0:
             raise ProtocolError("bad_payload", f"a COMMIT of {push.local} steps whose weight is {push.weight}")
         if push.late and not self.connections.launch.spec.knobs.rejects_late:
             raise ProtocolError("bad_payload", "a COMMIT marked late, but this strategy accepts late gradients")
@@ -346,31 +346,31 @@ class WorkerConnection:
         follows = self.connections.launch.ordinal > 0
         timeout_here = timeout + (5 if follows else 0)
         limit = time.monotonic() + timeout_here
-        patient = knobs.waits_for_all or not key[1]
+        needs_all = knobs.waits_for_all or not key[1]
         while True:
             if outcome := self.executor.outcome(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
                 return outcome
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
-            if waits and (follows or self._others_go_on(timeout)):
+            if waits and (follows or self._others_are_active(timeout)):
                 self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
                 limit = time.monotonic() + timeout_here
             if time.monotonic() < limit:
                 continue
-            if patient:
-                raise waited_for(self.connections.ordering.waiting_for(self.pair), timeout)
-            patient = True
+            if needs_all:
+                raise waited_for(self.connections.ordering.waiting_for(self.group), timeout)
+            needs_all = True
             limit = time.monotonic() + timeout_here
             self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
-            self.connections.ordering.skip_silent(self.pair)
+            self.connections.ordering.skip_silent(self.group)
 
-    def _others_go_on(self, timeout: float) -> bool:
+    def _others_are_active(self, timeout: float) -> bool:
         if self.connections.launch.spec.knobs.local is not None:
             return time.monotonic() < self.connections.status.stepped + timeout
         return self.connections.membership.awaits_replacement()
 
     def _reply(self, outcome: Outcome) -> None:
-        self.connections.demand_wanted(self.worker, outcome.incarnation)
+        self.connections.check_not_refused(self.worker, outcome.incarnation)
         start = Header(
             FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
             self.channel.training,
@@ -386,7 +386,7 @@ class WorkerConnection:
             "watched": sorted(outcome.watched),
             "last": outcome.last,
             "reached": outcome.reached,
-            "local": self.connections.ordering.local_steps(self.pair, self.worker, outcome.step + 1),
+            "local": self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
         }
         self.channel.send_json(start, answer | {key: value for key, value in optional.items() if value})
         if self.carries_untrained:
