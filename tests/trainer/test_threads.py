@@ -18,10 +18,10 @@ import pytest
 
 from paceline._torch.gloo_sockets import SocketQueues
 from paceline.backends.parameter_server.client.shard_connection import ShardConnection
-from paceline.backends.parameter_server.replication.replica_sender import CopyConnection, PlaceSender
+from paceline.backends.parameter_server.replication.replica_sender import ReplicaConnection, SnapshotSender
 from paceline.backends.parameter_server.server.followers import FollowerConnections
+from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.sequencer import Sequencer
-from paceline.backends.parameter_server.server.service import ParameterService
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.worker_connections import WorkerConnection
 from paceline.checkpoint.commit import Completion
@@ -66,16 +66,16 @@ def once(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def carry_out(self: ParameterService, *arguments: Any) -> None:
-    if not self.first:
+def execute(self: Ordering, *arguments: Any) -> None:
+    if self._leader:
         raises()
     ORIGINAL(self, *arguments)
 
 
-ORIGINAL = ParameterService._carry_out
+ORIGINAL = Ordering.execute
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(ParameterService, "_carry_out", carry_out), TOLD),
+    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(Ordering, "execute", execute), TOLD),
     ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
     ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
     ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
@@ -91,7 +91,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("_torch/gloo_sockets.py", "self._sample"),
     ("control/server_line.py", "self._listen"),
     ("backends/local_steps/round_calls.py", "self._call"),
-    ("telemetry/server/strategy_advice.py", "self._look"),
+    ("telemetry/server/strategy_advice.py", "self._estimate"),
     ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
     ("launcher/run_monitor.py", "self._poll"),
     ("launcher/replica.py", "self._read"),
@@ -176,9 +176,9 @@ def test_what_a_server_cannot_order_ends_the_training(tmp_path: Path, monkeypatc
 
 def test_a_round_that_cannot_be_ended_ends_the_training(monkeypatch: Patch) -> None:
     server = Served(strategy="LocalSteps")
-    monkeypatch.setattr(Sequencer, "tell", raises)
-    assert server.service.round_calls is not None
-    server.service.round_calls.follow((Admit(0, 0, 0), RequestChanges(0)))
+    monkeypatch.setattr(Sequencer, "submit", raises)
+    assert server.service.ordering.round_calls is not None
+    server.service.ordering.round_calls.follow((Admit(0, 0, 0), RequestChanges(0)))
     server.thread.join(NOTICED_SECONDS)
     assert "broken on purpose" in str(server.error)
 
@@ -202,8 +202,8 @@ def test_a_diagnosis_that_cannot_be_answered_is_said(caplog: pytest.LogCaptureFi
 
 
 def test_a_place_that_cannot_be_told_is_said(monkeypatch: Patch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(CopyConnection, "exchange", raises)
-    sender = PlaceSender(launch(Role.SERVER, shards=2))
+    monkeypatch.setattr(ReplicaConnection, "exchange", raises)
+    sender = SnapshotSender(launch(Role.SERVER, shards=2))
     sender.left(0, b"its state")
     eventually(lambda: "broken on purpose" in caplog.text)
     sender.interrupt()
@@ -284,10 +284,10 @@ def test_advice_is_told_when_it_is_found_and_what_goes_wrong_there_is_a_line(
             own = 0.5 if worker == 2 else 0.1
             it.steps.add({"wall": 0.51, "latency": 0.1, "phases": {"forward": own, "wait": 0.51 - own}})
     advice = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
-    assert advice.told(workers, someone_waits=True) is None, "it is looked for"
-    eventually(lambda: advice.told(workers, someone_waits=True) is not None)
-    assert advice.told(workers, someone_waits=False) is None
+    assert advice.current(workers, someone_waits=True) is None, "it is looked for"
+    eventually(lambda: advice.current(workers, someone_waits=True) is not None)
+    assert advice.current(workers, someone_waits=False) is None
     monkeypatch.setattr("paceline_core.advice.compared", raises)
     another = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
-    assert another.told(workers, someone_waits=True) is None
-    eventually(lambda: "whether another strategy would be faster is not known" in caplog.text)
+    assert another.current(workers, someone_waits=True) is None
+    eventually(lambda: "could not estimate whether another strategy would be faster" in caplog.text)

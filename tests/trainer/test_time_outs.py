@@ -62,7 +62,8 @@ START_LIMIT, STEP_LIMIT = Limit(0.01, START), Limit(0.01, STEP)
 
 
 def a_store() -> KeyValueStore:
-    return KeyValueStore(Membership(2, START_LIMIT), START_LIMIT, lambda *_: None, lambda _: None)
+    membership = Membership(2, START_LIMIT)
+    return KeyValueStore(membership, START_LIMIT, Gathering(membership, START_LIMIT, lambda _: None))
 
 
 def ask(value: dict[str, Any]) -> None:
@@ -85,7 +86,7 @@ def silent_peer() -> None:
 
 def ring_diagnosis() -> None:
     diagnosis = RingDiagnosis(launch(Role.WORKER), Membership(3, START_LIMIT))
-    raise PacelineError(diagnosis._who_broke_it(2, too_late=True))
+    raise PacelineError(diagnosis._name_culprits(2, too_late=True))
 
 
 def torch_s_own_wait() -> None:

@@ -7,17 +7,20 @@ import os
 import resource
 import signal
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from paceline.telemetry import failure
 from paceline_core.errors import LaunchError, PacelineError
 from paceline_core.launch import Launch, Role
 
+if TYPE_CHECKING:
+    from paceline.control.server_shell import ServerShell
+
 # From malloc.h.
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 LARGE_BYTES = 256 * 1024
-TOLD = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
+SIGTERM_EXIT_CODE = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
 
 
 def main() -> int:
@@ -26,16 +29,16 @@ def main() -> int:
     launch = Launch.from_environment(os.environ)
     if launch is None or launch.role is Role.WORKER:
         raise LaunchError("a server is started by `paceline run` or by the operator, not by hand")
-    _open_more_files()
+    _raise_file_limit()
     sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
     service = None
     try:
         service = _service(launch)
-        signal.signal(signal.SIGTERM, service.told_to_end.hear)
+        signal.signal(signal.SIGTERM, service.termination.on_signal)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
         service.run()
-        if service.told_to_end.is_replaced:
-            return TOLD
+        if service.termination.is_replaced:
+            return SIGTERM_EXIT_CODE
         if launch.ordinal == 0:
             _write_summary(service.training_status.summary(), launch.termination_log)
     except Exception as error:
@@ -53,10 +56,10 @@ def _write_summary(summary: dict[str, Any], path: str | None) -> None:
     try:
         failure.write_summary(summary, path)
     except OSError as error:
-        logging.getLogger("paceline").warning("the summary of the training could not be written: %s", error)
+        logging.getLogger("paceline").warning("could not write the training summary: %s", error)
 
 
-def _open_more_files() -> None:
+def _raise_file_limit() -> None:
     """Raise the open-file limit, 1024 by default, to its maximum, to allow as many connections as possible."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
@@ -79,7 +82,7 @@ def _compact_heap() -> None:
     mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
 
 
-def _service(launch: Launch):  # type: ignore[no-untyped-def]
+def _service(launch: Launch) -> "ServerShell":
     if launch.role is Role.COORDINATOR:
         from paceline.backends.all_reduce.coordinator import Coordinator
 

@@ -125,7 +125,7 @@ def trained(case: Case, output: Path, chance: random.Random | None = None, cuts:
             server.thread.join(30)
             assert not server.thread.is_alive(), "it ends by itself"
             assert server.error is None
-            assert server.service.membership.lost == {}, "nobody is retired"
+            assert server.service.membership.lost == set(), "nobody is retired"
     finally:
         for server in servers:
             server.stop()
@@ -203,7 +203,7 @@ def test_a_push_is_not_complete_while_a_connection_sends_it_again() -> None:
     assert incoming.wants(key)
     incoming.received(0)
     assert not incoming.commit(key, 0)
-    incoming.begins_anew(0)
+    incoming.restart(0)
     incoming.received(1)
     assert not incoming.commit(key, 1), "the first connection broke, and is sending its buckets again"
     assert incoming.commit(key, 0)

@@ -9,12 +9,11 @@ from itertools import accumulate
 from typing import Any
 
 from paceline.control.gathering import Call, Gathering
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
 from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError, RingMadeAnew, UsageError
-from paceline_core.events import Gathered, Gathers
 from paceline_core.limits import START, STEP, Limit
 
 KEY_LIMIT = 1024  # Maximum characters in a key.
@@ -30,11 +29,11 @@ COUNTER_LIMIT = 1 << 62
 COMPARISONS = 4096  # Only the newest are kept.
 REPLY_CHARACTERS = VALUE_LIMIT  # Gathered characters per frame. A backslash in them takes four bytes.
 Ask = dict[str, Any]
-Operation = Callable[["Asker", Ask], Any]
+Operation = Callable[["Requester", Ask], Any]
 
 
 @dataclass(frozen=True)
-class Asker:
+class Requester:
     """The process that sent a request, and its connection."""
 
     worker: int
@@ -57,11 +56,11 @@ class Keys:
     def set(self, key: str, value: bytes) -> None:
         """Set a key. Raises UsageError if the store is full."""
         with self._membership.changed:
-            self._demand_current(key)
+            self._check_current(key)
             before = self._values.get(key)
             nbytes = self._nbytes + len(value) - len(before or b"") + (before is None) * (len(key) + KEY_BYTES)
             if len(key) > KEY_LIMIT or nbytes > self._room:
-                raise UsageError(f"no room for the key {key[:40]!r}: {nbytes} bytes of {self._room} would be taken")
+                raise UsageError(f"no room in the store for the key {key[:40]!r}: {nbytes} bytes of {self._room}")
             self._values[key] = value
             self._nbytes = nbytes
             self._membership.changed.notify_all()
@@ -77,17 +76,17 @@ class Keys:
         with self._membership.changed:
             self._awaited.update(keys)
         try:
-            is_ready = self._wait(
+            is_ready = self._membership.wait_or_fail(
                 lambda: self.check(keys) or any(k.startswith(self._retired) for k in keys), timeout, peer
             )
         finally:
             with self._membership.changed:
                 self._awaited -= Counter(keys)
         if not is_ready:
-            missing = ", ".join(self._membership.missing()) or "another worker"
+            missing = worker_names(self._membership.never_connected()) or "another worker"
             raise PeerLost(f"waited {limits.words(timeout)} for {missing} to call paceline.distribute()")
         for key in keys:
-            self._demand_current(key)
+            self._check_current(key)
 
     def awaited(self, prefix: str) -> bool:
         """Return True if a worker is waiting for a key with this prefix."""
@@ -102,35 +101,28 @@ class Keys:
                 self.delete(key)
             self._membership.changed.notify_all()
 
-    def _demand_current(self, key: str) -> None:
+    def _check_current(self, key: str) -> None:
         if key.startswith(self._retired):
-            raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is not made any more")
+            raise RingMadeAnew(f"{key[:KEY_LIMIT]!r} belongs to a ring that is being rebuilt")
 
     def get_from(self, worker: int, key: str, timeout: float, call: str, peer: Channel) -> bytes:
         """Wait for a key that `worker` sets in `call`. Raises PeerLost on a timeout, or if that worker is gone."""
         with self._membership.changed:
-            self._wait(lambda: key in self._values or worker in self._membership.away(), timeout, peer)
+            self._membership.wait_or_fail(
+                lambda: key in self._values or worker in self._membership.away(), timeout, peer
+            )
             if key not in self._values:
                 away = self._membership.away().get(worker)
                 waited = f"waited {limits.words(timeout)} for worker-{worker} to call {call}"
                 raise PeerLost(f"worker-{worker} {away}: it will not call {call}" if away else waited)
             return self._values[key]
 
-    def _wait(self, condition: Callable[[], bool], timeout: float, peer: Channel) -> bool:
-        with self._membership.changed:
-            is_ready = self._membership.wait_for(
-                lambda: self._membership.failure is not None or condition(), timeout, peer
-            )
-            if self._membership.failure is not None:
-                raise self._membership.failure
-        return is_ready
-
     def add(self, key: str, amount: int) -> int:
         """Add to a counter and return its new value."""
         with self._membership.changed:
             value = int(self._values.get(key, b"0")) + amount
             if abs(value) > COUNTER_LIMIT:
-                raise ValueError(f"a counter of {value}")
+                raise ValueError(f"the counter value {value} is out of range")
             self.set(key, str(value).encode())
             return value
 
@@ -169,15 +161,15 @@ class Comparisons:
     """The first text sent under each name, against which later ones are compared without blocking."""
 
     def __init__(self) -> None:
-        self._said: OrderedDict[str, tuple[int, str]] = OrderedDict()
+        self._texts: OrderedDict[str, tuple[int, str]] = OrderedDict()
         self._lock = threading.Lock()
 
     def differs_from(self, worker: int, name: str, text: str) -> int | None:
         """Return the first worker that used this name if its text differs, or None."""
         with self._lock:
-            first, first_text = self._said.setdefault(name, (worker, text))
-            if len(self._said) > COMPARISONS:
-                self._said.popitem(last=False)
+            first, first_text = self._texts.setdefault(name, (worker, text))
+            if len(self._texts) > COMPARISONS:
+                self._texts.popitem(last=False)
         return None if first_text == text else first
 
 
@@ -187,13 +179,12 @@ class KeyValueStore:
     def __init__(
         self,
         membership: Membership,
-        patience: float,
-        left: Callable[[int, int], None],
-        gathered: Callable[[bool], None],
-        waits: Callable[[Gathers | Gathered], None] = lambda _: None,
+        timeout: float,
+        gathering: Gathering,
+        left: Callable[[int, int], None] = lambda *_: None,
     ) -> None:
         self._membership = membership
-        self._patience = patience
+        self._timeout = timeout
         self._left = left
         self.keys = Keys(membership)
         self.comparisons = Comparisons()
@@ -201,11 +192,13 @@ class KeyValueStore:
         self._changed: dict[int, tuple[int, int, Any]] = {}
         self._changing = threading.Lock()
         self._newest = Counter[str]()  # For each kind of numbered name, the highest number that worker 0 has used.
-        self.gathering = Gathering(membership, patience, gathered, waits)
+        self.gathering = gathering
         self._operations: dict[str, Operation] = {
             "set": lambda _, ask: self.keys.set(str(ask["key"]), base64.b64decode(ask["value"])),
             "get": self._get,
-            "wait": lambda asker, ask: self.keys.wait([str(k) for k in ask["keys"]], self._limit(ask), asker.channel),
+            "wait": lambda requester, ask: self.keys.wait(
+                [str(k) for k in ask["keys"]], self._limit(ask), requester.channel
+            ),
             "check": lambda _, ask: self.keys.check([str(k) for k in ask["keys"]]),
             "add": lambda _, ask: self.keys.add(str(ask["key"]), int(ask["amount"])),
             "compare_set": self._compare_set,
@@ -216,71 +209,70 @@ class KeyValueStore:
             "leave": self._leave,
         }
 
-    def offer(self, more: Mapping[str, Operation]) -> None:
-        """Register more operations. Must be called before any request arrives."""
-        self._operations |= more
-
-    def serve(self, channel: Channel, hello: Header, _: Ask) -> None:
-        """Serve one worker until its connection ends."""
+    def serve(self, channel: Channel, hello: Header, _: Ask, extra: Mapping[str, Operation]) -> None:
+        """Serve one worker until its connection ends. `extra` holds the operations that other components answer."""
         self._membership.connected(hello.worker, hello.incarnation)
         try:
             channel.send_json(Header(FrameKind.READY, channel.training), {})
             while True:
                 header = channel.header(idle=True)
-                self._answer(Asker(header.worker, header.incarnation, header.step, channel), channel.json(header))
+                requester = Requester(header.worker, header.incarnation, header.step, channel)
+                self._answer(requester, channel.json(header), extra)
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 
-    def _answer(self, asker: Asker, ask: Ask) -> None:
+    def _answer(self, requester: Requester, ask: Ask, extra: Mapping[str, Operation]) -> None:
         try:
             if ask.get("op") == "gather":
-                self._gather(asker, ask)
+                self._gather(requester, ask)
                 return
-            operation = self._operations.get(str(ask["op"]))
+            operation = self._operations.get(str(ask["op"])) or extra.get(str(ask["op"]))
             if operation is None:
                 raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
-            value = self._once(operation, asker, ask) if ask["op"] in CHANGES else operation(asker, ask)
+            value = self._once(operation, requester, ask) if ask["op"] in CHANGES else operation(requester, ask)
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a STORE that cannot be read: {error}") from error
-        _give(asker.channel, {"value": value})
+            raise ProtocolError("bad_payload", f"malformed STORE: {error}") from error
+        _reply(requester.channel, {"value": value})
 
-    def _once(self, operation: Operation, asker: Asker, ask: Ask) -> Any:
+    def _once(self, operation: Operation, requester: Requester, ask: Ask) -> Any:
         """Run a write only once, even if it is resent because the connection broke before the answer arrived."""
         with self._changing:
-            incarnation, number, answer = self._changed.get(asker.worker, (-1, 0, None))
-            if (asker.incarnation, asker.number) != (incarnation, number) or not asker.number:
-                answer = operation(asker, ask)
-                self._changed[asker.worker] = asker.incarnation, asker.number, answer
+            incarnation, number, answer = self._changed.get(requester.worker, (-1, 0, None))
+            if (requester.incarnation, requester.number) != (incarnation, number) or not requester.number:
+                answer = operation(requester, ask)
+                self._changed[requester.worker] = requester.incarnation, requester.number, answer
         return answer
 
-    def _gather(self, asker: Asker, ask: Ask) -> None:
+    def _gather(self, requester: Requester, ask: Ask) -> None:
         """Reply with every worker's value in rank order, in as many frames as needed."""
-        place = str(ask["place"])
+        position = str(ask["place"])
         function = str(ask["what"])[:KEY_LIMIT]
-        if len(place) > KEY_LIMIT:
-            raise ValueError(f"a place of {len(place)} characters")
+        if len(position) > KEY_LIMIT:
+            raise ValueError(f"a call position of {len(position)} characters is too long")
         flags = (bool(ask[name]) for name in ("in_steps", "is_early", "is_clear"))
-        call = Call(asker.incarnation, int(ask["call"]), place, *flags)
+        call = Call(requester.incarnation, int(ask["call"]), position, *flags)
         value = _small(ask["value"])
-        values = self.gathering.gather(asker.worker, call, function, value, asker.channel)
+        values = self.gathering.gather(requester.worker, call, function, value, requester.channel)
         part = list[str]()
         length = 0
         for value in values:
             if part and length + len(value) > REPLY_CHARACTERS:
-                _give(asker.channel, {"value": part, "more": True})
+                _reply(requester.channel, {"value": part, "more": True})
                 part = []
                 length = 0
             part.append(value)
             length += len(value)
-        _give(asker.channel, {"value": part})
+        _reply(requester.channel, {"value": part})
 
-    def _get(self, asker: Asker, ask: Ask) -> list[str]:
+    def _get(self, requester: Requester, ask: Ask) -> list[str]:
         """Return the values of as many leading keys as fit into one frame."""
-        values = [_text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), asker.channel)]
+        values = [
+            _text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), requester.channel)
+        ]
         ends = accumulate(map(len, values))
         return values[: max(1, sum(end <= REPLY_CHARACTERS for end in ends))]
 
-    def _compare_set(self, _: Asker, ask: Ask) -> str:
+    def _compare_set(self, _: Requester, ask: Ask) -> str:
         expected = base64.b64decode(ask["expected"])
         desired = base64.b64decode(ask["desired"])
         return _text(self.keys.compare_set(str(ask["key"]), expected, desired))
@@ -293,20 +285,20 @@ class KeyValueStore:
     def set_firsts(self, firsts: Mapping[str, str]) -> None:
         """Restore worker 0's first values from the run that this one resumes."""
         for name, value in firsts.items():
-            self._say_first(name, value)
+            self._set_first(name, value)
 
-    def _first(self, asker: Asker, ask: Ask) -> str:
+    def _first(self, requester: Requester, ask: Ask) -> str:
         """Return the first value that worker 0 sent under a name. Its replacements get the same value."""
         name = str(ask["name"])
         value = _small(ask["value"])
-        if asker.worker == 0 or 0 in self._membership.without:
-            return self._say_first(name, value)
+        if requester.worker == 0 or 0 in self._membership.dropped:
+            return self._set_first(name, value)
         kind, number = _numbered(name)
         if number <= self._newest[kind] - KEPT_FIRSTS:
             return value
-        return self.keys.get_from(0, f"{FIRST}{name}", self._patience, str(ask["waits_for"]), asker.channel).decode()
+        return self.keys.get_from(0, f"{FIRST}{name}", self._timeout, str(ask["waits_for"]), requester.channel).decode()
 
-    def _say_first(self, name: str, value: str) -> str:
+    def _set_first(self, name: str, value: str) -> str:
         """Set a first value and return it. Old numbered names expire: a script may use one per round for days."""
         kind, number = _numbered(name)
         self._newest[kind] = max(self._newest[kind], number)
@@ -314,27 +306,27 @@ class KeyValueStore:
             self.keys.delete(f"{FIRST}{kind}/{number - KEPT_FIRSTS}")
         return self.keys.compare_set(f"{FIRST}{name}", b"", value.encode()).decode()
 
-    def _compare_texts(self, asker: Asker, ask: Ask) -> int | None:
+    def _compare_texts(self, requester: Requester, ask: Ask) -> int | None:
         name = str(ask["name"])
         text = str(ask["text"])
         if len(name) + len(text) > KEY_LIMIT:
-            raise ValueError("too long")
-        return self.comparisons.differs_from(asker.worker, name, text)
+            raise ValueError(f"the name and text are longer than {KEY_LIMIT} characters")
+        return self.comparisons.differs_from(requester.worker, name, text)
 
-    def _leave(self, asker: Asker, _: Ask) -> None:
+    def _leave(self, requester: Requester, _: Ask) -> None:
         """Mark a worker as finished. This is for scripts that use the store but never distribute a model."""
-        if self._membership.is_newest(asker.worker, asker.incarnation):
-            self._left(asker.worker, asker.incarnation)
-            self._membership.leave(asker.worker, asker.incarnation)
+        if self._membership.is_newest(requester.worker, requester.incarnation):
+            self._left(requester.worker, requester.incarnation)
+            self._membership.leave(requester.worker, requester.incarnation)
 
     def _limit(self, ask: Ask) -> float:
-        timeout = float(ask.get("timeout", self._patience))
+        timeout = float(ask.get("timeout", self._timeout))
         if not timeout >= 0:
-            raise ValueError(f"a time-out of {timeout}")
-        return Limit(timeout, f"{START} or {STEP}") if timeout < self._patience else self._patience
+            raise ValueError(f"invalid timeout {timeout}")
+        return Limit(timeout, f"{START} or {STEP}") if timeout < self._timeout else self._timeout
 
 
-def _give(channel: Channel, value: Ask) -> None:
+def _reply(channel: Channel, value: Ask) -> None:
     channel.send_json(Header(FrameKind.VALUE, channel.training), value)
 
 
@@ -350,5 +342,5 @@ def _text(value: bytes) -> str:
 
 def _small(value: object) -> str:
     if not isinstance(value, str) or len(value) > VALUE_LIMIT:
-        raise ValueError(f"a value must be a text of at most {VALUE_LIMIT} characters")
+        raise ValueError(f"a value must be a string of at most {VALUE_LIMIT} characters")
     return value

@@ -6,17 +6,17 @@ from collections.abc import Callable
 
 from paceline_core import limits
 
-SAVES = "saves a checkpoint, after the next update"
+SAVES = "saving a checkpoint after the next update"
 log = logging.getLogger("paceline")
 
 
-class ToldToEnd:
+class Termination:
     """A server's termination state. After the first SIGTERM, it waits up to `seconds` for `saved` to return True."""
 
-    def __init__(self, seconds: float, saved: Callable[[], bool], does: str = SAVES) -> None:
+    def __init__(self, seconds: float, saved: Callable[[], bool], activity: str = SAVES) -> None:
         self._seconds = seconds
         self._saved = saved
-        self._does = does
+        self._activity = activity
         self.is_replaced = False  # The process exits early, and the training continues with a replacement.
         self._signals = 0
         self._first = 0.0  # When the first signal arrived.
@@ -31,13 +31,14 @@ class ToldToEnd:
         """Return True once a second SIGTERM has been received."""
         return self._signals > 1
 
-    def hear(self, *_: object) -> None:
+    def on_signal(self, *_: object) -> None:
         """Handle SIGTERM. Takes no lock, because the interrupted code may hold it."""
         now = time.monotonic()
         if not self._signals or now > self._first + limits.SAME_ORDER_SECONDS:
-            self._signals, self._first = self._signals + 1, self._first or now
+            self._first = self._first or now
+            self._signals += 1
 
-    def ends_now(self) -> bool:
+    def should_exit(self) -> bool:
         """Return True if the process should exit now. Must be polled regularly, from one thread only."""
         if not self._signals:
             return False
@@ -48,10 +49,10 @@ class ToldToEnd:
         if self._until is None:
             self._until = now + self._seconds
             log.info(
-                "told to end (SIGTERM): %s; it takes at most %.3g s, and another SIGTERM ends it at once",
-                self._does,
+                "terminating (SIGTERM): %s, for at most %.3g s; send another SIGTERM to exit immediately",
+                self._activity,
                 self._seconds,
             )
         if now >= self._until:
-            log.warning("ends, though what it waited for has not come within %.3g s", self._seconds)
+            log.warning("exiting before the checkpoint is saved: the grace period of %.3g s has expired", self._seconds)
         return now >= self._until

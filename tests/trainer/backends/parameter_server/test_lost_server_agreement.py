@@ -8,7 +8,7 @@ import pytest
 from paceline.backends.parameter_server.replication.agreement import (
     Reached,
     agreed,
-    demand_whole_rounds,
+    check_whole_rounds,
     from_wire,
     newest,
     to_wire,
@@ -72,7 +72,7 @@ def test_whenever_a_server_is_lost_the_others_agree_on_the_newest_version_or_the
     ("shards", "message"),
     [
         ([{0: Reached(5, 5)}, {0: Reached(4, 4)}], "model 1 is at different versions"),
-        ([{0: Reached(5, 5)}, {}], "the training had not begun on all"),
+        ([{0: Reached(5, 5)}, {}], "the training had not started on all"),
     ],
 )
 def test_what_cannot_be_is_said(shards: list[dict[int, Reached]], message: str) -> None:
@@ -91,8 +91,8 @@ def test_nothing_is_lost_where_nothing_was_made_since_the_beginning() -> None:
 
 
 def test_workers_repeat_whole_rounds_of_their_optimizers() -> None:
-    demand_whole_rounds([7, 7], [[5, 5], [7, 7]])
+    check_whole_rounds([7, 7], [[5, 5], [7, 7]])
     with pytest.raises(PeerLost, match="between two optimizers' updates"):
-        demand_whole_rounds([7, 6], [[5, 5]])
+        check_whole_rounds([7, 6], [[5, 5]])
     with pytest.raises(PeerLost):
-        demand_whole_rounds([4], [[5]])
+        check_whole_rounds([4], [[5]])

@@ -1,40 +1,39 @@
 """The checkpoint that servers write when one is lost: their own shards, its replica and the workers' snapshots."""
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from paceline.backends.parameter_server.replication.agreement import demand_whole_rounds
+from paceline.backends.parameter_server.replication.agreement import check_whole_rounds
 from paceline.checkpoint import part_writer
-from paceline.checkpoint.commit import specification
+from paceline.checkpoint.commit import new_manifest, write_state
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import WorkerSnapshot, with_replay
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointPlace
-from paceline.recovery.snapshot_store import Places
+from paceline.recovery.snapshot_store import SnapshotStore
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 
 
 @dataclass(frozen=True)
-class WorkersKept:
+class WorkerStates:
     """The worker state that the lowest surviving server has."""
 
-    places: Places
+    snapshots: SnapshotStore
     left: Mapping[int, bytes]  # The final states of finished workers.
     firsts: Mapping[str, str]  # The first value that worker 0 sent under each name.
     unrepeatable: bool  # Steps cannot be replayed.
     restored: Restored | None  # The checkpoint that the training resumed from.
 
 
-def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[int, bytes]:
+def states(kept: WorkerStates, world_size: int, versions: Sequence[int]) -> dict[int, bytes]:
     """Return each worker's state for a checkpoint of these versions. Raises PeerLost if a worker could not resume."""
     if kept.unrepeatable:
         raise PeerLost(
-            "workers cannot repeat the steps since their places were kept: the script gathers values of all "
+            "workers cannot replay the steps since their snapshots: the script makes collective calls "
             "(paceline.mean and the like), or keeps averages of weights"
         )
     by_worker = {}
@@ -43,24 +42,24 @@ def states(kept: WorkersKept, world_size: int, versions: Sequence[int]) -> dict[
         if worker in kept.left:
             by_worker[worker] = kept.left[worker]
             continue
-        state = _place(kept, worker, sum(versions))
+        state = _snapshot(kept, worker, sum(versions))
         decoded = WorkerSnapshot.decode(state)
         if decoded.max_steps_per_batch != 1:
             raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not asked for a second batch")
         snapshot_steps.append(decoded.steps)
         by_worker[worker] = with_replay(state, versions)
-    demand_whole_rounds(versions, snapshot_steps)
+    check_whole_rounds(versions, snapshot_steps)
     return by_worker
 
 
-def _place(kept: WorkersKept, worker: int, updates: int) -> bytes:
+def _snapshot(kept: WorkerStates, worker: int, updates: int) -> bytes:
     """Return a worker's snapshot or, if it has sent none, the state that it resumed from."""
-    snapshot = kept.places.newest(worker, updates)
+    snapshot = kept.snapshots.newest(worker, updates)
     if snapshot is None and kept.restored is not None:
         saved = kept.restored.worker_state(worker)
         snapshot = saved if saved and WorkerSnapshot.decode(saved).replay_until is not None else None
     if not snapshot:
-        raise PeerLost(f"of worker-{worker} no place is kept from which it could go on")
+        raise PeerLost(f"worker-{worker} has no snapshot to resume from")
     return snapshot
 
 
@@ -73,31 +72,17 @@ def commit(
     launch: Launch,
     root: CheckpointPlace,
     versions: Sequence[int],
-    kept: WorkersKept,
+    kept: WorkerStates,
     workers: Mapping[int, bytes],
     files: Sequence[StoredFile],
 ) -> Manifest:
     """Write the workers' states, and then the manifest."""
     step = sum(versions)
     where = lookup.of_step(root, step)
-    state_files = [_write_state(where, worker, data) for worker, data in sorted(workers.items())]
-    manifest = Manifest(
-        step,
-        tuple(versions),
-        launch.training,
-        specification(launch),
-        time.time(),
-        launch.spec.server.replicas,
-        launch.world_size,
-        kept.firsts,
-        (*files, *state_files),
-    )
+    state_files = [write_state(where, worker, data) for worker, data in sorted(workers.items())]
+    manifest = new_manifest(launch, step, versions, launch.spec.server.replicas, kept.firsts, (*files, *state_files))
     where.commit(manifest)
     return manifest
-
-
-def _write_state(where: CheckpointPlace, worker: int, data: bytes) -> StoredFile:
-    return where.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
 
 
 def to_wire(files: Sequence[StoredFile]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from paceline.backends.local_steps import change_codec
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
+from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.control.membership import PRESENCE_SECONDS, Membership
 from paceline.model import optimizers
@@ -20,6 +21,7 @@ from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport.channel import Channel
 from paceline.transport.connections import MOST_PAIRS
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
@@ -29,12 +31,17 @@ from paceline_core.events import Joined, Pushed
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
-MOST_WEIGHT = 1e15  # The maximum number of samples behind one change.
-Arrived = Callable[[int, Joined | Pushed], None]  # Takes the optimizer group and the event.
+MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
+
+
+def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
+    """Build a server's shard of a model."""
+    server = launch.spec.server
+    return Shard(signature, ordinal, server.replicas, int(launch.spec.gradients.bucket_mib * 2**20), server.optimizers)
 
 
 class WorkerConnections:
-    """All worker connections of one shard. `arrived` is called for each complete push.
+    """All worker connections of one shard. Each complete push goes to `ordering`.
 
     Each optimizer group (one call of paceline.distribute) has its own connections and its own executor.
     """
@@ -43,28 +50,22 @@ class WorkerConnections:
         self,
         launch: Launch,
         membership: Membership,
+        status: TrainingStatus,
         instruments: Instruments,
-        arrived: Arrived,
-        waiting_for: Callable[[int], tuple[int, ...]],
+        *,
+        ordering: Ordering,
+        executors: dict[int, Executor],
         new_executor: Callable[[int, Shard], Executor],
-        local_steps: Callable[[int, int, int], int] = lambda *_: 0,
-        stepped: Callable[[], float] = lambda: 0.0,
-        do_without: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self.stepped = stepped  # Returns when a worker last reported a step (time.monotonic).
-        # Lets an optimizer group continue without workers that have been silent for too long.
-        self.do_without = do_without
-        # Maps an optimizer group, a worker and a step to the number of local steps in that push.
-        self.local_steps = local_steps
         self.launch = launch
         self.membership = membership
+        self.status = status
         self.metrics = instruments
-        self.arrived = arrived
-        self.waiting_for = waiting_for
+        self.ordering = ordering
+        self.executors = executors  # One is added for each optimizer group that worker 0 announces.
         self._new_executor = new_executor
         self.count = launch.spec.gradients.connections
         self.initialised: set[int] = set()  # Optimizer groups whose initial parameters have arrived.
-        self.executors: dict[int, Executor] = {}  # For each optimizer group that worker 0 has announced.
         self._incoming: dict[tuple[int, int], IncomingPush] = {}
         self._open: dict[tuple[int, int, int], Channel] = {}
         self._lock = threading.Lock()
@@ -75,21 +76,21 @@ class WorkerConnections:
         try:
             signature = Signature.from_json(request["signature"])
             number = int(request["lane"])
-            pair = int(request["pair"])
+            group = int(request["pair"])
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
         if not 0 <= number < self.count:
-            raise ProtocolError("bad_channel", f"lane {number} of {self.count}")
-        if not 0 <= pair < MOST_PAIRS:
-            raise ProtocolError("bad_channel", f"pair {pair}: a script may distribute {MOST_PAIRS} optimizers")
-        self.demand_wanted(hello.worker, hello.incarnation)
+            raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
+        if not 0 <= group < MOST_PAIRS:
+            raise ProtocolError("bad_channel", f"optimizer group {group} is out of range: the limit is {MOST_PAIRS}")
+        self.check_not_refused(hello.worker, hello.incarnation)
         self.membership.connected(hello.worker, hello.incarnation)
         try:
-            executor = self._prepare(pair, self.membership.agree(hello.worker, signature, channel, pair))
-            incoming = self._replace(pair, hello.worker, number, channel, len(executor.shard.buckets))
+            executor = self._prepare(group, self.membership.agree(hello.worker, signature, channel, group))
+            incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.patience(self.launch.step_limit)
-            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": pair in self.initialised})
-            WorkerConnection(self, pair, executor, channel, incoming, hello.worker, number).run()
+            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": group in self.initialised})
+            WorkerConnection(self, group, executor, channel, incoming, hello.worker, number).run()
         finally:
             self.membership.disconnected(hello.worker)
 
@@ -97,36 +98,34 @@ class WorkerConnections:
         """Answer this process's pushes with `error` instead of their outcomes, which ends its connections."""
         self._refusals[worker] = incarnation, error
 
-    def demand_wanted(self, worker: int, incarnation: int) -> None:
+    def check_not_refused(self, worker: int, incarnation: int) -> None:
         """Raise the stored error if this process has been refused."""
         refused = self._refusals.get(worker)
         if refused is not None and refused[0] == incarnation:
             raise refused[1]
 
-    def _prepare(self, pair: int, signature: Signature) -> Executor:
+    def _prepare(self, group: int, signature: Signature) -> Executor:
         with self._lock:
-            if pair not in self.executors:
-                self.executors[pair] = self._new_executor(pair, self._new_shard(signature))
-            return self.executors[pair]
+            if group not in self.executors:
+                self.executors[group] = self._new_executor(group, self._new_shard(signature))
+            return self.executors[group]
 
     def _new_shard(self, signature: Signature) -> Shard:
-        spec = self.launch.spec
-        bucket_bytes = int(spec.gradients.bucket_mib * (1 << 20))
         try:
-            return Shard(signature, self.launch.ordinal, spec.server.replicas, bucket_bytes, spec.server.optimizers)
+            return new_shard(self.launch, signature, self.launch.ordinal)
         except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
-            raise ProtocolError("bad_payload", f"a signature of which no shard can be made: {error}") from error
+            raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
 
-    def _replace(self, pair: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
+    def _replace(self, group: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
         """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
         with self._lock:
-            incoming = self._incoming.setdefault((pair, worker), IncomingPush(buckets, self.count))
-            before = self._open.get((pair, worker, number))
-            self._open[pair, worker, number] = channel
+            incoming = self._incoming.setdefault((group, worker), IncomingPush(buckets, self.count))
+            before = self._open.get((group, worker, number))
+            self._open[group, worker, number] = channel
         if before is not None:
             before.close()
         with incoming.connection_locks[number]:
-            incoming.begins_anew(number)
+            incoming.restart(number)
             return incoming
 
 
@@ -136,7 +135,7 @@ class WorkerConnection:
     def __init__(
         self,
         connections: WorkerConnections,
-        pair: int,
+        group: int,
         executor: Executor,
         channel: Channel,
         incoming: IncomingPush,
@@ -144,7 +143,7 @@ class WorkerConnection:
         number: int,
     ) -> None:
         self.connections = connections
-        self.pair = pair
+        self.group = group
         self.executor = executor
         self.shard = executor.shard
         self.channel = channel
@@ -162,7 +161,7 @@ class WorkerConnection:
     @property
     def initialised(self) -> bool:
         """Return True if the initial parameters have arrived."""
-        return self.pair in self.connections.initialised
+        return self.group in self.connections.initialised
 
     def run(self) -> None:
         """Handle frames until the worker closes the connection."""
@@ -180,15 +179,15 @@ class WorkerConnection:
                 case FrameKind.COMMIT:
                     self._commit(header)
                 case FrameKind.ASK_STATE:
-                    self._tell_state(header)
+                    self._send_state(header)
 
     def _receive(self, header: Header) -> None:
         if header.bucket not in self.buckets:
-            raise ProtocolError("bad_bucket", f"bucket {header.bucket} is not one of this lane")
+            raise ProtocolError("bad_bucket", f"bucket {header.bucket} does not belong to this lane")
         initial = header.kind is FrameKind.INITIAL
         first = header.step == 0
         if first and (not initial or self.worker != 0 or self.initialised):
-            raise ProtocolError("unexpected", "first parameters come once, from worker 0")
+            raise ProtocolError("unexpected", "only worker 0 may send the initial parameters, and only once")
         bucket = self.shard.buckets[header.bucket]
         encoding = None if initial else self._encoding
         if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
@@ -230,7 +229,7 @@ class WorkerConnection:
     def _receive_untrained(self, header: Header) -> None:
         infos = self.shard.signature.untrained
         if not self.carries_untrained:
-            raise ProtocolError("unexpected", "buffers come on the first lane of shard 0")
+            raise ProtocolError("unexpected", "buffers must be sent on the first lane of shard 0")
         tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
@@ -238,25 +237,25 @@ class WorkerConnection:
 
     def _receive_state(self, header: Header) -> None:
         if not self.carries_state:
-            raise ProtocolError("unexpected", "an optimizer's state comes on the first lane")
+            raise ProtocolError("unexpected", "the optimizer state must be sent on the first lane")
         data = self._payload(header, optimizer_state.limit(self.shard.buckets))
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
                 self.incoming.state = bytes(data)
 
-    def _payload(self, header: Header, most: int) -> bytearray:
-        if header.nbytes > most:
-            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {most} expected")
+    def _payload(self, header: Header, limit: int) -> bytearray:
+        if header.nbytes > limit:
+            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {limit} expected")
         data = bytearray(header.nbytes)
         self.channel.into(header, memoryview(data))
         return data
 
-    def _tell_state(self, header: Header) -> None:
+    def _send_state(self, header: Header) -> None:
         self.channel.skip(header)
         try:
             data = self.executor.optimizer_state(self.connections.launch.step_limit)
         except FutureTimeout:
-            raise PeerLost("the server is too busy to tell its optimizer's state") from None
+            raise PeerLost("the server timed out while collecting its optimizer state") from None
         self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(data),))
 
     def _join(self, header: Header) -> None:
@@ -265,8 +264,8 @@ class WorkerConnection:
         first = self.worker == 0 and not self.initialised
         if self.incoming.commit(key, self.number, needs_buckets=first):
             if self.worker == 0:
-                self.connections.initialised.add(self.pair)
-            self.connections.arrived(self.pair, Joined(self.worker, header.incarnation, header.step))
+                self.connections.initialised.add(self.group)
+            self.connections.ordering.arrived(self.group, Joined(self.worker, header.incarnation, header.step))
         self._reply(self._outcome(key, self.connections.launch.start_limit))
 
     def _commit(self, header: Header) -> None:
@@ -285,7 +284,7 @@ class WorkerConnection:
                 self.executor.pushes[self.worker] = push
                 position = header.incarnation, header.step, header.version
                 flags = push.partial, push.last, push.late
-                self.connections.arrived(self.pair, Pushed(self.worker, *position, push.local, *flags))
+                self.connections.ordering.arrived(self.group, Pushed(self.worker, *position, push.local, *flags))
         if final:
             self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
             return
@@ -319,17 +318,17 @@ class WorkerConnection:
         signature = self.shard.signature
         if push.settings != self._settings:
             if not optimizers.same_options(push.settings, signature.settings):
-                raise ProtocolError("bad_payload", "a COMMIT with other settings than the optimizer has")
+                raise ProtocolError("bad_payload", "a COMMIT whose settings do not match the optimizer's")
             self._settings = push.settings
         if not (0 < push.unscale < math.inf):
             raise ProtocolError("bad_payload", f"a COMMIT whose scale is {push.unscale}")
-        if not (0 < push.weight <= MOST_WEIGHT) or push.local < 0:
+        if not (0 < push.weight <= MAX_WEIGHT) or push.local < 0:
             raise ProtocolError("bad_payload", f"a COMMIT of {push.local} steps whose weight is {push.weight}")
         if push.late and not self.connections.launch.spec.knobs.rejects_late:
-            raise ProtocolError("bad_payload", "a COMMIT without its gradient, where none comes too late")
+            raise ProtocolError("bad_payload", "a COMMIT marked late, but this strategy accepts late gradients")
         named = {push.not_finite} - {None}
         if not push.absent | push.changed | push.certain | named <= set(range(len(signature.parameters))):
-            raise ProtocolError("bad_payload", "a COMMIT that names parameters that there are not")
+            raise ProtocolError("bad_payload", "a COMMIT that names unknown parameters")
         return push, bool(value.get("final", False))
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
@@ -347,31 +346,31 @@ class WorkerConnection:
         follows = self.connections.launch.ordinal > 0
         timeout_here = timeout + (5 if follows else 0)
         limit = time.monotonic() + timeout_here
-        patient = knobs.waits_for_all or not key[1]
+        needs_all = knobs.waits_for_all or not key[1]
         while True:
             if outcome := self.executor.outcome(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
                 return outcome
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
-            if waits and (follows or self._others_go_on(timeout)):
+            if waits and (follows or self._others_are_active(timeout)):
                 self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
                 limit = time.monotonic() + timeout_here
             if time.monotonic() < limit:
                 continue
-            if patient:
-                raise waited_for(self.connections.waiting_for(self.pair), timeout)
-            patient = True
+            if needs_all:
+                raise waited_for(self.connections.ordering.waiting_for(self.group), timeout)
+            needs_all = True
             limit = time.monotonic() + timeout_here
             self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
-            self.connections.do_without(self.pair)
+            self.connections.ordering.skip_silent(self.group)
 
-    def _others_go_on(self, timeout: float) -> bool:
+    def _others_are_active(self, timeout: float) -> bool:
         if self.connections.launch.spec.knobs.local is not None:
-            return time.monotonic() < self.connections.stepped() + timeout
-        return self.connections.membership.awaits_another()
+            return time.monotonic() < self.connections.status.stepped + timeout
+        return self.connections.membership.awaits_replacement()
 
     def _reply(self, outcome: Outcome) -> None:
-        self.connections.demand_wanted(self.worker, outcome.incarnation)
+        self.connections.check_not_refused(self.worker, outcome.incarnation)
         start = Header(
             FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
             self.channel.training,
@@ -381,14 +380,15 @@ class WorkerConnection:
             outcome.version,
         )
         answer = {"delay": outcome.delay, "reason": outcome.reason, "lowest": outcome.lowest}
-        more: dict[str, Any] = ({"ignored": True} if outcome.ignored else {}) | (
-            {"save": outcome.save} if outcome.save else {}
-        )
-        more |= {"watched": sorted(outcome.watched)} if outcome.watched else {}
-        more |= ({"last": True} if outcome.last else {}) | ({"reached": outcome.reached} if outcome.reached else {})
-        if local := self.connections.local_steps(self.pair, self.worker, outcome.step + 1):
-            more["local"] = local
-        self.channel.send_json(start, answer | more)
+        optional = {
+            "ignored": outcome.ignored,
+            "save": outcome.save,
+            "watched": sorted(outcome.watched),
+            "last": outcome.last,
+            "reached": outcome.reached,
+            "local": self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
+        }
+        self.channel.send_json(start, answer | {key: value for key, value in optional.items() if value})
         if self.carries_untrained:
             untrained = untrained_codec.encode(outcome.untrained)
             self.channel.send(Header(FrameKind.STATICS, self.channel.training), untrained, more=bool(self.buckets))
