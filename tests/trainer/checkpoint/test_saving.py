@@ -445,7 +445,7 @@ def test_no_memory_for_a_copy_costs_a_checkpoint(
     def no_memory(*_: Any) -> Any:
         raise MemoryError("cannot allocate")
 
-    monkeypatch.setattr(checkpointing, "_copied", no_memory)
+    monkeypatch.setattr(checkpointing, "copied", no_memory)
     weights(tmp_path / "saving", train, shards=2, checkpoint=CHECKPOINT)
     assert "cannot allocate" in caplog.text
     assert checkpoint_folder.complete(tmp_path / "saving" / "checkpoints") == []

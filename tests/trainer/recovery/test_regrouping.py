@@ -169,7 +169,9 @@ def test_one_whose_connection_broke_and_that_asks_once_more_is_there(first: bool
     together = of_first if first else Together(regrouping.regroup)
 
     def is_known(who: Requester) -> bool:
-        return (meeting._arrived.get(1) if first else regrouping._meeting.arrivals.get(1, Arrival(0, 0)).asker) is who
+        return (
+            meeting._arrived.get(1) if first else regrouping._meeting.arrivals.get(1, Arrival(0, 0)).requester
+        ) is who
 
     breaks = Peer()
     before, once_more = asker(1, 0, breaks), asker(1)

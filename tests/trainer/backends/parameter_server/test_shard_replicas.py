@@ -68,7 +68,7 @@ class Servers:
         assert found is not None
         return found
 
-    def copies(self, ordinal: int) -> dict[int, ShardReplica]:
+    def replicas(self, ordinal: int) -> dict[int, ShardReplica]:
         """Of this server's shards."""
         return self.replication((ordinal + 1) % len(self.served))._holder.replicas
 
