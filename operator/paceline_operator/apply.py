@@ -70,7 +70,7 @@ class Applier:
         self.certificates.forget(key)
 
     async def _create_all(self, subject: Subject, observed: Observed, replicas: Sequence[tuple[Role, int]]) -> None:
-        options = {"resumes": resumption.resumes(observed), "rehearses": resumption.needs_dry_run(observed)}
+        options = {"resumes": resumption.resumes(observed), "needs_dry_runs": resumption.needs_dry_run(observed)}
         in_place = Role.COORDINATOR if observed.coordinator_was_lost else None
         roles = {role for role, _ in replicas}
         builders = {

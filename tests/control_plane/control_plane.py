@@ -30,7 +30,7 @@ from tests.control_plane.admin import Admin, Object
 DEFINITION = Path(__file__).parents[2] / "manifests/crd.yaml"
 PROGRAMS = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster")) / "bin"
 TOKEN = "of-the-administrator"
-START_SECONDS, ASK_SECONDS = 300.0, 0.05
+START_SECONDS, POLL_SECONDS = 300.0, 0.05
 ANSWER_SECONDS, END_SECONDS = 20.0, 10.0  # for one answer; for a program to end
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 UNCHECKED = ssl._create_unverified_context()  # its certificate is made at its start, for this machine alone
@@ -198,7 +198,7 @@ class ControlPlane:
                 process = self._processes["kube-apiserver"]
                 if process.poll() is not None or time.monotonic() > until:
                     raise RuntimeError(f"{path}: {error}\n{self.log('kube-apiserver')}") from error
-            time.sleep(ASK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def _ask(self, method: str, path: str, body: Object | None = None) -> None:
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"}

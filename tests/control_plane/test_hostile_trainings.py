@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixture
 EACH = 4  # trainings of each kind
 TURNS = 3  # honest trainings, one after another
 DEPTH, LARGE_BYTES, EVENTS, EDITS = 1000, 32 << 20, 2000, 6
-HUGE_PODS, HUGE_BYTES, MOST_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
+HUGE_PODS, HUGE_BYTES, MAX_BYTES = 120, 1_000_000, 250_000_000  # of each pod; of the operator
 EVENT_SECONDS = 0.02  # between two events of one
 PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time left for anybody is not tested here
 
@@ -193,7 +193,7 @@ def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlan
             most.append(it.operator.most_bytes)
             print(f"at most {max(most) / 1e6:.0f} MB; stops of the loop: {it.operator.stops}")
             await hostile.delete()
-            assert max(most) < MOST_BYTES
+            assert max(most) < MAX_BYTES
 
     asyncio.run(main())
 

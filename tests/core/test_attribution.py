@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paceline_core.attribution import (
-    FEWEST_ROUNDS,
-    MOST_ROUNDS,
+    MAX_ROUNDS,
+    MIN_ROUNDS,
     WINDOW_SECONDS,
     Cause,
     Lags,
@@ -21,7 +21,7 @@ from paceline_core.attribution import (
 
 
 def rounds(
-    lags: Lags, arrivals: dict[int, float], count: int = FEWEST_ROUNDS, period: float = 1.0, start: float = 0.0
+    lags: Lags, arrivals: dict[int, float], count: int = MIN_ROUNDS, period: float = 1.0, start: float = 0.0
 ) -> float:
     """`count` rounds alike; gives the time of the last."""
     for number in range(1, count + 1):
@@ -61,7 +61,7 @@ def test_the_verdict_tells_lag_and_cost() -> None:
 
 def test_nobody_is_named_after_too_few_rounds() -> None:
     lags = Lags()
-    rounds(lags, {0: 0.0, 1: 0.9}, FEWEST_ROUNDS - 1)
+    rounds(lags, {0: 0.0, 1: 0.9}, MIN_ROUNDS - 1)
     assert lags.recent.verdict() is None
     rounds(lags, {0: 0.0, 1: 0.9}, 1)
     assert lags.recent.verdict() is not None
@@ -84,7 +84,7 @@ def test_the_window_is_the_sum_of_its_rounds(given_rounds: list[tuple[list[float
         each = by_arrival(dict(enumerate(times)), at - seconds, at)
         lags.add(each)
         kept.append(each)
-        while len(kept) > MOST_ROUNDS or (len(kept) > FEWEST_ROUNDS and kept[0].at < at - WINDOW_SECONDS):
+        while len(kept) > MAX_ROUNDS or (len(kept) > MIN_ROUNDS and kept[0].at < at - WINDOW_SECONDS):
             kept.pop(0)
     assert lags.recent.rounds == len(kept)
     assert lags.whole.rounds == len(given_rounds)

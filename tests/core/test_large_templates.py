@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from paceline_core.launch import Launch, Role
-from paceline_core.pod_template import MOST_BYTES
+from paceline_core.pod_template import MAX_BYTES
 from paceline_core.spec import TrainingSpec
 from paceline_core.validation import problems
 
@@ -42,10 +42,10 @@ TOO_LONG = "is longer than 131,071 bytes, the most that Linux passes to a progra
 @pytest.mark.parametrize(
     ("container", "where"),
     [
-        ({"command": ["python", "-c", "#" * (MOST_BYTES + 1)]}, "command[2]"),
-        ({"args": ["é" * MOST_BYTES]}, "args[0]"),
-        ({"env": [{"name": "A", "value": "x" * (MOST_BYTES + 1)}]}, "env[0].value"),
-        ({"env": [{"name": "A", "value": "x" * (MOST_BYTES - 1)}]}, "env[0]"),
+        ({"command": ["python", "-c", "#" * (MAX_BYTES + 1)]}, "command[2]"),
+        ({"args": ["é" * MAX_BYTES]}, "args[0]"),
+        ({"env": [{"name": "A", "value": "x" * (MAX_BYTES + 1)}]}, "env[0].value"),
+        ({"env": [{"name": "A", "value": "x" * (MAX_BYTES - 1)}]}, "env[0]"),
     ],
 )
 def test_what_no_system_hands_to_a_program_is_refused(container: dict[str, Any], where: str) -> None:
@@ -53,5 +53,5 @@ def test_what_no_system_hands_to_a_program_is_refused(container: dict[str, Any],
 
 
 def test_what_fits_is_taken() -> None:
-    fits = {"args": ["x" * MOST_BYTES], "env": [{"name": "A", "value": "x" * (MOST_BYTES - 2)}]}
+    fits = {"args": ["x" * MAX_BYTES], "env": [{"name": "A", "value": "x" * (MAX_BYTES - 2)}]}
     assert problems(manifest(**workers(**fits))) == []

@@ -141,7 +141,7 @@ def test_who_has_met_the_others_is_where_they_are() -> None:
 KNOBS = {name: ParameterServer(strategy=name).knobs(3) for name in STRATEGIES} | {
     f"{name}, without who is lost": replace(ParameterServer(strategy=name).knobs(3), minimum=1)
     for name in STRATEGIES
-    if ParameterServer(strategy=name).knobs(3).replaced_where_it_was
+    if ParameterServer(strategy=name).knobs(3).replacement_resumes_step
 }
 
 

@@ -28,7 +28,7 @@ RUNS = (
     Asked("ring", "AllReduce", "data"),
     Asked("clean", "Synchronous", more={"checkpoint": {"everySteps": 20}}),
 )
-FEWEST_STEPS = 50
+MIN_STEPS = 50
 
 
 @dataclass(frozen=True)
@@ -66,5 +66,5 @@ def watched(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             each.go()
         begun = time.time()
         wait_for(lambda: api.all_up(len(addresses)), "all targets to be up")
-        wait_for(lambda: api.ask(f"min(paceline_worker_step) > {FEWEST_STEPS}"), "the first steps of all")
+        wait_for(lambda: api.ask(f"min(paceline_worker_step) > {MIN_STEPS}"), "the first steps of all")
         yield Watched({each.asked.name: each for each in running}, api, begun)

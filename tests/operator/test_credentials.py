@@ -40,7 +40,7 @@ def test_each_process_is_named_by_the_certificate_of_its_pod(replicas: int, proc
             assert paceline_credentials.names(certificate, "worker", rank)
         assert not paceline_credentials.names(certificate, "ps", pod)
         assert not paceline_credentials.names(certificate, "worker", replicas * processes)
-        if replicas <= credentials.MOST_CERTIFICATES:
+        if replicas <= credentials.MAX_CERTIFICATES:
             own = range(pod * processes, (pod + 1) * processes)
             others = [r for r in range(replicas * processes) if r not in own]
             assert not any(paceline_credentials.names(certificate, "worker", other) for other in others)

@@ -83,7 +83,7 @@ def test_a_loss_that_is_not_a_number_is_left_out() -> None:
 def test_a_replaced_worker_that_begins_anew_does_not_set_the_training_back(name: str) -> None:
     workers = [said(worker=i, step=step)["workers"][0] for i, step in enumerate((404, 17))]
     found = TrainingProgress.from_status(said() | {"workers": workers, "strategy": name}, AT)
-    assert found.step == (404 if MODES[name].knobs.goes_on_without else 17)
+    assert found.step == (404 if MODES[name].knobs.continues_without_worker else 17)
 
 
 ODD = [

@@ -102,7 +102,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),
-    ("worker/preemption.py", "self._ask_until_over"),
+    ("worker/preemption.py", "self._poll_until_over"),
 }
 
 
@@ -195,7 +195,7 @@ def test_a_ring_s_sockets_are_closed_all_the_same(caplog: pytest.LogCaptureFixtu
 
 def test_a_diagnosis_that_cannot_be_answered_is_said(caplog: pytest.LogCaptureFixture) -> None:
     line = ServerLine.__new__(ServerLine)
-    line._closed, line._launch, line._hear = False, launch(Role.WORKER), lambda _: None
+    line._closed, line._launch, line._handle = False, launch(Role.WORKER), lambda _: None
     line._channel = SimpleNamespace(header=raises)  # type: ignore[assignment]
     line._listen()
     assert "broken on purpose" in caplog.text
@@ -212,14 +212,14 @@ def test_a_place_that_cannot_be_told_is_said(monkeypatch: Patch, caplog: pytest.
 def a_preemption(ending: Callable[..., Any] = raises) -> Preemption:
     it = Preemption.__new__(Preemption)
     it._launch, it._released, it._failure = launch(Role.WORKER), threading.Event(), None
-    it._leaving, it._told, it._held = False, False, 3
+    it._leaving, it._is_terminating, it._held = False, False, 3
     it._client = SimpleNamespace(ending=ending)  # type: ignore[assignment]
     return it
 
 
 def test_a_held_script_is_told_that_nobody_says_what_it_waits_for() -> None:
     it = a_preemption()
-    it._ask_until_over()
+    it._poll_until_over()
     assert it._released.is_set()
     assert "broken on purpose" in str(it._failure)
 

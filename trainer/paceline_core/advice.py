@@ -9,8 +9,8 @@ from paceline_core.knobs import Knobs
 from paceline_core.simulation import StepTimes, Throughput, throughput
 
 EXCHANGE = ("send", "wait", "receive")  # Phases in which a step depends on other processes.
-FEWEST_STEPS = 10  # Steps needed from each worker.
-MOST_WORKERS = 256  # Larger trainings get no advice.
+MIN_STEPS = 10  # Steps needed from each worker.
+MAX_WORKERS = 256  # Larger trainings get no advice.
 WORTH = 1.1  # The smallest speedup that justifies changing the strategy.
 
 
@@ -34,7 +34,7 @@ def step_times(steps: Mapping[int, Sequence[tuple[float, float]]]) -> StepTimes 
     When N workers wait for each other, one of them waits for nobody in each step, so the shortest 1/N of the exchanges
     show the cost of an exchange alone. Steps without an exchange, such as local steps, are left out of that estimate.
     """
-    if not steps or min(map(len, steps.values())) < FEWEST_STEPS or len(steps) > MOST_WORKERS:
+    if not steps or min(map(len, steps.values())) < MIN_STEPS or len(steps) > MAX_WORKERS:
         return None
     exchanges = sorted(exchange for splits in steps.values() for _, exchange in splits if exchange > 0) or [0.0]
     own = {index: [seconds for seconds, _ in steps[worker]] for index, worker in enumerate(sorted(steps))}

@@ -14,8 +14,8 @@ from enum import StrEnum
 
 # The window of recent rounds. A straggler is flagged after about 6 s, and cleared 14 s after it recovers.
 WINDOW_SECONDS = 20.0
-FEWEST_ROUNDS = 20  # Rounds needed for a verdict.
-MOST_ROUNDS = 1000  # The most rounds in a window.
+MIN_ROUNDS = 20  # Rounds needed for a verdict.
+MAX_ROUNDS = 1000  # The most rounds in a window.
 SHARE = 0.5  # A straggler must cause more than this fraction of all lag.
 LAG_OF_ROUND = 0.2  # A straggler's lag must exceed this fraction of a round's duration.
 SLOW = 1.25  # A worker is slow, or stale, above this multiple of the other workers' median.
@@ -111,7 +111,7 @@ class Tally:
     def verdict(self) -> Verdict | None:
         """Return the straggler, if one worker causes most of the lag and that lag is a significant part of a round."""
         total = sum(self.lag.values())
-        if self.rounds < FEWEST_ROUNDS or total <= 0 or self.seconds <= 0:
+        if self.rounds < MIN_ROUNDS or total <= 0 or self.seconds <= 0:
             return None
         worker = max(self.lag, key=lambda w: self.lag[w])
         share = self.lag[worker] / total
@@ -131,12 +131,12 @@ class Lags:
         self._rounds: deque[Round] = deque()
 
     def add(self, round_: Round) -> None:
-        """Add a round and drop old ones from the window, but keep FEWEST_ROUNDS however slow the steps are."""
+        """Add a round and drop old ones from the window, but keep MIN_ROUNDS however slow the steps are."""
         self._rounds.append(round_)
         self.recent.add(round_)
         self.whole.add(round_)
-        while len(self._rounds) > MOST_ROUNDS or (
-            len(self._rounds) > FEWEST_ROUNDS and self._rounds[0].at < round_.at - WINDOW_SECONDS
+        while len(self._rounds) > MAX_ROUNDS or (
+            len(self._rounds) > MIN_ROUNDS and self._rounds[0].at < round_.at - WINDOW_SECONDS
         ):
             self.recent.add(self._rounds.popleft(), sign=-1)
 

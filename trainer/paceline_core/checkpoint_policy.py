@@ -5,10 +5,10 @@ from typing import Self
 
 from pydantic import Field, model_validator
 
-from paceline_core.resource import GREATEST_COUNT, LONGEST_SECONDS, Strict
+from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Strict
 
 PLACE = r"^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)"
-SAYS_NOT_WHEN = "has no interval: set everySteps, everySeconds or both"
+MISSING_SCHEDULE = "has no interval: set everySteps, everySeconds or both"
 
 
 class Resume(StrEnum):
@@ -27,12 +27,12 @@ class Checkpoint(Strict):
     """Settings for when and where to save the checkpoints that a training can resume from."""
 
     every_steps: int | None = Field(
-        default=None, ge=1, le=GREATEST_COUNT, description="Updates between checkpoints. Default: none."
+        default=None, ge=1, le=MAX_COUNT, description="Updates between checkpoints. Default: none."
     )
     every_seconds: float | None = Field(
         default=None, gt=0, le=LONGEST_SECONDS, description="Seconds between checkpoints. Default: none."
     )
-    keep: int = Field(default=2, ge=1, le=GREATEST_COUNT, description="Checkpoints to keep. Default: 2.")
+    keep: int = Field(default=2, ge=1, le=MAX_COUNT, description="Checkpoints to keep. Default: 2.")
     to: str | None = Field(
         default=None,
         pattern=PLACE,
@@ -48,7 +48,7 @@ class Checkpoint(Strict):
     )
 
     @model_validator(mode="after")
-    def _says_when(self) -> Self:
+    def _check_schedule(self) -> Self:
         if self.every_steps is None and self.every_seconds is None:
-            raise ValueError(SAYS_NOT_WHEN)
+            raise ValueError(MISSING_SCHEDULE)
         return self

@@ -1,8 +1,8 @@
 """Messages about non-finite gradients, losses and weights, shared by logs, tables, reports and errors."""
 
 NONFINITE = "nonfinite"  # The reason given for a skipped update.
-MOST_IN_A_ROW = 100  # The training fails after this many consecutive non-finite gradients from a worker.
-QUARANTINED_IN_A_ROW = 10  # After this many from only one worker, that worker is replaced if possible.
+MAX_CONSECUTIVE = 100  # The training fails after this many consecutive non-finite gradients from a worker.
+QUARANTINE_THRESHOLD = 10  # After this many from only one worker, that worker is replaced if possible.
 
 
 def of_loss(worker: int, step: int, value: str) -> str:
@@ -28,7 +28,7 @@ def of_quarantine(worker: int, count: int, first: str) -> str:
     )
 
 
-def of_successor(worker: int, count: int, before: int, first: str) -> str:
+def of_replacement(worker: int, count: int, before: int, first: str) -> str:
     """Describe `count` consecutive non-finite gradients: `before` from a worker, the rest from its replacement."""
     return (
         f"worker-{worker}: gradients were not finite in {count} steps in a row, the first {before} from a quarantined "

@@ -67,27 +67,27 @@ class Knobs:
         return self.clock_bound is not None or (self.quorum is not None and self.quorum > 1)
 
     @property
-    def replaced_where_it_was(self) -> bool:
+    def replacement_resumes_step(self) -> bool:
         """Return True if a replacement resumes at the lost worker's step while the others wait for it."""
         return self.replaces_alone and self.waits_for_all
 
     @property
-    def goes_on_without(self) -> bool:
+    def continues_without_worker(self) -> bool:
         """Return True if the others eventually continue while a lost worker's replacement is starting."""
         return not self.waits_for_all or self.minimum is not None
 
     @property
-    def goes_on_at_once(self) -> bool:
+    def continues_immediately(self) -> bool:
         """Return True if rounds continue without a lost worker as soon as the loss is detected."""
         return self.minimum is not None and not self.lost_seconds
 
     @property
-    def notices_ends(self) -> bool:
+    def detects_exits(self) -> bool:
         """Return True if a worker's exit must be detected immediately, because it can block the others until then.
 
         This includes strategies that wait only for a quorum or for a worker that is far behind.
         """
-        return self.goes_on_at_once or not self.waits_for_all
+        return self.continues_immediately or not self.waits_for_all
 
     @property
     def waits_for_steps(self) -> bool:
@@ -97,10 +97,10 @@ class Knobs:
     @property
     def saves_without(self) -> bool:
         """Return True if a checkpoint can be saved without a lost worker; not so if each worker writes a part."""
-        return self.goes_on_without and not self.held_by_workers
+        return self.continues_without_worker and not self.held_by_workers
 
     @property
-    def names_lag(self) -> bool:
+    def measures_lag(self) -> bool:
         """Return True if each worker's arrival lag is known for every update."""
         return self.waits_for_all
 

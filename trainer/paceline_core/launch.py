@@ -91,7 +91,9 @@ class Launch:
     grace: float = 0.0  # Seconds from SIGTERM to SIGKILL, in which a checkpoint can be saved.
     node: str = ""  # The node's name, if the host name does not identify it.
     shares_gpu: bool = False  # The GPU is shared with another worker, which NCCL does not allow.
-    rehearses: bool = False  # Each epoch that a resume skips yields one dry-run batch, which does not affect training.
+    needs_dry_runs: bool = (
+        False  # Each epoch that a resume skips yields one dry-run batch, which does not affect training.
+    )
     extra: Mapping[str, str] = field(default_factory=dict)  # Additional variables, passed through.
     timeouts: Timeouts = field(default_factory=Timeouts)
 
@@ -124,7 +126,7 @@ class Launch:
     @property
     def return_limit(self) -> float:
         """Return a worker's timeout for reconnecting to shard 0 or the coordinator."""
-        return self.start_limit if self.spec.coordinator_returns else self.timeouts.reconnect
+        return self.start_limit if self.spec.replaces_coordinator else self.timeouts.reconnect
 
     @property
     def end_limit(self) -> float:
@@ -153,7 +155,7 @@ class Launch:
             "GRACE": str(self.grace) if self.grace else None,
             "NODE": self.node or None,
             "SHARES_GPU": "1" if self.shares_gpu else None,
-            "REHEARSES": "1" if self.rehearses else None,
+            "REHEARSES": "1" if self.needs_dry_runs else None,
         }
         own = {PREFIX + k: v for k, v in texts.items() if v is not None} | self.timeouts.to_environment()
         return own | self.of_replica(self.ordinal, self.incarnation) | self._rendezvous() | dict(self.extra)
@@ -206,7 +208,7 @@ class Launch:
                 grace=float(get("GRACE", "0")),
                 node=get("NODE") or "",
                 shares_gpu=get("SHARES_GPU") == "1",
-                rehearses=get("REHEARSES") == "1",
+                needs_dry_runs=get("REHEARSES") == "1",
                 timeouts=Timeouts.from_environment(environment),
             )
             if len(bytes.fromhex(launch.training_id)) != 16:

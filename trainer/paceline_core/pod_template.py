@@ -10,7 +10,7 @@ from paceline_core.resource import LONGEST_SECONDS, Open
 
 TRAINER_CONTAINER = "trainer"
 GRACE_SECONDS = 30.0  # Kubernetes' default time from SIGTERM to SIGKILL.
-MOST_GPUS = 64  # Per replica, which runs one process for each GPU.
+MAX_GPUS = 64  # Per replica, which runs one process for each GPU.
 GPU = re.compile(  # The resource names that device plugins use for GPUs in a container's limits.
     r".+/gpu(\.shared)?"  # nvidia.com, amd.com and others, including time-sliced GPUs.
     r"|nvidia\.com/mig-.+|amd\.com/[a-z]+_nps[0-9]+"  # Partitions of a GPU.
@@ -19,13 +19,13 @@ GPU = re.compile(  # The resource names that device plugins use for GPUs in a co
 REFERENCE = re.compile(r"\$(?:\$|\(([^)]*)\))")
 VARIABLE = r"^[ -<>-~]+$"  # A variable name that Kubernetes accepts: printable ASCII without `=`.
 NO_NUL = r"^[^\x00]*$"  # NUL would terminate the string in the operating system.
-MOST_BYTES = 131_071  # Linux's limit for one argument, or for one variable including its name and `=`.
+MAX_BYTES = 131_071  # Linux's limit for one argument, or for one variable including its name and `=`.
 
 
 def _handed(text: str) -> str:
-    if len(text.encode(errors="surrogatepass")) > MOST_BYTES:
+    if len(text.encode(errors="surrogatepass")) > MAX_BYTES:
         raise ValueError(
-            f"is longer than {MOST_BYTES:,} bytes, the most that Linux passes to a program: put it in a file"
+            f"is longer than {MAX_BYTES:,} bytes, the most that Linux passes to a program: put it in a file"
         )
     return text
 
@@ -126,10 +126,10 @@ def _gpu_problems(template: PodTemplate) -> Iterator[str]:
             f"container `{container.name}`: limit {name} is {count!r}, and must be a whole number"
             for name, count in invalid
         )
-        if not invalid and gpus(container) > MOST_GPUS:
+        if not invalid and gpus(container) > MAX_GPUS:
             yield (
                 f"container `{container.name}`: its limits request {gpus(container)} GPUs, but the maximum is "
-                f"{MOST_GPUS}"
+                f"{MAX_GPUS}"
             )
 
 

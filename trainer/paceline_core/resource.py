@@ -4,7 +4,7 @@ from pydantic import BaseModel, ConfigDict
 from pydantic.alias_generators import to_camel
 
 LONGEST_SECONDS = 10 * 365 * 24 * 3600  # Ten years; operating systems cannot wait much longer.
-GREATEST_COUNT = 2**31 - 1  # The largest int32, which Kubernetes uses for integers.
+MAX_COUNT = 2**31 - 1  # The largest int32, which Kubernetes uses for integers.
 
 
 class Strict(BaseModel):

@@ -42,6 +42,6 @@ def replaces_worker_alone(
     if not spec.replaces_alone or not servers_continue:
         return False
     knobs = spec.knobs
-    if not knobs.replaced_where_it_was:
+    if not knobs.replacement_resumes_step:
         return True
     return (not knobs.held_by_workers or peer_runs()) and has_snapshot()

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from paceline_core.resource import GREATEST_COUNT, LONGEST_SECONDS, Strict
+from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Strict
 
 
 class CleanPodPolicy(StrEnum):
@@ -32,7 +32,7 @@ class RunPolicy(Strict):
         description="Maximum run time, in seconds. Default: no limit.",
     )
     backoff_limit: int = Field(
-        default=3, ge=0, le=GREATEST_COUNT, description="Restarts allowed before the training fails. Default: 3."
+        default=3, ge=0, le=MAX_COUNT, description="Restarts allowed before the training fails. Default: 3."
     )
     clean_pod_policy: CleanPodPolicy = Field(
         default=CleanPodPolicy.RUNNING, description="Which pods to delete when the training finishes. Default: Running."

@@ -15,7 +15,7 @@ from paceline_core.state_machine import start
 
 SLOWEST_STEPS = 40  # Simulate at least this many steps of the slowest worker.
 UPDATES = 12  # Simulate at least this many updates.
-MOST_EVENTS = 50_000
+MAX_EVENTS = 50_000
 WARM_UP = 0.25  # The initial fraction of simulated time that is not counted.
 GRACE_SHARE = 0.05  # The fraction of a round for which servers wait for requested changes.
 
@@ -70,7 +70,7 @@ class _Run:
         means = [statistics.fmean(steps) + self._times.exchange for steps in self._times.own.values()]
         until = SLOWEST_STEPS * max(means)
         now = 0.0
-        while (now < until or self._updates < UPDATES) and self._count < MOST_EVENTS:
+        while (now < until or self._updates < UPDATES) and self._count < MAX_EVENTS:
             now, _, event = heapq.heappop(self._events)
             if isinstance(event, Elapsed):
                 self._decide(now, event)

@@ -33,8 +33,8 @@ else:
     StrategyName = Literal[tuple(STRATEGIES)]
 
 
-MOST_WORKERS = 10_000  # Worker pods.
-LEAST_REPLICATED = 2  # Fewest servers with which each can hold a copy of another's shard.
+MAX_WORKERS = 10_000  # Worker pods.
+MIN_REPLICATED_SERVERS = 2  # Fewest servers with which each can hold a copy of another's shard.
 LOST_SECONDS = 60.0  # How long workers that may continue without a lost one first wait for its replacement.
 
 
@@ -176,7 +176,7 @@ class OnLoss(StrEnum):
 class Workers(Strict):
     """Settings of the workers, which run the training script and compute gradients."""
 
-    replicas: int = Field(default=1, ge=1, le=MOST_WORKERS, description="Worker pods. Default: 1.")
+    replicas: int = Field(default=1, ge=1, le=MAX_WORKERS, description="Worker pods. Default: 1.")
     min_replicas: int | None = Field(
         default=None,
         ge=1,
@@ -291,7 +291,7 @@ class TrainingSpec(Strict):
     run_policy: RunPolicy = Field(default=RunPolicy(), description="Lifecycle of the training.")
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
+    def _check_consistency(self) -> Self:
         settings = {Topology.PARAMETER_SERVER: self.parameter_server, Topology.ALL_REDUCE: self.all_reduce}
         problems = [
             f"`{member}` is set but topology is {self.topology}: remove it, or use `{self.member}`"
@@ -316,7 +316,7 @@ class TrainingSpec(Strict):
             )
         if least > self.workers.replicas:
             return f"`workers.minReplicas` is {least}, but there are {self.workers.replicas} worker pods"
-        if not knobs.replaced_where_it_was:
+        if not knobs.replacement_resumes_step:
             return f"`workers.minReplicas`: {self.mode} already continues without a lost worker: remove the field"
         if self.all_reduce is not None and self.all_reduce.backend == "NCCL":
             return "`workers.minReplicas`: an NCCL ring cannot be rebuilt without a lost worker: remove the field"
@@ -328,10 +328,10 @@ class TrainingSpec(Strict):
         field = f"`{SERVERS_FIELD}.replication`"
         if self.ring or not self.server.replication:
             return None
-        if not self.knobs.replaced_where_it_was:
+        if not self.knobs.replacement_resumes_step:
             return f"{field}: in {self.mode} updates do not wait for all workers: remove the field"
-        if self.server.replicas < LEAST_REPLICATED:
-            return f"{field} needs at least {LEAST_REPLICATED} servers: set `{SERVERS_FIELD}.replicas`"
+        if self.server.replicas < MIN_REPLICATED_SERVERS:
+            return f"{field} needs at least {MIN_REPLICATED_SERVERS} servers: set `{SERVERS_FIELD}.replicas`"
         if self.checkpoint is None:
             return f"{field} needs `checkpoint`: the remaining servers save one, and the training resumes from it"
         if self.run_policy.backoff_limit == 0:
@@ -400,15 +400,15 @@ class TrainingSpec(Strict):
         one.
         """
         knobs = self.knobs
-        return knobs.replaces_alone and (self.checkpoint is not None or not knobs.replaced_where_it_was)
+        return knobs.replaces_alone and (self.checkpoint is not None or not knobs.replacement_resumes_step)
 
     @property
-    def keeps_places(self) -> bool:
+    def keeps_snapshots(self) -> bool:
         """Return True if a replacement resumes from the lost worker's snapshot instead of the start of the script."""
         return self.knobs.replaces_alone and self.checkpoint is not None
 
     @property
-    def coordinator_returns(self) -> bool:
+    def replaces_coordinator(self) -> bool:
         """Return True if a lost coordinator is restarted while the workers continue."""
         return self.ring and self.run_policy.backoff_limit > 0
 

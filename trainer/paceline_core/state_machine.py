@@ -112,7 +112,7 @@ def _join(state: State, event: Joined) -> tuple[State, tuple[Action, ...]]:
             return state, (Refresh(event.worker, event.incarnation, event.step, state.version, _lowest(state)),)
         return state, (Repeat(event.worker, event.incarnation, 0),) if state.formed else ()
     step = state.last_step(event.worker) if state.knobs.replaces_alone else 0
-    members = {**state.members, event.worker: Member(event.incarnation, _newcomers_clock(state), before=step)}
+    members = {**state.members, event.worker: Member(event.incarnation, _replacement_clock(state), before=step)}
     state = replace(_without(state, event.worker), members=members)
     if not state.formed:
         if not state.expected <= members.keys():
@@ -194,7 +194,7 @@ def _with_returned(state: State, event: Joined | Pushed) -> State:
         return state
     if gone.incarnation != event.incarnation:
         return state
-    clock = max(gone.clock, _newcomers_clock(state))
+    clock = max(gone.clock, _replacement_clock(state))
     return replace(state, members={**state.members, event.worker: replace(gone, clock=clock)})
 
 
@@ -266,7 +266,7 @@ def _slowest(state: State) -> int:
     return min((m.clock for w, m in state.members.items() if w not in state.gather), default=0)
 
 
-def _newcomers_clock(state: State) -> int:
+def _replacement_clock(state: State) -> int:
     """Return a joining worker's clock: the slowest member's, preferring members that are not in a collective."""
     return _slowest(state) or min((m.clock for m in state.members.values()), default=0)
 

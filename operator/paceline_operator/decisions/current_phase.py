@@ -81,7 +81,9 @@ def _phase(
         replaced = next((f for f in reversed(state.failures) if f.attempt == state.attempt), None)
         if replaced is not None and (observed.spec.replaces_alone or replaced.scope == COORDINATOR):
             others = (
-                "continue" if observed.spec.knobs.goes_on_without or replaced.scope == COORDINATOR else "wait for it"
+                "continue"
+                if observed.spec.knobs.continues_without_worker or replaced.scope == COORDINATOR
+                else "wait for it"
             )
             text_ = f"{replaced.message}. It is being replaced; the others {others}"
             return CurrentPhase("Running", replaced.reason, text_)

@@ -63,7 +63,7 @@ class Observed:
     def replaces_alone(self, role: Role, ordinal: int) -> bool:
         """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
-            return self.spec.coordinator_returns and not self.servers_end
+            return self.spec.replaces_coordinator and not self.servers_end
         others = (p for p in self.current if p.is_worker and p.ordinal != ordinal and not p.stopped)
         return role is Role.WORKER and restart_policy.replaces_worker_alone(
             self.spec,

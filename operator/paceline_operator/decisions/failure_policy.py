@@ -90,11 +90,11 @@ def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> boo
     """Return True if only this pod restarts, False if the whole training does, or None if that is not yet known."""
     if cause.victim and observed.now < (pod.noticed or observed.now) + VICTIM_SECONDS:
         return None
-    others_wait = observed.spec.knobs.replaced_where_it_was and cause.victim  # They wait for a different worker.
+    others_wait = observed.spec.knobs.replacement_resumes_step and cause.victim  # They wait for a different worker.
     # For example, a coordinator that found that the workers' weights differ.
     ended_itself = cause.self_reported and not pod.is_worker
     alone = observed.replaces_alone(pod.role, pod.ordinal) and not others_wait and not ended_itself
-    if alone and observed.spec.knobs.replaced_where_it_was and not observed.state.joined and failed_on_its_own(pod):
+    if alone and observed.spec.knobs.replacement_resumes_step and not observed.state.joined and failed_on_its_own(pod):
         alone = False  # A startup failure usually hits every worker in turn, so count it once.
     if not alone:
         return None if _report_may_be_stale(observed, pod) else False

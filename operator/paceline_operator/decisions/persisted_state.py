@@ -8,12 +8,12 @@ from itertools import islice
 from typing import Any
 
 from paceline_core.number_ranges import numbers, ranges
-from paceline_core.spec import MOST_WORKERS
+from paceline_core.spec import MAX_WORKERS
 from paceline_operator.decisions.observe import ENDED, LONGEST_NUMBER, Pod, seconds
 
 KEPT_FAILURES = 10
 # Users can write any number into the status, but the next incarnation must still be readable from a pod.
-MOST_INCARNATION = 10 ** (LONGEST_NUMBER - 1)
+MAX_INCARNATION = 10 ** (LONGEST_NUMBER - 1)
 BACKOFF_RESET_SECONDS = 600.0  # Backoff resets after this long without a failure.
 # Consecutive failures that cause no backoff: the first one, or the first few that are not the training's fault.
 UNDELAYED_FAILURES = 1
@@ -101,8 +101,8 @@ class PersistedState:
         """Read what `to_status` wrote."""
         scoped = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
         delays = {
-            scope: Delay(d["count"], seconds(d["until"]) or 0.0, min(d.get("incarnation", 0), MOST_INCARNATION))
-            for scope, d in islice(scoped, 2 * MOST_WORKERS)  # There are far fewer servers than workers.
+            scope: Delay(d["count"], seconds(d["until"]) or 0.0, min(d.get("incarnation", 0), MAX_INCARNATION))
+            for scope, d in islice(scoped, 2 * MAX_WORKERS)  # There are far fewer servers than workers.
         }
         ended = status.get("phase") in ENDED  # Users can write a completionTime into a running training.
         result = status["phase"] if ended and status.get("completionTime") else None
@@ -257,7 +257,7 @@ def _scopes(written: str) -> Iterable[str]:
 def _ordinals(written: str) -> frozenset[int]:
     """Parse ordinal ranges. Return an empty set if they are invalid: eight characters can name a million replicas."""
     try:
-        return numbers(written, MOST_WORKERS)
+        return numbers(written, MAX_WORKERS)
     except ValueError:
         return frozenset()
 

@@ -23,9 +23,9 @@ PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError
 REPORTED = 20  # Maximum number of script-reported values.
 NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
-MOST_DONE = 65_536  # Limit on the ranks that a termination message may name, whatever the spec claims.
+MAX_DONE = 65_536  # Limit on the ranks that a termination message may name, whatever the spec claims.
 NOT_FINITE = ("nan", "inf", "-inf")  # Strings, because JSON has no such numbers.
-GREATEST_COUNT = 2**53  # Larger integers are not exact in JSON.
+MAX_COUNT = 2**53  # Larger integers are not exact in JSON.
 GREATEST_SECONDS = 1e11  # Limit for a timestamp (the year 5138) or a sum of durations.
 
 
@@ -87,7 +87,7 @@ class TrainingProgress:
         """Parse a /status response received at Unix time `at`."""
         workers = status["workers"]
         # If the others continue without a lost worker, its replacement may restart from step 0.
-        combine = max if modes.mode(str(status.get("strategy"))).knobs.goes_on_without else min
+        combine = max if modes.mode(str(status.get("strategy"))).knobs.continues_without_worker else min
         step = combine((_count(w["step"]) for w in workers if w["state"] != "lost"), default=0)
         return cls(
             step=step,
@@ -131,7 +131,7 @@ def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
 
 def _done(written: Any, world_size: int) -> frozenset[int]:
     try:
-        return numbers(written, min(world_size, MOST_DONE))
+        return numbers(written, min(world_size, MAX_DONE))
     except PARSE_ERRORS:
         return frozenset()
 
@@ -175,7 +175,7 @@ def not_finite(pods: Sequence[Pod]) -> list[str]:
 
 
 def _count(value: Any) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= GREATEST_COUNT:
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_COUNT:
         raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is not a valid count")
     return value
 
@@ -224,7 +224,7 @@ def _advice(report: Any) -> Advice | None:
     if not isinstance(report, Mapping):
         return None
     name = report.get("strategy")
-    times = _figure(report.get("times"), GREATEST_COUNT)
+    times = _figure(report.get("times"), MAX_COUNT)
     if not isinstance(name, str) or not name.isprintable() or len(name) > NAME_LENGTH or times is None:
         return None
     return Advice(name, times) if name.partition(",")[0] in modes.MODES else None

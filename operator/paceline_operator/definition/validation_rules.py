@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from paceline_core import modes
-from paceline_core.checkpoint_policy import SAYS_NOT_WHEN
-from paceline_core.spec import LEAST_REPLICATED, MEMBERS, SERVERS_FIELD, Topology, Workers, is_ring
+from paceline_core.checkpoint_policy import MISSING_SCHEDULE
+from paceline_core.spec import MEMBERS, MIN_REPLICATED_SERVERS, SERVERS_FIELD, Topology, Workers, is_ring
 from paceline_core.strategies import DEFAULT, STRATEGIES
 from paceline_core.strategies.backup_workers import BACKUP_WORKERS
 from paceline_operator.definition.status_schema import Schema
@@ -35,7 +35,7 @@ SPEC_RULES = [
 FIXED = ("topology", *MEMBERS.values(), "gradients", "checkpoint", "observability", "security")
 FIXED_OF_WORKERS = [field.alias or name for name, field in Workers.model_fields.items() if name != "replicas"]
 CHECKPOINT_RULES = [
-    {"rule": "has(self.everySteps) || has(self.everySeconds)", "message": SAYS_NOT_WHEN},
+    {"rule": "has(self.everySteps) || has(self.everySeconds)", "message": MISSING_SCHEDULE},
     {
         "rule": "has(self.to)",
         "message": "`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every "
@@ -57,9 +57,9 @@ SERVER_RULES = [
 ]
 OF_SERVERS = f"has(self.{SERVERS_FIELD}) && has(self.{SERVERS_FIELD}.strategy) ? self.{SERVERS_FIELD}.strategy"
 # Modes that can be configured to continue without a worker.
-REPLACING = modes.names(lambda mode: mode.knobs.replaced_where_it_was)
+REPLACING = modes.names(lambda mode: mode.knobs.replacement_resumes_step)
 # Those of the modes above in which servers hold the weights.
-HOLDING = modes.names(lambda mode: mode.knobs.replaced_where_it_was and not mode.ring)
+HOLDING = modes.names(lambda mode: mode.knobs.replacement_resumes_step and not mode.ring)
 BACKUPS = f"self.{SERVERS_FIELD}.{BACKUP_WORKERS.field}"
 REPLICAS = "(has({0}.replicas) ? {0}.replicas : 1)"
 
@@ -101,11 +101,12 @@ SERVERS = f"self.{SERVERS_FIELD}"
 NOT_REPLICATED = f"!has({SERVERS}) || !has({SERVERS}.replication) || {SERVERS}.replication == 0"
 REPLICATION_RULES = [
     {
-        "rule": f"{NOT_REPLICATED} || (has(self.checkpoint) && {REPLICAS.format(SERVERS)} >= {LEAST_REPLICATED} && "
+        "rule": f"{NOT_REPLICATED} || (has(self.checkpoint) && "
+        f"{REPLICAS.format(SERVERS)} >= {MIN_REPLICATED_SERVERS} && "
         f"!has(self.workers.minReplicas) && ({_mode_is_in(HOLDING)}))",
         "message": f"`{SERVERS_FIELD}.replication` needs {modes.either(lambda m: m.name in HOLDING)}, "
-        f"`checkpoint`, at least {LEAST_REPLICATED} servers and no `workers.minReplicas`: change these, or remove "
-        "the field",
+        f"`checkpoint`, at least {MIN_REPLICATED_SERVERS} servers and no `workers.minReplicas`: change these, or "
+        "remove the field",
     },
     {
         "rule": f"{NOT_REPLICATED} || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || "

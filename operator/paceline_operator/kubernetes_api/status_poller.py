@@ -24,14 +24,14 @@ OF_ONE_NAMESPACE = 32
 # Response limits: a base, an allowance per worker, and a cap, because any spec may claim 640,000 workers.
 BYTES = 1 << 20
 WORKER_BYTES = 4096  # A worker reports about 1 kB.
-MOST_BYTES = 16 << 20
+MAX_BYTES = 16 << 20
 VALUES = 10_000
 WORKER_VALUES = 160  # A worker reports about 40 values, plus up to 100 from its script.
-MOST_VALUES = 600_000
+MAX_VALUES = 600_000
 MANY_WORKERS = 128  # A training with more workers counts as large.
 LARGE_AT_ONCE = 2  # Large trainings polled concurrently, at most one per namespace.
 REST = 4  # After a large response, pause for this multiple of its parse time: JSON parsing blocks everything else.
-MOST_SKIPPED = 4  # Maximum rounds skipped after invalid responses: failure handling waits a minute for a valid one.
+MAX_SKIPPED = 4  # Maximum rounds skipped after invalid responses: failure handling waits a minute for a valid one.
 log = logging.getLogger("paceline.operator")
 
 
@@ -147,7 +147,7 @@ class StatusPoller:
         if self._followed.get(key) != target:
             return
         times = 1 + self._wrong.get(key, (0, 0.0))[0]
-        self._wrong[key] = times, time.monotonic() + self._period * backoff(times, 1, MOST_SKIPPED)
+        self._wrong[key] = times, time.monotonic() + self._period * backoff(times, 1, MAX_SKIPPED)
         level = logging.WARNING if times == 1 else logging.DEBUG
         log.log(level, "%s: %s returned an invalid status: %s", key, target.ip, error)
 
@@ -170,7 +170,7 @@ async def _answer(session: aiohttp.ClientSession, target: _Target) -> bytes:
     """Return the body of a pod's /status response. Raises ValueError if it is too long."""
     body = bytearray()
     host = f"[{target.ip}]" if ":" in target.ip else target.ip
-    most = min(BYTES + target.workers * WORKER_BYTES, MOST_BYTES)
+    most = min(BYTES + target.workers * WORKER_BYTES, MAX_BYTES)
     async with session.get(f"http://{host}:{METRICS_PORT}/status", allow_redirects=False) as response:
         async for part in response.content.iter_any():
             body += part
@@ -181,7 +181,7 @@ async def _answer(session: aiohttp.ClientSession, target: _Target) -> bytes:
 
 def _progress(answer: bytes, target: _Target, at: float) -> TrainingProgress:
     """Parse a /status response. Raises RecursionError or one of `PARSE_ERRORS` if it is invalid."""
-    most = min(VALUES + target.workers * WORKER_VALUES, MOST_VALUES)
+    most = min(VALUES + target.workers * WORKER_VALUES, MAX_VALUES)
     # The number of values determines time and memory: `[]` is two bytes of JSON but sixty in Python.
     if sum(map(answer.count, b",[{")) > most:
         raise ValueError(f"more than {most} values")

@@ -19,8 +19,8 @@ Object = dict[str, Any]
 LEAST_SECONDS = 900.0  # Minimum lifetime: kubelets must deliver new files long before the old ones expire.
 # Bounds on the seconds allowed for every kubelet to deliver new files. A kubelet syncs about once a minute.
 LEAST_SPREAD = 120.0
-MOST_SPREAD = 600.0
-MOST_CERTIFICATES = 1000  # Limit on worker certificates, which take 0.8 kB each.
+MAX_SPREAD = 600.0
+MAX_CERTIFICATES = 1000  # Limit on worker certificates, which take 0.8 kB each.
 
 
 def servers(spec: TrainingSpec) -> list[str]:
@@ -66,7 +66,7 @@ def changed(secret: Object, change: Change) -> Object:
 
 def spread(spec: TrainingSpec) -> float:
     """Return the seconds to wait between publishing a new CA and relying on it."""
-    return min(MOST_SPREAD, max(LEAST_SPREAD, spec.security.certificate_seconds / 12))
+    return min(MAX_SPREAD, max(LEAST_SPREAD, spec.security.certificate_seconds / 12))
 
 
 def items(spec: TrainingSpec, role: Role, ordinal: int) -> list[dict[str, str]]:
@@ -80,4 +80,4 @@ def _key(name: str, file: str) -> str:
 
 
 def _pods_of_one(spec: TrainingSpec) -> int:
-    return math.ceil(spec.workers.replicas / MOST_CERTIFICATES)
+    return math.ceil(spec.workers.replicas / MAX_CERTIFICATES)

@@ -72,7 +72,7 @@ class PodBuilder:
     """A builder for the pods of one role in one attempt. Their common parts are built once and shared.
 
     With `resumes`, the pods resume from the newest checkpoint, if there is one. `in_place` means that this coordinator
-    replaces one that the workers knew. `rehearses` means that the script needs a batch even in the epochs that a resume
+    replaces one that the workers knew. `needs_dry_runs` means that the script needs a batch even in the epochs that a resume
     skips.
     """
 
@@ -83,7 +83,7 @@ class PodBuilder:
         attempt: int,
         resumes: bool = False,
         in_place: bool = False,
-        rehearses: bool = False,
+        needs_dry_runs: bool = False,
     ) -> None:
         template = pod_templates.of_role(subject.spec, subject.raw, role)
         self._subject = subject
@@ -96,7 +96,7 @@ class PodBuilder:
             grace=float(template["spec"].get("terminationGracePeriodSeconds", GRACE_SECONDS)),
             resume=NEWEST if resumes else None,
             in_place=in_place,
-            rehearses=rehearses,
+            needs_dry_runs=needs_dry_runs,
         )
         self._launch = launch
         self._main = _confined(_container(subject, container, launch))

@@ -22,7 +22,7 @@ from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import checkpoint_folder, lookup
 from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.object_store import ObjectStore
 from paceline.files import bounded_reading
 from paceline_core.errors import CheckpointDamaged, SpecError
@@ -37,11 +37,11 @@ from tests.support.seeds import chosen_seed
 class Kept:
     """A place of checkpoints, and where its files can be changed behind its back."""
 
-    place: CheckpointPlace
+    place: CheckpointLocation
     sampled: int  # of so many bytes one is changed
     files: Path
 
-    def on_disk(self, place: CheckpointPlace) -> Path:
+    def on_disk(self, place: CheckpointLocation) -> Path:
         return self.files / place.absolute.removeprefix("s3://")
 
 
@@ -55,7 +55,7 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     return Kept(ObjectFolder(f"s3://{server.bucket()}/some/where/digits"), 3, server.folder)
 
 
-def saved(root: CheckpointPlace, step: int, content: bytes = b"weights") -> CheckpointPlace:
+def saved(root: CheckpointLocation, step: int, content: bytes = b"weights") -> CheckpointLocation:
     """A checkpoint of two files."""
     where = lookup.of_step(root, step)
     files = [
@@ -66,7 +66,7 @@ def saved(root: CheckpointPlace, step: int, content: bytes = b"weights") -> Chec
     return where
 
 
-def newest(root: CheckpointPlace) -> tuple[CheckpointPlace, list[str]]:
+def newest(root: CheckpointLocation) -> tuple[CheckpointLocation, list[str]]:
     found = lookup.newest(root)
     assert found is not None
     return found[0], found[2]
@@ -314,7 +314,7 @@ def test_states_come_back_as_they_were(value: Any) -> None:
 
 
 def test_tensors_and_arrays_come_back_as_they_were() -> None:
-    given_state = {
+    loaded_state = {
         "tensor": torch.arange(6, dtype=torch.bfloat16).view(2, 3),
         "empty": torch.empty(0, 3),
         "array": np.arange(4, dtype=np.float64),
@@ -322,11 +322,11 @@ def test_tensors_and_arrays_come_back_as_they_were() -> None:
         "odd": [float("inf"), float("nan")],
         3: (1, (2,)),
     }
-    found = state_values.decode(state_values.encode(given_state))
-    assert torch.equal(found["tensor"], given_state["tensor"])
+    found = state_values.decode(state_values.encode(loaded_state))
+    assert torch.equal(found["tensor"], loaded_state["tensor"])
     assert found["tensor"].dtype == torch.bfloat16
     assert found["empty"].shape == (0, 3)
-    assert (found["array"] == given_state["array"]).all()
+    assert (found["array"] == loaded_state["array"]).all()
     assert (found["number"], found["odd"][0], found[3]) == (0.5, float("inf"), (1, (2,)))
     assert found["odd"][1] != found["odd"][1]
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from paceline import cli
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.bucket import ObjectFolder
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.lookup import place_of
 from tests.support.runs import Outcome, Reference, Run, damage
 from tests.support.s3 import S3Server
@@ -78,7 +78,7 @@ def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_top
     shown_and_exported(kept, oldest, tmp_path, capfd)
 
 
-def step_of(place: CheckpointPlace) -> int:
+def step_of(place: CheckpointLocation) -> int:
     return int(place.name.rpartition("-")[2])
 
 
@@ -89,7 +89,7 @@ def same(one: Outcome, other: Outcome) -> bool:
 
 
 def shown_and_exported(
-    kept: CheckpointPlace, oldest: CheckpointPlace, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    kept: CheckpointLocation, oldest: CheckpointLocation, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for command in ("list", "show", "verify"):
         assert cli.main(["checkpoint", command, str(kept)]) == 0

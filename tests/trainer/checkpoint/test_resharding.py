@@ -15,7 +15,7 @@ from paceline.checkpoint.snapshot import merge
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.data.epochs import Epochs
 from paceline.data.loop_inference import LoopTracker
-from paceline.data.position import DataPosition, add_ended
+from paceline.data.position import DataPosition, add_discarded
 from paceline.data.position import Run as DatasetRun
 from paceline.data.remainder import WHOLE, Uneven
 from paceline.data.sampling import batched, share
@@ -196,35 +196,35 @@ def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(t
 
 def test_the_beginning_of_the_order_is_what_all_have_handed_out() -> None:
     for workers, size, given in ((2, 4, 3), (5, 1, 7), (3, 8, 2)):
-        place = DataPosition(0, given, {}, size, 12).of_others(workers)
+        place = DataPosition(0, given, {}, size, 12).for_resharding(workers)
         order = list(range(12, 500))
         handed = [list(batched(share(order, rank, workers, False), size, False))[:given] for rank in range(workers)]
         assert sorted(i for worker in handed for batch in worker for i in batch) == order[: place.base - 12]
         assert place.given == 0
     ended = DataPosition(3, None, {}, 4, 12)
-    assert ended.of_others(7) is ended
+    assert ended.for_resharding(7) is ended
     with pytest.raises(UsageError, match="shards the data itself"):
-        DataPosition(0, 2, {}, None, 0).of_others(2)
+        DataPosition(0, 2, {}, None, 0).for_resharding(2)
 
 
 def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
     """Three with batches of two: one has ended the first epoch, one is in its second batch, one in the second epoch."""
     order, at = list(range(24)), DataPosition(0, 1, {}, 2)
-    place = at.of_uneven([(0, None), (0, 1), (1, 3)])
+    place = at.for_uneven_resharding([(0, None), (0, 1), (1, 3)])
     assert (place.epoch, place.given) == (0, 0)
     assert list(place.rest.of(order)) == [i for i in order if i % 3 == 1 and i // 3 >= 2]
     later = replace(place, epoch=1)
     assert list(later.rest.of(order)) == [i for i in order if i % 3 != 2 or i // 3 >= 6]
-    again = place.of_uneven([(0, 1), (1, 2)])
+    again = place.for_uneven_resharding([(0, 1), (1, 2)])
     left = list(place.rest.of(order))
     assert list(again.rest.of(order)) == [i for n, i in enumerate(left) if n % 2 == 0 and n // 2 >= 2]
-    assert DataPosition.of_state(asdict(again)) == again
+    assert DataPosition.from_stored(asdict(again)) == again
     ended = DataPosition(0, None, {}, 2)
-    assert ended.of_uneven([(0, None), (0, None)]) == ended
-    begun = ended.of_uneven([(0, None), (1, 1)])
+    assert ended.for_uneven_resharding([(0, None), (0, None)]) == ended
+    begun = ended.for_uneven_resharding([(0, None), (1, 1)])
     assert (begun.epoch, begun.given, [*begun.uneven]) == (0, None, [1])
     with pytest.raises(UsageError, match="shards the data itself"):
-        DataPosition(0, 2, {}, None).of_uneven([(0, 2), (0, 1)])
+        DataPosition(0, 2, {}, None).for_uneven_resharding([(0, 2), (0, 1)])
 
 
 def test_an_epoch_of_which_others_have_made_all_counts() -> None:
@@ -270,7 +270,7 @@ def test_of_data_sets_that_are_gone_everywhere_the_places_stay() -> None:
     def state(ended: int, given: int) -> bytes:
         runs: list[DatasetRun] = []
         for number in range(ended):
-            add_ended(runs, number, asdict(DataPosition(0, None, {}, 4)))
+            add_discarded(runs, number, asdict(DataPosition(0, None, {}, 4)))
         assert len(runs) == 1
         return state_values.encode({**state_values.decode(a_state(ended, ended)), "ended": runs,
                                     "data": {ended: asdict(DataPosition(0, given, {}, 4))}})  # fmt: skip

@@ -222,9 +222,9 @@ def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Se
     third = a_worker(shards, 1, incarnation=9)
     first.steps(range(5))
     (exchange,) = third.session.exchanges
-    exchange.takes_place(3)
+    exchange.replace_lost_worker(3)
     assert exchange.repeats == 1
-    exchange.take_anew()
+    exchange.refetch()
     newest = dict(first.model.named_parameters())
     assert equal(dict(third.model.named_parameters()), newest)
     first.steps(range(5, 7))
@@ -345,12 +345,12 @@ def test_in_the_place_of_one_that_had_trained_nobody_goes_on_from_the_old_checkp
     (saved,) = checkpoint_folder.complete(tmp_path / "test")
     server = Served(replaced=True, resume=str(saved), **told)
     second = Trainee(server.address, width=4, **told)
-    assert second.session.reporter.fetch_state() == (b"a state", False)
+    assert second.session.reporter.fetch_snapshot() == (b"a state", False)
     second.steps(range(1))
     second.vanish()
     shutil.rmtree(saved)
     third = Trainee(server.address, width=4, incarnation=9, **told)
-    assert third.session.reporter.fetch_state() == (b"", False)
+    assert third.session.reporter.fetch_snapshot() == (b"", False)
     third.weights()
     server.stop()
 

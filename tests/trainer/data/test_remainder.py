@@ -143,7 +143,7 @@ def divide(
         here[comes.rank] = start(comes, kind)
         next(here[comes.rank][1])  # another worker has it too: nothing of it counts
         comes.step()
-        assert comes.sets.go_to(*position)
+        assert comes.sets.move_to(*position)
     after = sorted(here)
     for rank, (worker, _) in here.items():
         worker.sets.divide(Division(after.index(rank), len(after)), counted)

@@ -64,7 +64,7 @@ class Told:
 class Nothing:
     """A clock, an injected delay and their training, which do nothing."""
 
-    recomputes = rehearses = False
+    recomputes = needs_dry_runs = False
 
     def __init__(self) -> None:
         self.clock = self.injected_delay = self
@@ -85,7 +85,7 @@ class Nothing:
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         return self.sets.first_epoch(data_set, count)
 
-    def rehearsal(self) -> AbstractContextManager[None]:
+    def dry_run(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     @property
@@ -102,9 +102,9 @@ class Nothing:
     def accepted_steps(self) -> int:
         return self.accepted
 
-    def asks(self, data_set: object, it: object) -> None: ...
+    def batch_requested(self, data_set: object, it: object) -> None: ...
 
-    def leaves(self, it: object) -> None: ...
+    def iteration_ended(self, it: object) -> None: ...
 
 
 class Worker:
@@ -721,8 +721,8 @@ def test_a_loader_that_one_worker_alone_reads_shifts_no_other() -> None:
 def test_a_loop_that_never_stops_ends_with_the_training(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(datasets, "SAID_AFTER", 2)
-    monkeypatch.setattr(datasets, "ENDED_AFTER", 5)
+    monkeypatch.setattr(datasets, "WARN_AFTER", 2)
+    monkeypatch.setattr(datasets, "EXIT_AFTER", 5)
     (a,) = workers(1)
     batches = a.shard(loader())
     a.epoch(batches)
@@ -783,7 +783,7 @@ def test_epochs_may_be_counted_of_the_loader_itself(monkeypatch: pytest.MonkeyPa
 def test_who_counts_the_batches_of_an_epoch_that_goes_on_is_told_what_to_do() -> None:
     resume = SimpleNamespace(snapshot=object(), is_before_position=False)
     backend = SimpleNamespace(resume=resume, explain=lambda error: error)
-    training: Any = SimpleNamespace(backend=backend, _has_read_data=True, rehearses=False)
+    training: Any = SimpleNamespace(backend=backend, _has_read_data=True, needs_dry_runs=False)
     assert "for x, y in batches" in str(Training._explain(training, StopIteration()))
     resume.snapshot = None
     assert isinstance(Training._explain(training, StopIteration()), StopIteration)

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from paceline.files import patient_log
-from paceline.files.patient_log import PatientLog, patiently
+from paceline.files.patient_log import BufferingLog, retry_on_full_disk
 
 
 def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys: Any) -> None:
-    log = PatientLog(tmp_path / "log")
+    log = BufferingLog(tmp_path / "log")
     with Path("/dev/full").open("wb", buffering=0) as full:
         log.write(b"1\n")
         disk, log._file = log._file, full
@@ -24,7 +24,7 @@ def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys:
 
 
 def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = PatientLog(Path("/dev/full"))
+    log = BufferingLog(Path("/dev/full"))
     log.write(b"1")
     monkeypatch.setattr(patient_log, "TIMEOUT_SECONDS", -1.0)
     with pytest.raises(OSError, match="No space left"):
@@ -34,7 +34,7 @@ def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any) -> None:
-    log = PatientLog(Path("/dev/full"))
+    log = BufferingLog(Path("/dev/full"))
     log.write(b"1")
     log._since -= patient_log.TIMEOUT_SECONDS  # as when the weights were waited for meanwhile
     with pytest.raises(OSError, match="No space left"):
@@ -44,7 +44,7 @@ def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any
 
 def test_what_a_full_disk_refuses_is_tried_again_until_the_run_is_over(tmp_path: Path, capsys: Any) -> None:
     places = iter([Path("/dev/full"), Path("/dev/full"), tmp_path / "file"])
-    assert patiently(lambda: next(places).write_text("12"), lambda: False) == 2
+    assert retry_on_full_disk(lambda: next(places).write_text("12"), lambda: False) == 2
     assert capsys.readouterr().err.count("No space left on device") == 1
     with pytest.raises(OSError, match="No space left"):
-        patiently(lambda: Path("/dev/full").write_text("12"), lambda: True)
+        retry_on_full_disk(lambda: Path("/dev/full").write_text("12"), lambda: True)

@@ -63,7 +63,7 @@ def test_a_bar_is_in_the_log_and_on_the_display_while_it_is_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("output.output_lines", "replica"):
-        monkeypatch.setattr(f"paceline.launcher.{module}.UNENDED_SECONDS", 0.2)
+        monkeypatch.setattr(f"paceline.launcher.{module}.PARTIAL_LINE_SECONDS", 0.2)
     draws = "import sys, time\nfor i in range(1000): sys.stdout.write(f'\\r{i}%'); sys.stdout.flush(); time.sleep(0.05)"
     shown: list[str] = []
     start = Start("worker-0", [sys.executable, "-c", draws], {}, tmp_path, tmp_path / "log", tmp_path / "failure", ())

@@ -14,7 +14,7 @@ from paceline.control.membership import Membership
 from paceline.telemetry.server.non_finite_gradients import GradientRecord
 from paceline.transport.channel import Channel
 from paceline_core.errors import NotFinite, WorkerQuarantined
-from paceline_core.finiteness import MOST_IN_A_ROW, QUARANTINED_IN_A_ROW
+from paceline_core.finiteness import MAX_CONSECUTIVE, QUARANTINE_THRESHOLD
 from tests.support.runs import Run, eventually
 
 SCRIPT = """
@@ -135,7 +135,7 @@ def heard(
     return out
 
 
-ROW = range(1, QUARANTINED_IN_A_ROW + 1)
+ROW = range(1, QUARANTINE_THRESHOLD + 1)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_the_one_in_its_place_ends_the_training_if_it_comes_no_further() -> None
     with pytest.raises(
         NotFinite, match="worker-1: gradients were not finite in 100 steps in a row, the first 10 from a"
     ):
-        heard(record, {1}, range(11, MOST_IN_A_ROW + 1))
+        heard(record, {1}, range(11, MAX_CONSECUTIVE + 1))
 
 
 def test_a_script_that_begins_anew_comes_no_further_either() -> None:
@@ -221,9 +221,9 @@ def test_of_several_optimizers_each_has_its_own_row(odd_pairs: set[int]) -> None
     assert heard(GradientRecord(fails=False), {1}, ROW, pairs=2, odd_pairs=odd_pairs) == [(1, 10)]
     record = GradientRecord(fails=False)
     words = "gradients were not finite in 100 steps in a row; worker-1: the gradient of a is not finite at step 1$"
-    assert heard(record, {1, 2}, range(1, MOST_IN_A_ROW), pairs=2, odd_pairs=odd_pairs) == []
+    assert heard(record, {1, 2}, range(1, MAX_CONSECUTIVE), pairs=2, odd_pairs=odd_pairs) == []
     with pytest.raises(NotFinite, match=f"worker-1: {words}"):
-        heard(record, {1, 2}, [MOST_IN_A_ROW], pairs=2, odd_pairs=odd_pairs)
+        heard(record, {1, 2}, [MAX_CONSECUTIVE], pairs=2, odd_pairs=odd_pairs)
 
 
 def test_one_process_is_put_in_quarantine_once_whatever_optimizer_it_was_for() -> None:
@@ -231,7 +231,7 @@ def test_one_process_is_put_in_quarantine_once_whatever_optimizer_it_was_for() -
     assert heard(record, {1}, [1], pairs=2, odd_pairs={0}) == []
     assert heard(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
     with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
-        heard(record, {1}, range(11, MOST_IN_A_ROW + 1), pairs=2, odd_pairs={0, 1})
+        heard(record, {1}, range(11, MAX_CONSECUTIVE + 1), pairs=2, odd_pairs={0, 1})
 
 
 def test_a_row_of_another_optimizer_begins_anew_with_the_process() -> None:

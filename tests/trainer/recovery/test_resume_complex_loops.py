@@ -217,14 +217,14 @@ def test_a_subset_for_each_epoch_in_a_script_that_needs_a_batch_of_each() -> Non
     within = [False]
 
     @contextmanager
-    def rehearsal() -> Iterator[None]:
+    def dry_run() -> Iterator[None]:
         within[0] = True
         yield
         within[0] = False
 
     def train(script: Script) -> None:
         training = script.worker.training
-        training.rehearses, training.rehearsal = script.number > 0, rehearsal  # type: ignore[method-assign]
+        training.needs_dry_runs, training.dry_run = script.number > 0, dry_run  # type: ignore[method-assign]
         held = numbers(48)
         for _ in range(3):
             for (x,) in script.shard(DataLoader(Subset(held, torch.randperm(48)[:24].tolist()), 3, shuffle=True)):

@@ -37,11 +37,11 @@ class Feeding(Nothing):
         super().__init__()
         self.own = own
 
-    def asks(self, data_set: Any, it: Any) -> None:
-        self.sets.asked(data_set.number)
+    def batch_requested(self, data_set: Any, it: Any) -> None:
+        self.sets.record_request(data_set.number)
         self.own.batch_requested(data_set.number, it)
 
-    def leaves(self, it: Any) -> None:
+    def iteration_ended(self, it: Any) -> None:
         self.own.iteration_ended(it)
 
     def first_epoch(self, data_set: Any, count: int) -> int:
@@ -82,8 +82,8 @@ class Script(ResumeHost):
         self.ask, self.states = ask, dict[int, bytes]()
         self.seen, self.evaluated = list[Any](), list[list[int]]()
         self.calls, self.are_clear = list[str](), True  # of paceline.mean, by the script's place
-        self.number, self.shared, self.given_state = 0, (0, 0), lambda: None
-        self.repeats = 0
+        self.number, self.shared, self.loaded_state = 0, (0, 0), lambda: None
+        self.steps_to_replay = 0
         self.own.start(state)
         self.number = self.number_at_start = self.own.restored_steps(0)
         self.own.object_added()
@@ -119,10 +119,10 @@ class Script(ResumeHost):
 
     def mean(self) -> None:
         """Call it, as StoreClient.gather is."""
-        data, _ = self.worker.sets.place()
+        data, _ = self.worker.sets.position_label()
         here = sum(call.partition("#")[0] == data for call in self.calls)
         self.calls.append(f"{data}#{here}")
-        self.are_clear = self.are_clear and self.worker.sets.has_clear_place()
+        self.are_clear = self.are_clear and self.worker.sets.has_stable_label()
 
     def send_snapshot(self, checkpoint: int, state: bytes) -> None:
         self.states[checkpoint] = state
@@ -559,16 +559,16 @@ def test_goes_on_again_and_again() -> None:
 
 
 def test_a_script_that_needs_a_batch_of_each_epoch_is_given_one_that_counts_nowhere() -> None:
-    def train(script: Script, rehearses: bool) -> list[int]:
+    def train(script: Script, needs_dry_runs: bool) -> list[int]:
         within, training = [False], script.worker.training
 
         @contextmanager
-        def rehearsal() -> Iterator[None]:
+        def dry_run() -> Iterator[None]:
             within[0] = True
             yield
             within[0] = False
 
-        training.rehearses, training.rehearsal = rehearses, rehearsal  # type: ignore[method-assign]
+        training.needs_dry_runs, training.dry_run = needs_dry_runs, dry_run  # type: ignore[method-assign]
         loader, last = script.shard(shuffled()), list[int]()
         for _ in range(3):
             for (x,) in loader:
@@ -580,13 +580,13 @@ def test_a_script_that_needs_a_batch_of_each_epoch_is_given_one_that_counts_nowh
 
     said: dict[str, Any] = {}
     before = Script(0, said, b"", tuple(range(1, 1000)))
-    train(before, rehearses=False)
+    train(before, needs_dry_runs=False)
     for stopped in range(1, before.number + 1):
         if stopped > 4:
             with pytest.raises(UnboundLocalError):
-                train(Script(0, said, before.states[stopped], ()), rehearses=False)
+                train(Script(0, said, before.states[stopped], ()), needs_dry_runs=False)
         script = Script(0, said, before.states[stopped], ())
-        assert len(train(script, rehearses=True)) == 3
+        assert len(train(script, needs_dry_runs=True)) == 3
         assert script.seen == before.seen[stopped:]
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline.recovery.ring.agreement import Agreement, Gift, Position, Redivision, Shares, What
+from paceline.recovery.ring.agreement import Agreement, Content, Handover, Position, Resharding, Shares
 from tests.support.seeds import chosen_seed
 
 WELL = Position(updates=[4], passes=[4], holds=[True], exchanges=[4], ask_after=9, digests={})
@@ -17,28 +17,32 @@ def test_whoever_waits_in_the_same_step_makes_it_again() -> None:
     agreement = Agreement({0: WELL, 1: None, 2: WELL})
     assert agreement.obstacle() is None
     assert (agreement.updates(0), agreement.passes(0), agreement.exchanges(0)) == (4, 4, 4)
-    assert agreement.gifts(0) == [Gift(What.MODEL, 0, 1), Gift(What.BUFFERS, 0, 1), Gift(What.MEANS, 0, 1)]
+    assert agreement.handovers(0) == [
+        Handover(Content.MODEL, 0, 1),
+        Handover(Content.BUFFERS, 0, 1),
+        Handover(Content.MEANS, 0, 1),
+    ]
 
 
 def test_whoever_is_a_step_behind_takes_what_came_of_it() -> None:
     agreement = Agreement({0: WELL, 1: IN_THE_NEXT, 2: None})
     assert agreement.obstacle() is None
     assert (agreement.updates(0), agreement.passes(0), agreement.exchanges(0)) == (5, 5, 5)
-    assert agreement.gifts(0) == [
-        Gift(What.BUFFERS, 1, 0), Gift(What.MEANS, 1, 0),
-        Gift(What.MODEL, 1, 2), Gift(What.BUFFERS, 1, 2), Gift(What.MEANS, 1, 2),
+    assert agreement.handovers(0) == [
+        Handover(Content.BUFFERS, 1, 0), Handover(Content.MEANS, 1, 0),
+        Handover(Content.MODEL, 1, 2), Handover(Content.BUFFERS, 1, 2), Handover(Content.MEANS, 1, 2),
     ]  # fmt: skip
 
 
 def test_a_ring_of_which_nobody_was_lost_gives_nothing() -> None:
-    assert Agreement({0: WELL, 1: WELL}).gifts(0) == []
+    assert Agreement({0: WELL, 1: WELL}).handovers(0) == []
 
 
 def test_before_the_first_reduction_nobody_needs_means() -> None:
     begins = Position([0], [0], [False], [0], 1, {})
     agreement = Agreement({0: begins, 1: None})
     assert agreement.obstacle() is None
-    assert [gift.what for gift in agreement.gifts(0)] == [What.MODEL, What.BUFFERS]
+    assert [handover.what for handover in agreement.handovers(0)] == [Content.MODEL, Content.BUFFERS]
 
 
 UNDER_WAY = replace(
@@ -47,24 +51,24 @@ UNDER_WAY = replace(
 
 
 def test_data_is_divided_anew_once_the_step_that_broke_is_made() -> None:
-    alone = Agreement({0: UNDER_WAY, 2: UNDER_WAY}).redivision()
-    assert alone == Redivision(after=5, members=[0, 2], between=[0, 1, 2], lost={1: 6})
+    alone = Agreement({0: UNDER_WAY, 2: UNDER_WAY}).resharding()
+    assert alone == Resharding(after=5, members=[0, 2], between=[0, 1, 2], lost={1: 6})
     joined = replace(WELL, shares=Shares(True, [0, 2], 3, True, []))
-    assert Agreement({0: joined, 1: None, 2: joined}).redivision() == Redivision(5, [0, 1, 2], [0, 2], {})
-    replaced = Agreement({0: UNDER_WAY, 1: None, 2: UNDER_WAY}).redivision()
-    assert replaced == Redivision(5, [0, 1, 2], [0, 1, 2], {1: 6}), "who comes goes on from another's place"
+    assert Agreement({0: joined, 1: None, 2: joined}).resharding() == Resharding(5, [0, 1, 2], [0, 2], {})
+    replaced = Agreement({0: UNDER_WAY, 1: None, 2: UNDER_WAY}).resharding()
+    assert replaced == Resharding(5, [0, 1, 2], [0, 1, 2], {1: 6}), "who comes goes on from another's place"
 
 
 def test_who_has_the_next_batch_already_keeps_it() -> None:
     made = replace(IN_THE_NEXT, shares=Shares(True, [0, 1, 2], 7, True, []))
-    assert Agreement({0: UNDER_WAY, 1: made}).redivision() == Redivision(6, [0, 1], [0, 1, 2], {2: 7})
+    assert Agreement({0: UNDER_WAY, 1: made}).resharding() == Resharding(6, [0, 1], [0, 1, 2], {2: 7})
     ended = replace(IN_THE_NEXT, shares=Shares(True, [0, 1, 2], 7, False, []))
-    assert Agreement({0: UNDER_WAY, 1: ended}).redivision() == Redivision(5, [0, 1], [0, 1, 2], {2: 7})
+    assert Agreement({0: UNDER_WAY, 1: ended}).resharding() == Resharding(5, [0, 1], [0, 1, 2], {2: 7})
 
 
 def test_who_was_lost_before_that_stays_so() -> None:
     twice = replace(WELL, shares=Shares(True, [0, 1, 2, 3], 6, True, [(1, 5)]))
-    assert Agreement({0: twice, 1: twice, 3: twice}).redivision() == Redivision(
+    assert Agreement({0: twice, 1: twice, 3: twice}).resharding() == Resharding(
         5, [0, 1, 3], [0, 1, 2, 3], {1: 5, 2: 6}
     )
 
@@ -72,10 +76,10 @@ def test_who_was_lost_before_that_stays_so() -> None:
 def test_data_stays_divided_where_it_cannot_be_or_need_not_be() -> None:
     cannot = replace(WELL, shares=Shares(False, [0, 1, 2], 0, False, []))
     replaced = Agreement({0: cannot, 1: None, 2: cannot})
-    assert (replaced.redivision(), replaced.obstacle()) == (None, None), "who comes goes on where the lost one was"
+    assert (replaced.resharding(), replaced.obstacle()) == (None, None), "who comes goes on where the lost one was"
     without = replace(cannot, shares=Shares(False, [0, 2], 0, False, []))
     assert "cannot be resharded" in (Agreement({0: without, 1: None, 2: without}).obstacle() or "")
-    assert Agreement({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).redivision() is None
+    assert Agreement({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).resharding() is None
 
 
 @pytest.mark.parametrize(
@@ -129,16 +133,16 @@ def test_every_break_leaves_all_at_the_same_place() -> None:
         for pair in range(pairs):
             has = {w: (it.passes[pair], it.exchanges[pair], it.updates[pair]) for w, it in members.items() if it}
             assert agreement.updates(pair) <= agreement.exchanges(pair) <= agreement.passes(pair)
-            for gift in agreement.gifts(pair):
-                assert gift.source in has
-                assert gift.receiver != gift.source
-                kind = {What.MEANS: 0, What.BUFFERS: 1, What.MODEL: 2}[gift.what]
+            for handover in agreement.handovers(pair):
+                assert handover.source in has
+                assert handover.receiver != handover.source
+                kind = {Content.MEANS: 0, Content.BUFFERS: 1, Content.MODEL: 2}[handover.what]
                 reached = (agreement.passes(pair), agreement.exchanges(pair), agreement.updates(pair))[kind]
-                assert has[gift.source][kind] == reached
-            given = {(g.what, g.receiver) for g in agreement.gifts(pair)}
+                assert has[handover.source][kind] == reached
+            given = {(g.what, g.receiver) for g in agreement.handovers(pair)}
             for worker in range(world):
                 mine = has.get(worker)
-                assert (mine is None) == ((What.MODEL, worker) in given)
-                assert (mine is None or mine[1] < agreement.exchanges(pair)) == ((What.BUFFERS, worker) in given)
+                assert (mine is None) == ((Content.MODEL, worker) in given)
+                assert (mine is None or mine[1] < agreement.exchanges(pair)) == ((Content.BUFFERS, worker) in given)
                 needs = agreement.passes(pair) > 0 and (mine is None or mine[0] < agreement.passes(pair))
-                assert needs == ((What.MEANS, worker) in given)
+                assert needs == ((Content.MEANS, worker) in given)

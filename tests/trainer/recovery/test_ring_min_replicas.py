@@ -119,12 +119,12 @@ def each_sample_once(folder: Path, tellers: Sequence[int] = range(WORKERS)) -> N
 
 @pytest.mark.slow
 def test_a_batch_that_the_script_leaves_out_keeps_nobody_out(tmp_path: Path) -> None:
-    leaves_out = SCRIPT.replace(
+    skips_step = SCRIPT.replace(
         "    for which, x in loader:\n",
         "    for number, (which, x) in enumerate(loader):\n        if number == 4: continue\n",
     )
-    assert leaves_out != SCRIPT
-    outcome = run(tmp_path, 1, 2, script=leaves_out)
+    assert skips_step != SCRIPT
+    outcome = run(tmp_path, 1, 2, script=skips_step)
     assert outcome.code == 0, outcome.output
 
 

@@ -88,25 +88,25 @@ SEQUENCES: dict[
 
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from paceline.data.position import Pass
+    from paceline.data.position import Iteration
     from paceline.data.remainder import Division
 
     class Sets:
         rank, world_size, division, ended = 0, 1, Division(0, 1), ()
 
-        def has_known_pace(self) -> bool:
+        def knows_prefetch_depth(self) -> bool:
             return True
 
-        def gradient_came(self, at: float | None) -> None:
+        def record_gradient(self, at: float | None) -> None:
             """Nobody looks at it here."""
 
-        def places(self) -> dict[int, Any]:
+        def positions(self) -> dict[int, Any]:
             return {}
 
         def training(self) -> bool:
             return False
 
-        def is_everywhere(self) -> bool:
+        def has_reached_positions(self) -> bool:
             return True
 
     class Trained:
@@ -127,7 +127,7 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
             kept.append(step if state else -step)
 
     state = Resume(ScriptState(LoopTracker(Sets(), PhaseClock())), Host(), lambda *_: None)
-    it = Pass(0, steps=1)
+    it = Iteration(0, steps=1)
     for event in sequence:
         if event == "mean":
             state.collective_called()

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from paceline._torch.cuda_events import DeviceClock
-from paceline.backends.all_reduce.backend import _demand_reducible
+from paceline.backends.all_reduce.backend import _check_reducible
 from paceline.checkpoint import random_states
 from paceline.launcher.run_processes import gpus, gpus_of
 from paceline.recovery import script_state
@@ -84,17 +84,17 @@ def test_the_machines_gpus_are_divided_among_the_workers(tmp_path: Path) -> None
 def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
     sparse = torch.nn.Embedding(3, 2, sparse=True)
     with pytest.raises(UsageError, match=r"sparse=True: leave that out, or set allReduce\.backend to Gloo"):
-        _demand_reducible(sparse, [*sparse.parameters()], "nccl")
-    _demand_reducible(sparse, [*sparse.parameters()], "gloo")
+        _check_reducible(sparse, [*sparse.parameters()], "nccl")
+    _check_reducible(sparse, [*sparse.parameters()], "gloo")
     spread = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1, device="meta"))
     with pytest.raises(UsageError, match="parameters on cpu, meta: let each process train on one GPU"):
-        _demand_reducible(spread, [*spread.parameters()], "nccl")
+        _check_reducible(spread, [*spread.parameters()], "nccl")
 
 
 @pytest.mark.parametrize("kind", [dict, OrderedDict])  # the latter: a model's state dict, as of an average
 def test_what_the_script_gave_comes_back_on_its_device(kind: type[dict[str, Any]]) -> None:
     held = kind(mean=torch.ones(2), all=[torch.ones(1), 3], new=torch.ones(1))
     now = {"mean": torch.ones(2, device="meta"), "all": [torch.ones(1, device="meta"), 2]}
-    found = script_state.placed(held, now)
+    found = script_state._on_devices_of(held, now)
     assert [found["mean"].device.type, found["all"][0].device.type, found["new"].device.type] == ["meta", "meta", "cpu"]
     assert (found["all"][1], type(found)) == (3, kind)

@@ -18,7 +18,7 @@ from paceline.model.finite_gradients import PART, all_finite, first_not_finite
 from paceline.model.signature import Signature, TensorInfo
 from paceline.telemetry.server.finiteness_record import FinitenessRecord
 from paceline_core.errors import NotFinite
-from paceline_core.finiteness import MOST_IN_A_ROW
+from paceline_core.finiteness import MAX_CONSECUTIVE
 from paceline_core.modes import MODES
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
@@ -237,10 +237,10 @@ def test_gradients_whose_norms_are_finite_make_no_fault_together() -> None:
 
 def test_steps_in_a_row_are_counted() -> None:
     record = FinitenessRecord(fails=False)
-    for step in (*range(1, MOST_IN_A_ROW), *range(200, 200 + MOST_IN_A_ROW - 1)):
+    for step in (*range(1, MAX_CONSECUTIVE), *range(200, 200 + MAX_CONSECUTIVE - 1)):
         record.gradients.record({1: (step, "a")})
         record.check(())
-    record.gradients.record({1: (200 + MOST_IN_A_ROW - 1, "a")})
+    record.gradients.record({1: (200 + MAX_CONSECUTIVE - 1, "a")})
     with pytest.raises(NotFinite, match=r"worker-1: gradients were not finite in 100 steps in a row; .* at step 200"):
         record.check(())
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from paceline.telemetry.worker.reported_values import MOST_NAMES, ReportedValues
+from paceline.telemetry.worker.reported_values import MAX_NAMES, ReportedValues
 from paceline_core.modes import MODES
 from tests.support.inprocess import Served, Trainee
 from tests.support.runs import Run
@@ -79,7 +79,7 @@ def test_a_huge_dict_is_cut(caplog: pytest.LogCaptureFixture) -> None:
     values = ReportedValues()
     for _ in range(2):
         found = values.checked({f"weight {i}": float(i) for i in range(100_000)})
-        assert len(found) == MOST_NAMES
+        assert len(found) == MAX_NAMES
     assert [len(r.getMessage()) < 1000 for r in caplog.records] == [True]
 
 
@@ -124,7 +124,7 @@ def test_a_state_is_fetched_while_clocks_are_compared(served: Served) -> None:
     for _ in range(300):
         reporter._compare_at = 0.0
         reporter._wake.set()
-        assert reporter.fetch_state() == (b"", False)
+        assert reporter.fetch_snapshot() == (b"", False)
     trainee.session.leave()
 
 

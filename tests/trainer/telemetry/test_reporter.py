@@ -15,11 +15,11 @@ from tests.support.runs import eventually
 SAVES = {"everySteps": 3}
 
 
-@pytest.mark.parametrize("kept", [reporter.MOST_UNTOLD, 4])
+@pytest.mark.parametrize("kept", [reporter.MAX_UNSENT, 4])
 def test_what_could_not_be_told_is_told_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kept: int
 ) -> None:
-    monkeypatch.setattr(reporter, "MOST_UNTOLD", kept)
+    monkeypatch.setattr(reporter, "MAX_UNSENT", kept)
     served = Served(tmp_path, checkpoint=SAVES)
     trainee = Trainee(served.address, checkpoint=SAVES, timeouts=Timeouts(reconnect=0.0))
     it = trainee.session.reporter
@@ -27,7 +27,7 @@ def test_what_could_not_be_told_is_told_later(
     assert it._channel is not None
     it._channel.end()
     trainee.steps(range(3))
-    it.send_state(3, b"state")
+    it.send_snapshot(3, b"state")
     eventually(lambda: "cannot reach ps-0" in caplog.text and not it._rows)
     trainee.steps(range(3, 5))
     eventually(lambda: not it._rows)

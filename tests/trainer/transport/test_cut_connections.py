@@ -35,7 +35,7 @@ SEED = chosen_seed()
 STEPS = 25
 GRACE = 1.0  # every grace of the product, shortened
 LONG_STEP = 1.5 * GRACE
-MOST_BYTES = 15_000  # before a cut
+MAX_BYTES = 15_000  # before a cut
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ def trained(case: Case, output: Path, chance: random.Random | None = None, cuts:
     def address(server: Served) -> str:
         if chance is None:
             return server.address
-        relays.append(Cutting(server.address, random.Random(chance.random()), cuts, MOST_BYTES, longest))
+        relays.append(Cutting(server.address, random.Random(chance.random()), cuts, MAX_BYTES, longest))
         return relays[-1].address
 
     asked = case.asked()

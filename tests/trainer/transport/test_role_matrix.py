@@ -166,7 +166,7 @@ def test_a_training_goes_on(tls: bool, credentials: Path) -> None:
     """Whatever is refused is refused while a worker trains: its weights are as without it."""
     served = Served(workers=1, **({"tls": str(credentials / "ps-0")} if tls else {}))
     honest = Trainee(served.address, **({"tls": str(credentials / "worker-0")} if tls else {}))
-    signature = honest.session.exchanges[0].pair.signature.to_json()
+    signature = honest.session.exchanges[0].group.signature.to_json()
     more = {"signature": signature, "lane": 0, "pair": 0}
     before = sum(counted(served.service.metrics).values())
     refused = 0

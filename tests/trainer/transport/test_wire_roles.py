@@ -42,7 +42,7 @@ class Attacked:
         self.credentials = credentials
         self.served = Served(tls=str(credentials / "ps-0"))
         self.honest = Trainee(self.served.address, tls=str(credentials / "worker-0"))
-        self.signature = self.honest.session.exchanges[0].pair.signature.to_json()
+        self.signature = self.honest.session.exchanges[0].group.signature.to_json()
 
     def connect(self, certificate: str) -> Channel:
         name = certificate.removeprefix("another training's ")

@@ -58,13 +58,13 @@ def test_the_last_steps_are_known(run: Run, strategy: str, how: str) -> None:
 
 def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that does not answer must not keep a worker from ending."""
-    monkeypatch.setattr(reporter, "REST_SECONDS", 0.1)
+    monkeypatch.setattr(reporter, "ABORT_SECONDS", 0.1)
     served = Served(tmp_path)
     trainee = Trainee(served.address)
     trainee.steps(range(1))
     hangs = reporter.threading.Event()
     answered = []
-    monkeypatch.setattr(Reporter, "_tell", lambda *_: answered.append(hangs.wait(30)))
+    monkeypatch.setattr(Reporter, "_report", lambda *_: answered.append(hangs.wait(30)))
     trainee.session.abort()
     assert answered == [], "it returned while the server was still silent"
     hangs.set()

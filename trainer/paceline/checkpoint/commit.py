@@ -17,7 +17,7 @@ from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.pending import PendingCheckpoint
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline.terminal.text import printable
 from paceline_core.errors import PacelineError, ProtocolError
@@ -40,7 +40,7 @@ class Completion:
     def __init__(
         self,
         launch: Launch,
-        root: CheckpointPlace,
+        root: CheckpointLocation,
         keep: int,
         parts: int,
         away: Callable[[], set[int]],
@@ -276,7 +276,7 @@ class Completion:
             log.warning("a checkpoint could not be saved, and the training continues: %s", why)
 
 
-def write_state(location: CheckpointPlace, worker: int, data: bytes | memoryview) -> StoredFile:
+def write_state(location: CheckpointLocation, worker: int, data: bytes | memoryview) -> StoredFile:
     """Write a worker's state into a checkpoint."""
     return location.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
 

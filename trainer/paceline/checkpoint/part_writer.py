@@ -19,7 +19,7 @@ from paceline.backends.parameter_server import optimizer_state
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.model.tensor_bytes import storable
 from paceline.telemetry import json_text
 from paceline_core import finiteness
@@ -50,7 +50,7 @@ class PartWriter:
     `tell` receives a JSON report for each step: the files once every optimizer group's part is written, or the error.
     """
 
-    def __init__(self, ordinal: int, root: CheckpointPlace, tell: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, ordinal: int, root: CheckpointLocation, tell: Callable[[dict[str, Any]], None]) -> None:
         self._ordinal = ordinal
         self._root = root
         self._report = tell
@@ -137,7 +137,7 @@ def _check_finite(part: Part) -> None:
             raise ValueError(finiteness.of_weights(f"parameter {index} of model {part.pair + 1}"))
 
 
-def write_part(part: Part, where: CheckpointPlace, ordinal: int) -> list[StoredFile]:
+def write_part(part: Part, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
     """Write one process's part of one optimizer group. Raises ValueError for non-finite weights, or a storage error."""
     _check_finite(part)
     name = f"ps-{ordinal}.{part.pair}"

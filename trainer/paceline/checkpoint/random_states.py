@@ -45,7 +45,7 @@ def set_random_states(saved: Mapping[str, Any]) -> None:
         numpy.random.set_state(state)
 
 
-def draw_otherwise(rank: int) -> None:
+def reseed(rank: int) -> None:
     """Reseed a new worker, so that it draws other numbers than the worker whose state it started from."""
     seed = mix(torch.initial_seed(), rank)
     torch.manual_seed(seed)

@@ -14,7 +14,7 @@ from pathlib import Path
 from paceline.checkpoint import manifest as checkpoint_manifest
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.model.signature import Signature
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import NEWEST, Launch
@@ -26,7 +26,7 @@ class Restored:
     """A checkpoint opened for reading. Opening raises CheckpointDamaged if the manifest is missing or corrupt."""
 
     def __init__(
-        self, place: CheckpointPlace, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
+        self, place: CheckpointLocation, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
     ) -> None:
         manifest = manifest or place.manifest()
         if manifest is None:
@@ -36,7 +36,7 @@ class Restored:
         self.passed_over = passed_over
         self._stored = {file.name: file for file in manifest.files}
         self._verified = set[str]()  # The files whose checksums have been verified.
-        self._root: CheckpointPlace | None = None  # The location of the training's other checkpoints.
+        self._root: CheckpointLocation | None = None  # The location of the training's other checkpoints.
         self.warns = True  # Only one of the resuming processes logs warnings.
         # The state for all workers if their number has changed and they were at different data positions.
         self.common_state: bytes | None = None
@@ -128,16 +128,16 @@ class Restored:
     def local(self, name: str, partly: bool = False) -> Iterator[Path]:
         """Yield a local path to a verified file. Raises CheckpointDamaged.
 
-        With `partly`, verification is skipped, and the caller must call `demand_known` before it uses any data.
+        With `partly`, verification is skipped, and the caller must call `check_verified` before it uses any data.
         """
         if name not in self._stored:
             raise CheckpointDamaged(f"{self.inside(name)}: is not listed in the checkpoint's manifest")
         with self.place.local(self._stored[name]) as path:
             if not partly:
-                self.demand_known(name, path)
+                self.check_verified(name, path)
             yield path
 
-    def demand_known(self, name: str, path: Path) -> None:
+    def check_verified(self, name: str, path: Path) -> None:
         """Verify a file's size and checksum unless it is already verified. Raises CheckpointDamaged."""
         if name not in self._verified:
             nbytes = path.stat().st_size

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable, UsageError
 from paceline_core.launch import NEWEST, Launch
 
@@ -111,7 +111,7 @@ def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
         restored.common_state = snapshot.merge(states)
 
 
-def _check_unused(root: CheckpointPlace) -> None:
+def _check_unused(root: CheckpointLocation) -> None:
     """Raise UsageError if a fresh training would mix its checkpoints with another run's, or remove them."""
     try:
         existing = root.complete()

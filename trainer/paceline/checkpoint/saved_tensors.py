@@ -80,7 +80,7 @@ def _taken(restored: Restored, name: str, wanted: Container[int], extra: str = "
         names = set(file.keys())
         keys = [key for key in names if _parameter(key) in wanted]
         if keys:
-            restored.demand_known(name, path)
+            restored.check_verified(name, path)
         return {key: file.get_tensor(key) for key in (*keys, *names & {extra})}
 
 

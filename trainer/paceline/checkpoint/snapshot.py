@@ -7,7 +7,7 @@ from typing import Any, Self
 import torch
 
 from paceline.checkpoint import state_values
-from paceline.data.position import DataPosition, Run, ended_places
+from paceline.data.position import DataPosition, Run, discarded_positions_of
 
 Progress = tuple[int, int | None]  # An epoch, and the batches received in it (None for all).
 START = DataPosition(epoch=0, given=0)
@@ -50,7 +50,7 @@ class WorkerSnapshot:
         """Read a snapshot in checkpoint format 1."""
         stored = state_values.decode(data)
         values = {name: stored[key] for name, key in STORED_KEYS.items() if key in stored}
-        values["positions"] = {number: DataPosition.of_state(each) for number, each in values["positions"].items()}
+        values["positions"] = {number: DataPosition.from_stored(each) for number, each in values["positions"].items()}
         return cls(**values)
 
     def encode(self) -> bytes:
@@ -61,15 +61,19 @@ class WorkerSnapshot:
 
     def discarded_positions(self) -> dict[int, DataPosition]:
         """Return the final position of each discarded dataset."""
-        return {number: DataPosition.of_state(position) for number, position in ended_places(self.discarded)}
+        return {
+            number: DataPosition.from_stored(position) for number, position in discarded_positions_of(self.discarded)
+        }
 
     def positions_for(self, world_size: int) -> dict[int, DataPosition]:
         """Return where each dataset resumes with this many workers. Raises UsageError if it cannot be resharded."""
         positions = self.discarded_positions() | self.positions
         if (progress := self.worker_progress) is not None:
-            return {n: each.of_uneven(progress[n]) if n in progress else each for n, each in positions.items()}
+            return {
+                n: each.for_uneven_resharding(progress[n]) if n in progress else each for n, each in positions.items()
+            }
         if self.world_size is not None and self.world_size != world_size:
-            return {number: position.of_others(self.world_size) for number, position in positions.items()}
+            return {number: position.for_resharding(self.world_size) for number, position in positions.items()}
         return positions
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from paceline.checkpoint.manifest import FILE, Manifest
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 
 
@@ -23,7 +23,7 @@ def as_spec_errors() -> Iterator[None]:
         raise SpecError([str(error)]) from None
 
 
-def checkpoint_of(location: CheckpointPlace) -> CheckpointPlace:
+def checkpoint_of(location: CheckpointLocation) -> CheckpointLocation:
     """Resolve a location to a checkpoint: the location itself, or the newest intact checkpoint in it.
 
     Like the commands in this module, it raises SpecError, StoreRefused or StoreUnreachable.
@@ -46,19 +46,19 @@ def checkpoint_of(location: CheckpointPlace) -> CheckpointPlace:
     return checkpoint
 
 
-def root_of(location: CheckpointPlace) -> CheckpointPlace:
+def root_of(location: CheckpointLocation) -> CheckpointLocation:
     """Return a run folder's checkpoint folder, or the location itself if it is not a run folder."""
     is_run = isinstance(location, Folder) and (location.path / FOLDER).is_dir()
     return location.inside(FOLDER) if is_run else location
 
 
-def _none_in(location: CheckpointPlace) -> SpecError:
+def _none_in(location: CheckpointLocation) -> SpecError:
     if isinstance(location, Folder) and not location.path.exists():
         return SpecError([f"{location}: there is no such folder"])
     return SpecError([f"{location}: there is no checkpoint (spec.checkpoint says when to save one)"])
 
 
-def show_all(location: CheckpointPlace) -> int:
+def show_all(location: CheckpointLocation) -> int:
     """Print one line per checkpoint, newest first. Return 1 if any is unreadable, else 0. Raises SpecError."""
     bad = 0
     for path in _all_checkpoints(location):
@@ -75,7 +75,7 @@ def show_all(location: CheckpointPlace) -> int:
     return 1 if bad else 0
 
 
-def verify(location: CheckpointPlace) -> int:
+def verify(location: CheckpointLocation) -> int:
     """Verify every file of every checkpoint. Return 1 if any is corrupt, else 0. Raises SpecError."""
     bad = 0
     for path in _all_checkpoints(location):
@@ -88,7 +88,7 @@ def verify(location: CheckpointPlace) -> int:
     return 1 if bad else 0
 
 
-def show(location: CheckpointPlace) -> int:
+def show(location: CheckpointLocation) -> int:
     """Print a checkpoint's location and manifest. Raises SpecError."""
     path = checkpoint_of(location)
     print(path)
@@ -96,7 +96,7 @@ def show(location: CheckpointPlace) -> int:
     return 0
 
 
-def export(location: CheckpointPlace, to: Path) -> int:
+def export(location: CheckpointLocation, to: Path) -> int:
     """Write the weights of a checkpoint's first model as one safetensors file. Raises SpecError."""
     from paceline.checkpoint.restore import Restored
     from paceline.files import private_writing
@@ -125,21 +125,21 @@ def _umask() -> int:
     return mask
 
 
-def _read(location: CheckpointPlace) -> Manifest:
+def _read(location: CheckpointLocation) -> Manifest:
     manifest = _manifest(location)
     if manifest is None:
         raise SpecError([f"{location}: is not a checkpoint (there is no {FILE} in it)"])
     return manifest
 
 
-def _manifest(location: CheckpointPlace) -> Manifest | None:
+def _manifest(location: CheckpointLocation) -> Manifest | None:
     try:
         return location.manifest()
     except CheckpointDamaged as error:
         raise SpecError([str(error)]) from None
 
 
-def _all_checkpoints(location: CheckpointPlace) -> Sequence[CheckpointPlace]:
+def _all_checkpoints(location: CheckpointLocation) -> Sequence[CheckpointLocation]:
     """Return the location itself if it has a manifest, even a corrupt one, or else the checkpoints in it."""
     try:
         if location.manifest() is not None:
@@ -151,7 +151,7 @@ def _all_checkpoints(location: CheckpointPlace) -> Sequence[CheckpointPlace]:
     return paths
 
 
-def _problems(location: CheckpointPlace) -> Sequence[str]:
+def _problems(location: CheckpointLocation) -> Sequence[str]:
     try:
         manifest = location.manifest()
     except CheckpointDamaged as error:

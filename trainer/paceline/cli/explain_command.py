@@ -30,8 +30,8 @@ def measured(run: Run) -> StepTimes:
     if times is None:
         raise SpecError(
             [
-                f"{run.name}: an estimate needs at least {advice.FEWEST_STEPS} steps from each worker, and at most "
-                f"{advice.MOST_WORKERS} workers"
+                f"{run.name}: an estimate needs at least {advice.MIN_STEPS} steps from each worker, and at most "
+                f"{advice.MAX_WORKERS} workers"
             ]
         )
     return times

@@ -81,7 +81,7 @@ def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTrainin
     status = snapshot.status
     strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
     size = training.spec.world_size if training else len(status.workers) if status else None
-    steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.names_lag)
+    steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.measures_lag)
     return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
 
 

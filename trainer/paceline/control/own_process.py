@@ -39,7 +39,7 @@ class OwnProcess:
     def __bool__(self) -> bool:
         return os.getpid() == self._number
 
-    def demand(self, what: str) -> None:
+    def check(self, what: str) -> None:
         """Raise UsageError in a forked process. `what` names the call."""
         if not self:
             raise UsageError(

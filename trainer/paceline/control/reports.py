@@ -20,7 +20,7 @@ from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.terminal.text import printable
 from paceline.transport import process_port
 from paceline.transport.channel import Channel
-from paceline.transport.frames import PLACE_LIMIT, REFUSED, UNREADABLE, FrameKind, Header, number
+from paceline.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header, number
 from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, WeightsDiffer
 
 STATE_BYTES = 64 << 20  # A worker's checkpoint state above this size is held in a file instead of in memory.
@@ -143,8 +143,8 @@ class Reports:
             self._send_state(channel, header)
             return
         if header.kind is FrameKind.KEPT:
-            if header.nbytes > PLACE_LIMIT:
-                raise ProtocolError("too_large", f"a snapshot of {header.nbytes} bytes; the limit is {PLACE_LIMIT}")
+            if header.nbytes > SNAPSHOT_LIMIT:
+                raise ProtocolError("too_large", f"a snapshot of {header.nbytes} bytes; the limit is {SNAPSHOT_LIMIT}")
             self.store_snapshot(header, bytes(channel.bytes(header)))
         else:
             self._add_state(header, _state(channel, header))

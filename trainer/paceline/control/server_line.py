@@ -16,15 +16,15 @@ log = logging.getLogger("paceline")
 
 
 class ServerLine:
-    """The connection, which reconnects when it breaks, and a thread that passes each message to `hear`.
+    """The connection, which reconnects when it breaks, and a thread that passes each message to `handle`.
 
-    `hear` returns the answer, or None if there is none.
+    `handle` returns the answer, or None if there is none.
     """
 
-    def __init__(self, launch: Launch, name: str, hear: Callable[[Mapping[str, Any]], dict[str, Any] | None]) -> None:
+    def __init__(self, launch: Launch, name: str, handle: Callable[[Mapping[str, Any]], dict[str, Any] | None]) -> None:
         self._launch = launch
         self._name = name
-        self._hear = hear
+        self._handle = handle
         self._closed = False
         self._channel = persist(self._connect, self._launch.timeouts.retry)
         threading.Thread(target=self._listen, name=name, daemon=True).start()
@@ -39,7 +39,7 @@ class ServerLine:
         limit = self._launch.start_limit
         training = bytes.fromhex(launch.training_id)
         channel = endpoint.connect(
-            launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.coordinator_returns
+            launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.replaces_coordinator
         )
         channel.introduce(self._header(FrameKind.HELLO), {"role": "worker", "channel": "inquiry"})
         return channel
@@ -48,17 +48,17 @@ class ServerLine:
         while not self._closed:
             try:
                 question = self._channel.header(idle=True)
-                answer = self._hear(self._channel.json(question))
+                answer = self._handle(self._channel.json(question))
                 if answer is not None:
                     self._channel.send_json(self._header(FrameKind.WAITING), answer)
             except (PacelineError, EOFError):
-                if not self._connected_anew():
+                if not self._reconnect():
                     return  # The connections that need the server will notice that it is gone.
             except Exception as error:
                 log.warning("this worker has stopped listening to %s: %r", self._launch.first_server, error)
                 return
 
-    def _connected_anew(self) -> bool:
+    def _reconnect(self) -> bool:
         self._channel.close()
         if self._closed:
             return False

@@ -11,7 +11,7 @@ from paceline.checkpoint.controller import CheckpointController
 from paceline.control.acceptor import Acceptor
 from paceline.control.membership import Membership, lost
 from paceline.control.termination import Termination
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.telemetry import json_text, metrics
 from paceline.telemetry.http_pages import Page, serve
@@ -89,7 +89,7 @@ class ServerShell(ABC):
 
     def _retry_write(self, write: Callable[[], object]) -> None:
         """Call `write`, and retry it after a storage error unless this process is terminating."""
-        patiently(write, lambda: bool(self.termination))
+        retry_on_full_disk(write, lambda: bool(self.termination))
 
     def _refuse_peers(self, error: PacelineError, linger: bool) -> None:
         """Answer every connection with `error`. With `linger`, stay until the peers have had time to get it."""

@@ -49,7 +49,7 @@ class Termination:
         if self._until is None:
             self._until = now + self._seconds
             log.info(
-                "terminating (SIGTERM): %s, for at most %.3g s; send another SIGTERM to exit immediately",
+                "terminating: %s, for at most %.3g s; a second SIGTERM stops it at once",
                 self._activity,
                 self._seconds,
             )

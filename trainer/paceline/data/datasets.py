@@ -12,15 +12,15 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.data.epochs import Epochs
-from paceline.data.position import DataPosition, Pass, Run, add_ended
+from paceline.data.position import DataPosition, Iteration, Run, add_discarded
 from paceline.data.random_state import CommonRandom
 from paceline.data.remainder import Division, Remainder
 from paceline.data.sampling import mix
 from paceline_core.errors import UsageError
 
 # After the training is over, this many empty iterations cause a warning, and this many end the script.
-SAID_AFTER = 1_000
-ENDED_AFTER = 100_000
+WARN_AFTER = 1_000
+EXIT_AFTER = 100_000
 log = logging.getLogger("paceline")
 
 
@@ -64,22 +64,22 @@ class DataSet:
         self._holder: Callable[[], object] = lambda: None  # A weak reference to its newest sharded loader.
         # That loader's id, and the next epoch when it was created.
         self._loader = 0
-        self._held_since = 0
-        self._begun_before = 0  # The iterations that had started in that epoch by then.
+        self._attached_epoch = 0
+        self._started_before = 0  # The iterations that had started in that epoch by then.
         self._own_seed = generator.initial_seed() if generator else torch.initial_seed()
         self._seed: int | None = None
-        self._told = ""  # Worker 0's seed and description.
+        self._first_value = ""  # Worker 0's seed and description.
         self._compared = -1
-        self._begun_after_end = 0  # Iterations since the training ended.
+        self._idle_iterations = 0  # Iterations since the training ended.
         if self.rank == 0:
             self._first()  # Publish now, so that other workers need not wait until this one reads the data.
 
-    def is_held_by(self, holder: object, loader: object) -> None:
+    def attach_loader(self, holder: object, loader: object) -> None:
         """Record the sharded loader that the script now holds for this dataset."""
         self._holder = weakref.ref(holder)
         self._loader = id(loader)
-        self._held_since = self.epochs.next_epoch()
-        self._begun_before = self.epochs.begun(self._held_since)
+        self._attached_epoch = self.epochs.next_epoch()
+        self._started_before = self.epochs.started(self._attached_epoch)
 
     def is_apart_from(self, loader: object | None) -> bool:
         """Return True if the script will also train with another loader of it, so that each needs its own order.
@@ -89,15 +89,15 @@ class DataSet:
         """
         if loader is None or self._holder() is None or self._loader == id(loader):
             return False
-        has_looked = self._held_since > 0 and self.epochs.begun(self._held_since) > self._begun_before
-        return self._held_since == self.epochs.next_epoch() and not has_looked
+        has_looked = self._attached_epoch > 0 and self.epochs.started(self._attached_epoch) > self._started_before
+        return self._attached_epoch == self.epochs.next_epoch() and not has_looked
 
-    def is_read_in_vain(self) -> None:
+    def count_idle_iteration(self) -> None:
         """Count an iteration that starts after the training is over. Raises SystemExit if the script never stops."""
-        self._begun_after_end += 1
-        if self._begun_after_end == SAID_AFTER:
+        self._idle_iterations += 1
+        if self._idle_iterations == WARN_AFTER:
             log.warning("the training has made all its updates; end the script's loop when paceline.finished() is True")
-        if self._begun_after_end == ENDED_AFTER:
+        if self._idle_iterations == EXIT_AFTER:
             raise SystemExit(0)
 
     @property
@@ -110,7 +110,7 @@ class DataSet:
         if self._seed is None:
             seed, _, about = self._first().partition(" ")
             if (
-                about != self._about and not self.epochs.is_to_go_on()
+                about != self._about and not self.epochs.is_seeking()
             ):  # While seeking, the script may have drawn another dataset for an epoch that is skipped.
                 raise UsageError(
                     f"worker-{self.rank} passed {self._about} to paceline.shard(), but worker-0 passed {about}; pass "
@@ -121,10 +121,10 @@ class DataSet:
         return self._seed
 
     def _first(self) -> str:
-        if not self._told:
+        if not self._first_value:
             own = f"{self._own_seed} {self._about}"
-            self._told = self._store.first(f"data/{self.number}", own, "paceline.shard()")
-        return self._told
+            self._first_value = self._store.first(f"data/{self.number}", own, "paceline.shard()")
+        return self._first_value
 
     def random(self, epoch: int, owners: Iterable[object]) -> CommonRandom:
         """Return the random state that all workers share in this epoch."""
@@ -178,7 +178,7 @@ class DataSets:
         self._read: list[int] = []  # Dataset numbers, the most recently read first.
         self._described: dict[str, list[DataSet]] = {}  # Those that cannot be referenced weakly, such as lists.
         self._goals: dict[int, DataPosition] = {}  # The positions to seek to, by dataset number.
-        self._asker: int | None = None
+        self._leading: int | None = None
         self._reached = on_position_reached
         register_optimizer_step_post_hook(self._stepped)
 
@@ -192,7 +192,7 @@ class DataSets:
         known = self._of(source).setdefault(about, [])
         found = next((data_set for data_set in known if not data_set.is_apart_from(loader)), None)
         if found is None:
-            self._let_go()
+            self._drop_discarded()
             epochs = Epochs(
                 lambda: self._steps, self._epochs.values, partial(self._has_reached, self._count), self._abandon_others
             )
@@ -203,81 +203,81 @@ class DataSets:
             self._count += 1
         return found
 
-    def _let_go(self) -> None:
+    def _drop_discarded(self) -> None:
         """Keep only the positions of discarded datasets, except the newest; a script may create one per round."""
         gone = self._gone
         self._gone = []
-        newest = self._read_last(self.places())
+        newest = self._read_last(self.positions())
         for number in sorted(gone):
             if number == newest:
                 self._gone.append(number)
                 continue
-            position = self._epochs.pop(number).place()
+            position = self._epochs.pop(number).position()
             if position is not None:
-                add_ended(self.ended, number, asdict(position))
+                add_discarded(self.ended, number, asdict(position))
             if number in self._read:
                 self._read.remove(number)
 
-    def places(self) -> dict[int, DataPosition]:
+    def positions(self) -> dict[int, DataPosition]:
         """Return the position of each live dataset that was trained on."""
-        found = {number: epochs.place() for number, epochs in self._epochs.items()}
+        found = {number: epochs.position() for number, epochs in self._epochs.items()}
         return {number: position for number, position in found.items() if position is not None}
 
-    def place(self) -> tuple[str, bool]:
+    def position_label(self) -> tuple[str, bool]:
         """Return a label for the script's position that changes with each batch, and whether it is within an epoch.
 
         A replacement must compute the same label. So it names only the dataset that was read last, because those read
         alongside it are not started in skipped epochs.
         """
-        places = self.places()
-        number = self._read_last(places)
+        positions = self.positions()
+        number = self._read_last(positions)
         if number is None:
             return "", False
-        position = places[number]
+        position = positions[number]
         outer = [f"{o.epoch}:{o.given}" for o in self._epochs[number].open()[1:]]
         within = "" if position.given is None else f"{position.given}:{position.base}"
         return "/".join([f"{number}:{position.epoch}:{within}", *outer]), bool(position.given or outer)
 
-    def asked(self, number: int) -> None:
+    def record_request(self, number: int) -> None:
         """Record a batch request to this dataset."""
         if self._read[:1] != [number]:
             self._read = [number, *(other for other in self._read if other != number)]
 
-    def has_clear_place(self) -> bool:
+    def has_stable_label(self) -> bool:
         """Return True if a replacement would compute the same label.
 
         It would not after a step without a dataset, or after its iteration had ended, as in a prefetching script.
         """
-        number = self._read_last(self.places())
+        number = self._read_last(self.positions())
         return self._steps == 0 if number is None else not self._epochs[number].steps_late()
 
-    def _read_last(self, places: Container[int]) -> int | None:
-        return next((number for number in self._read if number in places), None)
+    def _read_last(self, positions: Container[int]) -> int | None:
+        return next((number for number in self._read if number in positions), None)
 
     def training(self) -> bool:
         """Return True if an iteration that was trained on is open."""
         return any(epochs.training() for epochs in self._epochs.values())
 
-    def fetches_ahead(self) -> bool:
+    def prefetches(self) -> bool:
         """Return True if the script prefetches batches."""
         return any(epochs.ahead for epochs in self._epochs.values())
 
-    def has_known_pace(self) -> bool:
+    def knows_prefetch_depth(self) -> bool:
         """Return True if it is known which batches have not been trained on yet."""
-        return all(epochs.has_known_pace for epochs in self._epochs.values())
+        return all(epochs.knows_prefetch_depth for epochs in self._epochs.values())
 
-    def gradient_came(self, at: float | None) -> None:
+    def record_gradient(self, at: float | None) -> None:
         """Record the time of the newest gradient, which is None if there was none since the last step."""
         if at is not None:
             for epochs in self._epochs.values():
-                epochs.gradient_came(at)
+                epochs.record_gradient(at)
 
-    def open(self) -> Pass | None:
+    def open(self) -> Iteration | None:
         """Return the open iteration, or None unless there is exactly one."""
         found = [iteration for epochs in self._epochs.values() for iteration in epochs.open()]
         return found[0] if len(found) == 1 else None
 
-    def go_to(self, epoch: int, given: int, rest: Remainder) -> bool:
+    def move_to(self, epoch: int, given: int, rest: Remainder) -> bool:
         """Move the open iteration to another worker's position. Return False if it is in another epoch."""
         iteration = self.open()
         if iteration is None or iteration.epoch != epoch:
@@ -300,7 +300,7 @@ class DataSets:
             iteration.given = 0
         self.division = division
 
-    def is_everywhere(self) -> bool:
+    def has_reached_positions(self) -> bool:
         """Return True if every dataset has reached its saved position, including the second one in a `zip`."""
         return not self._goals
 
@@ -310,7 +310,7 @@ class DataSets:
         Others, such as the second one in a `zip`, may arrive later.
         """
         self._goals = dict(positions)
-        self._asker = leading
+        self._leading = leading
         for number in self._epochs:
             self._send(number)
 
@@ -324,18 +324,18 @@ class DataSets:
     def _has_reached(self, number: int) -> None:
         position = self._goals.pop(number)
         if position.given is not None or position.is_kept:
-            self._pass_finished_epochs_of_others()
-        if number == self._asker:
+            self._skip_completed_epochs_of_others()
+        if number == self._leading:
             self._reached()
 
-    def _pass_finished_epochs_of_others(self) -> None:
+    def _skip_completed_epochs_of_others(self) -> None:
         """Skip the completed epochs of datasets that are read alongside, as in `zip`, which never start those epochs.
 
         One that had reached its end, as within itertools.cycle, restarts.
         """
         for number, position in [*self._goals.items()]:
             if number in self._epochs:
-                self._epochs[number].pass_finished(begins_anew=position.given is None and not position.is_kept)
+                self._epochs[number].skip_completed(restarts=position.given is None and not position.is_kept)
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts, and skip the other datasets' completed epochs too.
@@ -346,11 +346,11 @@ class DataSets:
         for number, position in [*self._goals.items()]:
             if number in self._epochs:
                 ends = position.given is None and (is_over or number != data_set.number)
-                self._epochs[number].pass_finished(begins_anew=ends)
-        skipped = data_set.epochs.tell_passed(count)
+                self._epochs[number].skip_completed(restarts=ends)
+        skipped = data_set.epochs.take_skipped(count)
         if skipped < count:  # The other datasets are read in this loop too.
             for epochs in self._epochs.values():
-                epochs.tell_passed(sys.maxsize)
+                epochs.take_skipped(sys.maxsize)
         return skipped
 
     def _abandon_others(self) -> None:

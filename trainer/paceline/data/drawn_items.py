@@ -63,7 +63,7 @@ class DrawnItems(Sampler[Any]):
         self.rest = WHOLE  # The part of the order that is sharded.
         # The order and remainder of the newest iteration.
         self._order = Order(-1, iter(()))
-        self._begun_with = WHOLE
+        self._started_with = WHOLE
 
     @property
     def size(self) -> int:
@@ -86,13 +86,13 @@ class DrawnItems(Sampler[Any]):
         return batches_length(count, self._size, self._drop) if self._size else count
 
     def __iter__(self) -> Iterator[Any]:
-        is_resharded = self._order.epoch == self.epoch and self.rest != self._begun_with
+        is_resharded = self._order.epoch == self.epoch and self.rest != self._started_with
         if not is_resharded or self.rest.first < self._order.first:
             self._order = Order(self.epoch, self._draw(self.epoch, self.rest.first))
-        self._begun_with = self.rest
+        self._started_with = self.rest
         rest = self.rest.of(self._order, self._order.first)
         division = self._data_set.division
-        own = share(rest, division.place, division.workers, self._drop)
+        own = share(rest, division.index, division.workers, self._drop)
         if not self._size:
             return islice(own, self.before, None)
         batches = batched(own, self._size, self._drop)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from paceline.data import loop_inference
-from paceline.data.position import DataPosition, Pass
+from paceline.data.position import DataPosition, Iteration
 from paceline.data.remainder import WHOLE, Remainder, Uneven
 
 
@@ -26,52 +26,56 @@ class Epochs:
         self._steps = steps
         self._seen = steps()
         self._all_sets = all_sets
-        self._left_for: Pass | None = None  # Another dataset's iteration, which the script has trained on since.
-        self._current: Pass | None = None  # The iteration that yielded the newest batch, and that steps belong to.
+        self._other_iteration: Iteration | None = (
+            None  # Another dataset's iteration, which the script has trained on since.
+        )
+        self._current: Iteration | None = None  # The iteration that yielded the newest batch, and that steps belong to.
         self._trains = False  # This dataset has been trained on.
-        self._begun = Counter[int]()  # The iterations that have started, by epoch.
+        self._started = Counter[int]()  # The iterations that have started, by epoch.
         self._looks: dict[int, int] = {}
         self._uneven: Mapping[int, Uneven] = {}  # By epoch, what an earlier set of workers left of it.
         self._goal: DataPosition | None = None  # The position to seek to.
         self._reached = on_position_reached
-        self._went_on: Pass | None = None  # The iteration that reached that position.
+        self._resumed_iteration: Iteration | None = None  # The iteration that reached that position.
         self._ended = on_resumed_iteration_end
         self._passed = 0  # Epochs that were skipped without the script's loop running them.
         self._ahead: int | None = None  # The prefetch depth; see DataPosition.
-        self._is_asked_for = False  # While seeking, the script has called iter() but requested no batch yet.
+        self._awaits_first_batch = False  # While seeking, the script has called iter() but requested no batch yet.
         self._abandoned = False  # No iteration will reach the position.
 
-    def begin(self) -> Pass:
+    def begin(self) -> Iteration:
         """Start an iteration."""
-        self._is_asked_for = False
+        self._awaits_first_batch = False
         epoch = self.next_epoch()
         before = self._current
         if self._ahead is None and before is not None:
             self._ahead = loop_inference.prefetch_after_epoch(before)
-        self._current = Pass(epoch, before if before and before.open else None, number=self._begun[epoch])
+        self._current = Iteration(epoch, before if before and before.open else None, number=self._started[epoch])
         if not any(around.open and around.steps for around in _around(self._current)):
-            self._begun[epoch] += 1
-        self._left_for = None
+            self._started[epoch] += 1
+        self._other_iteration = None
         for other in self._all_sets():
             if other is not self:
-                other.is_left_for(self._current)
+                other.other_started(self._current)
         return self._current
 
-    def is_left_for(self, iteration: Pass) -> None:
+    def other_started(self, iteration: Iteration) -> None:
         """Record that an iteration over another dataset starts."""
         self._count()
         if self._current is not None and not self._current.open and not self._trains_elsewhere():
-            self._left_for = iteration
+            self._other_iteration = iteration
 
     def _trains_elsewhere(self) -> bool:
-        return self._left_for is not None and (self._left_for.open or bool(self._left_for.steps_within))
+        return self._other_iteration is not None and (
+            self._other_iteration.open or bool(self._other_iteration.steps_within)
+        )
 
-    def resumed(self, iteration: Pass) -> None:
+    def resumed(self, iteration: Iteration) -> None:
         """Return to an iteration at a batch request. Any iteration that started in between only interrupted it."""
         self._count()
         self._return_to(iteration)
 
-    def end(self, iteration: Pass) -> None:
+    def end(self, iteration: Iteration) -> None:
         """End an iteration. One without a step gives way to the one that it interrupted."""
         self._count()
         if iteration.rest.uneven is not None and not iteration.given:
@@ -80,14 +84,14 @@ class Epochs:
             self._return_to(iteration)
         iteration.open = False
         iteration.steps_within = iteration.steps
-        if iteration is self._went_on:
+        if iteration is self._resumed_iteration:
             self._ended()
         outer = next((o for o in _around(iteration) if o.open), None)
         iteration.outer = None
         if self._current is iteration and not iteration.steps and outer is not None:
             self._current = outer
 
-    def open(self) -> list[Pass]:
+    def open(self) -> list[Iteration]:
         """Return the open iterations, the newest first."""
         return [
             iteration
@@ -100,11 +104,11 @@ class Epochs:
         self._count()
         return any(iteration.steps for iteration in self.open())
 
-    def gradient_came(self, at: float) -> None:
+    def record_gradient(self, at: float) -> None:
         """Record the time of the newest gradient."""
         for iteration in self.open():
-            if iteration.given_at < at:
-                iteration.given_at = math.inf
+            if iteration.yielded_at < at:
+                iteration.yielded_at = math.inf
                 iteration.computed = iteration.computed + 1
 
     def steps_late(self) -> bool:
@@ -119,16 +123,16 @@ class Epochs:
         return self._ahead or 0
 
     @property
-    def has_known_pace(self) -> bool:
+    def knows_prefetch_depth(self) -> bool:
         """Return True if the prefetch depth is known, or does not matter yet."""
         return self._ahead is not None or self._current is None or not self._current.steps
 
     @property
     def has_trained(self) -> bool:
         """Return True if this dataset has been trained on."""
-        return self.place() is not None
+        return self.position() is not None
 
-    def place(self) -> DataPosition | None:
+    def position(self) -> DataPosition | None:
         """Return the position between two steps, or None if the dataset has not been trained on."""
         self._count()
         iteration = self._current
@@ -152,7 +156,7 @@ class Epochs:
                 is_late,
                 iteration.turned,
             )
-        looks = self._looks | {iteration.epoch: self._begun[iteration.epoch]}
+        looks = self._looks | {iteration.epoch: self._started[iteration.epoch]}
         return DataPosition(iteration.epoch, 0, looks, uneven=self._uneven_from(iteration.epoch))  # The next epoch.
 
     def seek(self, position: DataPosition) -> None:
@@ -164,7 +168,7 @@ class Epochs:
 
     def draw_after(self, epoch: int) -> None:
         """Continue after this epoch, for a script that does not loop over the earlier ones."""
-        self._current = Pass(epoch, steps=1, steps_within=0, open=False)
+        self._current = Iteration(epoch, steps=1, steps_within=0, open=False)
         self._trains = True
 
     def abandon(self) -> None:
@@ -172,43 +176,43 @@ class Epochs:
 
         This happens to the second loader in a `zip` when the first is exhausted.
         """
-        self._abandoned = self._is_asked_for
+        self._abandoned = self._awaits_first_batch
 
-    def asked_for_iteration(self) -> None:
+    def iter_called(self) -> None:
         """Handle a call of iter()."""
         goal = self._goal
-        self._is_asked_for = goal is not None
+        self._awaits_first_batch = goal is not None
         if goal is not None and self._abandoned:
             self._goal = None
             self.set(goal.epoch + 1)
             self._reached()
 
-    def pass_finished(self, begins_anew: bool = False) -> None:
-        """Jump to the saved epoch, or with `begins_anew` to the one after it, without the script's loop knowing."""
+    def skip_completed(self, restarts: bool = False) -> None:
+        """Jump to the saved epoch, or with `restarts` to the one after it, without the script's loop knowing."""
         goal = self._goal
         if goal is None:
             return
-        self._passed += goal.epoch + begins_anew - self.next_epoch()
-        if begins_anew:
+        self._passed += goal.epoch + restarts - self.next_epoch()
+        if restarts:
             self._goal = None
-            self._current = Pass(goal.epoch, steps=1, open=False)
+            self._current = Iteration(goal.epoch, steps=1, open=False)
             self._trains = True  # By an earlier process.
             self._reached()
         else:
             self.set(goal.epoch)
-            self._begun[goal.epoch] = goal.looks.get(goal.epoch, 0)
+            self._started[goal.epoch] = goal.looks.get(goal.epoch, 0)
 
-    def tell_passed(self, most: int) -> int:
+    def take_skipped(self, most: int) -> int:
         """Return up to `most` of the epochs that were skipped without the script's loop knowing, and forget them."""
         skipped = min(most, self._passed)
         self._passed -= skipped
         return skipped
 
-    def begun(self, epoch: int) -> int:
+    def started(self, epoch: int) -> int:
         """Return the number of iterations that have started in this epoch."""
-        return self._begun[epoch]
+        return self._started[epoch]
 
-    def is_to_go_on(self) -> bool:
+    def is_seeking(self) -> bool:
         """Return True until the saved position is reached."""
         return self._goal is not None
 
@@ -217,7 +221,7 @@ class Epochs:
         self._count()
         return self._current.epoch + (self._current.steps > 0) if self._current else 0
 
-    def before(self, iteration: Pass, workers: int) -> int | None:
+    def before(self, iteration: Iteration, workers: int) -> int | None:
         """Return the number of an iteration's batches to skip because they were trained on, or None to skip all.
 
         An iteration that had no step in the earlier run, such as an evaluation, is repeated in full.
@@ -229,13 +233,13 @@ class Epochs:
         if iteration.number < goal.looks.get(iteration.epoch, 0):
             return 0
         if iteration.epoch == goal.epoch and iteration.size and goal.size and iteration.size != goal.size:
-            self._goal = goal = goal.of_others(workers)  # The batch size has changed, so count in samples.
-        self._trains = iteration.goes_on = True
+            self._goal = goal = goal.for_resharding(workers)  # The batch size has changed, so count in samples.
+        self._trains = iteration.is_resumed = True
         iteration.steps = 1
         iteration.rest = goal.rest if iteration.epoch == goal.epoch else WHOLE
         return None if iteration.epoch < goal.epoch else goal.given
 
-    def may_be_cycled(self, iteration: Pass) -> bool:
+    def may_be_cycled(self, iteration: Iteration) -> bool:
         """Return True if the script may keep using this iteration's batches after it ends."""
         goal = self._goal
         return goal is not None and iteration.epoch == goal.epoch and (goal.given is not None or goal.is_kept)
@@ -244,25 +248,25 @@ class Epochs:
         """Return the batch at which a cycle over an ended iteration continues."""
         return self._goal.turned if self._goal is not None else 0
 
-    def reach(self, iteration: Pass) -> None:
+    def reach(self, iteration: Iteration) -> None:
         """Finish seeking, if this iteration is the saved one."""
         goal = self._goal
-        if goal is not None and iteration.goes_on and iteration.epoch == goal.epoch:
+        if goal is not None and iteration.is_resumed and iteration.epoch == goal.epoch:
             iteration.given = goal.turned if goal.given is None else goal.given
             self._goal = None
-            self._went_on = iteration
+            self._resumed_iteration = iteration
             iteration.counts = [iteration.given]
             self._reached()
 
     def set(self, epoch: int) -> None:
         """Set the epoch of the next iteration."""
         self._count()
-        self._current = Pass(epoch, open=False)
+        self._current = Iteration(epoch, open=False)
 
     def _uneven_from(self, epoch: int) -> dict[int, Uneven]:
         return {number: uneven for number, uneven in self._uneven.items() if number >= epoch}
 
-    def _return_to(self, iteration: Pass) -> None:
+    def _return_to(self, iteration: Iteration) -> None:
         """Make an iteration current again, and credit it with the steps of those that interrupted it and are still
         open.
         """
@@ -291,21 +295,21 @@ class Epochs:
             self._ahead = loop_inference.prefetch_after_step(iteration, self._ahead)
             self._trains = True
 
-    def _is_for_later(self, iteration: Pass) -> bool:
+    def _is_for_later(self, iteration: Iteration) -> bool:
         """Return True if steps use the batches of an iteration that ended before the first of them."""
         others = (other for other in self._all_sets() if other is not self)
         return loop_inference.trains_after_end(iteration, any(other.open() for other in others))
 
-    def _note(self, trained: Pass) -> None:
+    def _note(self, trained: Iteration) -> None:
         """Record that this is the iteration of its epoch that is trained on."""
         self._looks.pop(trained.epoch, None)
         if trained.number:
             self._looks[trained.epoch] = trained.number
 
 
-def _around(iteration: Pass | None) -> list[Pass]:
+def _around(iteration: Iteration | None) -> list[Iteration]:
     """Return the iterations that enclose this one, from the innermost outwards."""
-    found = list[Pass]()
+    found = list[Iteration]()
     while iteration is not None and iteration.outer is not None:
         iteration = iteration.outer
         found.append(iteration)

@@ -45,7 +45,7 @@ class BatchSource(Protocol):
     """A loader's batches for one worker."""
 
     data_set: DataSet
-    begins_anew: bool  # It can be read more than once.
+    is_rereadable: bool  # It can be read more than once.
 
     @property
     def items(self) -> int | None:
@@ -58,19 +58,21 @@ class BatchSource(Protocol):
         """Advance the sampler through an epoch that a resume skips."""
 
     def batches(
-        self, epoch: int, before: int = 0, begun: Callable[[], None] = nothing, rest: Remainder = WHOLE
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
         """Yield this worker's batches of the `rest` of an epoch, skipping the first `before`.
 
-        `begun` is called just before the first of them is read.
+        `on_start` is called just before the first of them is read.
         """
 
 
 def batch_source(loader: Any, sets: DataSets, rank: int, world_size: int) -> BatchSource:
     """Choose how to shard a loader. Raises UsageError if it cannot be sharded."""
     if not isinstance(loader, DataLoader):
-        _refuse_what_gives_no_batches(loader)
-        return Stream(loader, sets.get(loader, _name(loader), None, None if _is_known_again(loader) else loader))
+        _check_yields_batches(loader)
+        return Stream(
+            loader, sets.get(loader, _name(loader), None, None if _is_weakly_referenceable(loader) else loader)
+        )
     if isinstance(loader.dataset, IterDataPipe | MapDataPipe):
         raise UsageError(
             "paceline.shard() cannot shard a torch data pipe, because DataLoader shards it too in some modes; make "
@@ -78,7 +80,9 @@ def batch_source(loader: Any, sets: DataSets, rank: int, world_size: int) -> Bat
         )
     samplers = owners_of(_drawn_by(loader))
     divided = next((s for s in samplers if hasattr(s, "num_replicas") and hasattr(s, "rank")), None)
-    apart = None if isinstance(loader.sampler, SequentialSampler) and _is_known_again(loader.dataset) else loader
+    apart = (
+        None if isinstance(loader.sampler, SequentialSampler) and _is_weakly_referenceable(loader.dataset) else loader
+    )
     data_set = sets.get(loader.dataset, _about(loader), loader.generator, apart)
     if divided is not None:
         _check_division(divided, rank, world_size)
@@ -93,7 +97,7 @@ class Indexed:
 
     def __init__(self, loader: DataLoader[Any], data_set: DataSet) -> None:
         self.data_set = data_set
-        self.begins_anew = True
+        self.is_rereadable = True
         self._drawn = DrawnItems(_drawn_by(loader), data_set)
         self._loader = copy_loader(
             loader, **{"sampler" if loader.batch_sampler is None else "batch_sampler": self._drawn}
@@ -114,7 +118,7 @@ class Indexed:
         self._drawn.passes(epoch)
 
     def batches(
-        self, epoch: int, before: int = 0, begun: Callable[[], None] = nothing, rest: Remainder = WHOLE
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
         """Yield an epoch's batches. A nested iteration cannot share the persistent worker processes."""
         self._drawn.epoch = epoch
@@ -124,7 +128,7 @@ class Indexed:
         self._open += 1
         try:
             source = iter(loader)
-            begun()
+            on_start()
             yield from source
         finally:
             self._open -= 1
@@ -148,7 +152,7 @@ class Divided:
     def __init__(self, loader: Any, data_set: DataSet) -> None:
         self._loader = loader
         self.data_set = data_set
-        self.begins_anew = True
+        self.is_rereadable = True
 
     @property
     def items(self) -> int | None:
@@ -162,14 +166,14 @@ class Divided:
         """Do nothing, because the script sets the sampler's epoch."""
 
     def batches(
-        self, epoch: int, before: int = 0, begun: Callable[[], None] = nothing, rest: Remainder = WHOLE
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
         """Yield the loader's batches. Skipped ones are still read."""
         del epoch, rest  # The sampler has its own epoch.
         source = iter(self._loader)
         for _ in islice(source, before):
             pass
-        begun()
+        on_start()
         yield from source
 
 
@@ -194,7 +198,7 @@ class Stream:
         self._used = False
         self._owners = [loader, *(owners_of(loader.dataset) if hasattr(loader, "dataset") else ())]
         self.data_set = data_set
-        self.begins_anew = not self._once
+        self.is_rereadable = not self._once
 
     @property
     def items(self) -> int | None:
@@ -208,7 +212,7 @@ class Stream:
         """Do nothing, because a stream is not read in a skipped epoch."""
 
     def batches(
-        self, epoch: int, before: int = 0, begun: Callable[[], None] = nothing, rest: Remainder = WHOLE
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
         """Yield an epoch's batches. Skipped ones are still read.
 
@@ -219,13 +223,13 @@ class Stream:
         again = self._used
         self._used = True
         division = self.data_set.division
-        rank = division.place
+        rank = division.index
         world_size = division.workers
         given = 0
         source = enumerate(rest.of(self._read(epoch)))
         if before:
             given = sum(1 for _ in islice(source, before * world_size)) // world_size
-        begun()
+        on_start()
         for number, batch in source:
             if number % world_size == rank:
                 own = batch
@@ -257,12 +261,12 @@ class Stream:
                 batch = next(source, end)
 
 
-def _is_known_again(data: object) -> bool:
+def _is_weakly_referenceable(data: object) -> bool:
     """Return True if the object can be recognized later by a weak reference, which a list cannot."""
     return type(data).__weakrefoffset__ != 0
 
 
-def _refuse_what_gives_no_batches(loader: Any) -> None:
+def _check_yields_batches(loader: Any) -> None:
     if isinstance(loader, Dataset) and not hasattr(type(loader), "__iter__"):
         raise UsageError(f"paceline.shard() takes a DataLoader; create one for the {type(loader).__qualname__}")
     if not isinstance(loader, Iterable):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 
-from paceline.data.position import DataPosition, Pass
+from paceline.data.position import DataPosition, Iteration
 
 if TYPE_CHECKING:
     from paceline.data.datasets import DataSets
@@ -48,7 +48,7 @@ class LoopTracker:
         self._steps_since_request = Counter[int]()
         self._steps_with_batch = Counter[int]()  # Since the last request for training.
         self._prefetched = False  # The newest batch is for the step after the current one.
-        self._ended_without_gradient: tuple[Pass, float | None] | None = None  # With the time of its last forward.
+        self._ended_without_gradient: tuple[Iteration, float | None] | None = None  # With the time of its last forward.
         self._last_collective: int | None = None  # The step count at the last collective within an epoch.
         self._has_irregular_collectives = False
 
@@ -62,11 +62,11 @@ class LoopTracker:
         """Return True once this process has made a step."""
         return bool(self._requests_at_step)
 
-    def batch_requested(self, dataset: int, iteration: Pass | None) -> BatchRequest:
+    def batch_requested(self, dataset: int, iteration: Iteration | None) -> BatchRequest:
         """Record that the script requests the next batch of an iteration, or starts one (None)."""
         self._requests += torch.is_grad_enabled()
         self._ended_without_gradient = None
-        self.data_sets.gradient_came(self._times.last_gradient)
+        self.data_sets.record_gradient(self._times.last_gradient)
         steps = self._steps_since_request
         self._steps_since_request = Counter()
         follows_first_step = bool(steps) and not self.max_steps_per_batch
@@ -81,7 +81,7 @@ class LoopTracker:
             self._steps_with_batch.clear()
         return BatchRequest(is_for_training, len(steps), follows_first_step)
 
-    def iteration_ended(self, iteration: Pass) -> None:
+    def iteration_ended(self, iteration: Iteration) -> None:
         """Record the end of an iteration. Without a pending gradient, no later step belongs to it."""
         if iteration.is_exhausted and not self.has_gradients:
             iteration.computes = False
@@ -94,9 +94,9 @@ class LoopTracker:
             # One backward pass after the loop, for all its batches, makes the step part of that iteration.
             iteration, forward = self._ended_without_gradient
             is_last_forward = forward == self._times.last_forward
-            iteration.computes = forward is not None and is_last_forward and forward > iteration.given_at
+            iteration.computes = forward is not None and is_last_forward and forward > iteration.yielded_at
         self._ended_without_gradient = None
-        self.data_sets.gradient_came(last_gradient)
+        self.data_sets.record_gradient(last_gradient)
         self._prefetched = last_gradient is not None and last_gradient < self._training_request_time
 
     def step_ended(self, group: int) -> bool:
@@ -118,7 +118,7 @@ class LoopTracker:
 
     def is_at_step_boundary(self, stepped_groups: int, groups: int) -> bool:
         """Return True if every optimizer has just stepped, and nothing was computed for the next step."""
-        return stepped_groups == groups and not self.has_gradients and self.data_sets.has_known_pace()
+        return stepped_groups == groups and not self.has_gradients and self.data_sets.knows_prefetch_depth()
 
     def collective_called(self, step: int) -> None:
         """Record a call of all_gather or mean within an epoch."""
@@ -135,7 +135,7 @@ class LoopTracker:
 
     def positions(self) -> dict[int, DataPosition]:
         """Return each dataset's position, not counting a batch that no step has used yet."""
-        positions = self.data_sets.places()
+        positions = self.data_sets.positions()
         newest = positions.get(self.dataset)
         if newest is not None and self._prefetched and newest.given and not newest.ahead:
             positions[self.dataset] = replace(newest, given=newest.given - 1)
@@ -144,7 +144,7 @@ class LoopTracker:
         return positions
 
 
-def prefetch_after_step(iteration: Pass, known: int | None) -> int | None:
+def prefetch_after_step(iteration: Iteration, known: int | None) -> int | None:
     """Update the number of batches that the script prefetches, from the batch counts at an iteration's first steps.
 
     A prefetching script requests more batches before its first step than before the next ones. So does one whose first
@@ -163,14 +163,14 @@ def prefetch_after_step(iteration: Pass, known: int | None) -> int | None:
     return max(0, min(extra, third - start - iteration.computed))
 
 
-def prefetch_after_epoch(iteration: Pass) -> int | None:
+def prefetch_after_epoch(iteration: Iteration) -> int | None:
     """Infer prefetching from an epoch that was too short for `prefetch_after_step`; None if it shows nothing."""
     if not iteration.steps or iteration.steps_within is None:
         return None
     stepped_after_end = iteration.is_exhausted and iteration.steps > iteration.steps_within
-    return int(stepped_after_end and iteration.computed < iteration.given_here)
+    return int(stepped_after_end and iteration.computed < iteration.yielded_here)
 
 
-def trains_after_end(iteration: Pass, others_are_open: bool) -> bool:
+def trains_after_end(iteration: Iteration, others_are_open: bool) -> bool:
     """Return True if steps after an iteration's end use its batches, and False if it was an evaluation."""
     return iteration.computes and not (iteration.is_exhausted and others_are_open)

@@ -15,26 +15,26 @@ RECENT = 16  # A dataset can extend only this many of the latest runs.
 
 
 @dataclass(eq=False)
-class Pass:
+class Iteration:
     """One iteration over a dataset."""
 
     epoch: int
-    outer: "Pass | None" = None  # The iteration during which this one started.
+    outer: "Iteration | None" = None  # The iteration during which this one started.
     steps: int = 0
     steps_within: int | None = None  # `steps` at the moment when it ended.
     open: bool = True
     given: int = 0  # The batches yielded so far, which is the next one's index in the epoch.
-    given_here: int = 0  # Those that this process yielded.
+    yielded_here: int = 0  # Those that this process yielded.
     length: int = 0  # The epoch's number of batches, known at its end.
-    given_at: float = math.inf  # When the newest batch was yielded (time.perf_counter), until a gradient follows.
+    yielded_at: float = math.inf  # When the newest batch was yielded (time.perf_counter), until a gradient follows.
     computed: int = 0  # The batches that were followed by a gradient before the next was yielded.
     number: int = 0  # Its index among the iterations that started in this epoch.
     size: int | None = None  # Items per batch; None if the script shards the data itself.
-    begins_anew: bool = True  # The data can be read again from its beginning.
+    is_rereadable: bool = True  # The data can be read again from its beginning.
     rest: Remainder = WHOLE  # The part of the epoch that an earlier set of workers has left.
     computes: bool = False  # A batch was yielded with gradients enabled, so this is not an evaluation.
     is_exhausted: bool = False  # It was not left early.
-    goes_on: bool = False  # The resumed run had completed all or part of it.
+    is_resumed: bool = False  # The resumed run had completed all or part of it.
     counts: list[int] = field(default_factory=list)  # `given` at its start and at its first three steps.
 
     @property
@@ -47,7 +47,7 @@ class Pass:
         """Return where a cycle over this ended iteration is, assuming the same number of batches per step."""
         if self.steps_within is None or not self.length:
             return 0
-        again = (self.steps - self.steps_within) * self.given_here // max(1, self.steps_within - self.goes_on)
+        again = (self.steps - self.steps_within) * self.yielded_here // max(1, self.steps_within - self.is_resumed)
         return (self.given + again) % self.length
 
 
@@ -59,7 +59,7 @@ class DataPosition:
     given: int | None  # The batches yielded in that epoch; None if its iteration has ended.
     # By epoch, the iterations without a step that preceded the one with steps.
     looks: Mapping[int, int] = field(default_factory=dict)
-    size: int | None = None  # As in Pass.
+    size: int | None = None  # As in Iteration.
     base: int = 0  # As in Remainder.
     missed: tuple[int, ...] = ()
     uneven: Mapping[int, Uneven] = field(default_factory=dict)  # For this epoch, and later ones that had been started.
@@ -70,9 +70,9 @@ class DataPosition:
     turned: int = 0  # The next batch of a cycle over that iteration.
 
     @classmethod
-    def of_state(cls, saved: Mapping[str, Any]) -> "DataPosition":
+    def from_stored(cls, saved: Mapping[str, Any]) -> "DataPosition":
         """Parse the result of `dataclasses.asdict`."""
-        uneven = {epoch: Uneven.of_state(uneven_state) for epoch, uneven_state in saved.get("uneven", {}).items()}
+        uneven = {epoch: Uneven.from_stored(uneven_state) for epoch, uneven_state in saved.get("uneven", {}).items()}
         return cls(**{**saved, "uneven": uneven})
 
     @property
@@ -80,25 +80,25 @@ class DataPosition:
         """Return the part of the epoch that is sharded."""
         return Remainder(self.base, tuple(self.missed), self.uneven.get(self.epoch))
 
-    def of_others(self, workers: int) -> "DataPosition":
+    def for_resharding(self, workers: int) -> "DataPosition":
         """Convert the position of `workers` workers in lockstep into one for any number of workers.
 
         Together they have used a prefix of the epoch's order. Raises UsageError if the script shards the data itself.
         """
         if self.given is None:
             return self
-        self._demand_divisible(self.given > 0)
+        self._check_reshardable(self.given > 0)
         rest = self.rest.after(self.given * (self.size or 0), workers)
         return replace(self, given=0, base=rest.base, missed=rest.missed)
 
-    def of_uneven(self, places: Sequence[tuple[int, int | None]]) -> "DataPosition":
+    def for_uneven_resharding(self, places: Sequence[tuple[int, int | None]]) -> "DataPosition":
         """Convert the positions of workers that were not in lockstep into one for any number of workers.
 
         `places` holds each worker's epoch and batch count (None for all), and `self` is the position furthest behind.
-        Raises UsageError like `of_others`.
+        Raises UsageError like `for_resharding`.
         """
         begins = [epoch + (given is None) for epoch, given in places]
-        self._demand_divisible(any(given for _, given in places) or len(set(begins)) > 1)
+        self._check_reshardable(any(given for _, given in places) or len(set(begins)) > 1)
 
         def given_in(epoch: int) -> tuple[int | None, ...]:
             return tuple(
@@ -115,7 +115,7 @@ class DataPosition:
             return replace(self, uneven=uneven)
         return DataPosition(min(begins), 0, self.looks, self.size, uneven=uneven)
 
-    def _demand_divisible(self, is_divided: bool) -> None:
+    def _check_reshardable(self, is_divided: bool) -> None:
         if is_divided and self.size is None:
             raise UsageError(
                 "the checkpoint was saved by a different number of workers, in the middle of an epoch whose sampler "
@@ -124,7 +124,7 @@ class DataPosition:
             )
 
 
-def add_ended(runs: list[Run], number: int, final: Mapping[str, Any]) -> None:
+def add_discarded(runs: list[Run], number: int, final: Mapping[str, Any]) -> None:
     """Add a discarded dataset to the runs. Its number must be higher than all earlier ones."""
     for run in reversed(runs[-RECENT:]):  # A script may create several datasets per round.
         _, last, stride, position = run
@@ -134,7 +134,7 @@ def add_ended(runs: list[Run], number: int, final: Mapping[str, Any]) -> None:
     runs.append([number, number, 0, final])
 
 
-def ended_places(runs: list[Run]) -> Iterator[tuple[int, Mapping[str, Any]]]:
+def discarded_positions_of(runs: list[Run]) -> Iterator[tuple[int, Mapping[str, Any]]]:
     """Yield each dataset's number and position. Datasets in one run share the position object."""
     for first, last, stride, position in runs:
         for number in range(first, last + 1, stride or 1):

@@ -16,7 +16,7 @@ T = TypeVar("T")
 class Division:
     """This worker's index among the workers that share the data, and their number."""
 
-    place: int
+    index: int
     workers: int
 
 
@@ -77,11 +77,11 @@ class Uneven:
     given: tuple[int | None, ...]
 
     @classmethod
-    def of_state(cls, saved: Mapping[str, Any]) -> "Uneven":
+    def from_stored(cls, saved: Mapping[str, Any]) -> "Uneven":
         """Parse the result of `dataclasses.asdict`."""
         rest = dict(saved["rest"])
         before = rest.pop("uneven")
-        return cls(Remainder(**rest, uneven=before and cls.of_state(before)), tuple(saved["given"]))
+        return cls(Remainder(**rest, uneven=before and cls.from_stored(before)), tuple(saved["given"]))
 
     def of(self, order: Iterable[T]) -> Iterator[T]:
         """Yield the remaining items of an order."""

@@ -13,7 +13,7 @@ import torch
 from paceline._torch.introspection import is_held_by_cycle
 from paceline.data.datasets import DataSet
 from paceline.data.loader_kinds import BatchSource, nothing
-from paceline.data.position import Pass
+from paceline.data.position import Iteration
 from paceline.data.random_state import kept
 from paceline.data.remainder import Remainder
 from paceline.telemetry.worker.injected_delay import InjectedDelay
@@ -22,7 +22,7 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.events import GONE
 from paceline_core.launch import Slowed
 
-COMES_AGAIN = "stale", GONE  # GONE means that the worker was cut off for so long that it was declared lost.
+RECOMPUTED_REASONS = "stale", GONE  # GONE means that the worker was cut off for so long that it was declared lost.
 
 
 class RunningTraining(Protocol):
@@ -31,7 +31,7 @@ class RunningTraining(Protocol):
     clock: PhaseClock
     injected_delay: InjectedDelay
     recomputes: bool  # A batch is yielded again if its gradient is rejected as stale.
-    rehearses: bool  # Each skipped epoch yields one dry-run batch.
+    needs_dry_runs: bool  # Each skipped epoch yields one dry-run batch.
 
     def count_samples(self, count: int) -> None:
         """Record the size of a batch."""
@@ -48,13 +48,13 @@ class RunningTraining(Protocol):
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts."""
 
-    def rehearsal(self) -> AbstractContextManager[None]:
+    def dry_run(self) -> AbstractContextManager[None]:
         """Return a context in which the script processes a batch without effect."""
 
-    def asks(self, data_set: DataSet, iteration: Pass | None) -> None:
+    def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
         """Handle a request for the next batch of an iteration, or the start of one (None)."""
 
-    def leaves(self, iteration: Pass) -> None:
+    def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration."""
 
 
@@ -69,7 +69,7 @@ class ShardedLoader:
         self._source = source
         self._training = training
         self._left_out = 0  # The batches that the resumed iteration skipped.
-        source.data_set.is_held_by(self, loader)
+        source.data_set.attach_loader(self, loader)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # These are this object's own, and are missing while it is being copied.
@@ -93,7 +93,7 @@ class ShardedLoader:
         return range(self._training.first_epoch(self._source.data_set, count), count)
 
     def __iter__(self) -> Iterator[Any]:
-        self._source.data_set.epochs.asked_for_iteration()
+        self._source.data_set.epochs.iter_called()
         iterator = self._iterate(lambda: is_held_by_cycle(reference()))
         reference = weakref.ref(iterator)
         return iterator
@@ -101,74 +101,74 @@ class ShardedLoader:
     def _iterate(self, is_cycled: Callable[[], bool]) -> Iterator[Any]:
         """Run one iteration. `is_cycled` returns True if itertools.cycle reads it, and so never starts another."""
         epochs = self._source.data_set.epochs
-        self._training.asks(self._source.data_set, None)
+        self._training.batch_requested(self._source.data_set, None)
         if self._is_over():
-            self._source.data_set.is_read_in_vain()
+            self._source.data_set.count_idle_iteration()
         iteration = epochs.begin()
         iteration.size = self._source.items
-        iteration.begins_anew = self._source.begins_anew
+        iteration.is_rereadable = self._source.is_rereadable
         try:
             before = epochs.before(iteration, self._source.data_set.division.workers)
-            is_cycling = iteration.goes_on and epochs.may_be_cycled(iteration) and is_cycled()
+            is_cycling = iteration.is_resumed and epochs.may_be_cycled(iteration) and is_cycled()
             if before is None and is_cycling:
                 before = epochs.turned()  # The script is still in this epoch.
-            if self._training.rehearses and (before is None or self._is_at_its_end(before, iteration)):
-                yield from self._rehearsed(iteration)
+            if self._training.needs_dry_runs and (before is None or self._is_at_its_end(before, iteration)):
+                yield from self._dry_run_batch(iteration)
             elif before is None:
                 self._source.passes(iteration.epoch)
             if before is None:
                 epochs.reach(iteration)
                 return  # The resumed run had completed this epoch.
-            put_back = kept() if iteration.goes_on else nothing
+            put_back = kept() if iteration.is_resumed else nothing
 
-            def begun() -> None:
+            def on_start() -> None:
                 put_back()  # Undo the random draws of skipping, which the earlier run had made too.
                 epochs.reach(iteration)
 
             self._left_out = 0 if iteration.rest else before
-            yield from self._with_repeats(iteration, self._batches(iteration, before, begun))
+            yield from self._with_recomputes(iteration, self._batches(iteration, before, on_start))
             iteration.length = iteration.given
             if is_cycling and before:  # The cycle needs the whole epoch, in the same order.
                 iteration.given = 0
-                yield from self._with_repeats(iteration, islice(self._batches(iteration, 0, kept()), before))
+                yield from self._with_recomputes(iteration, islice(self._batches(iteration, 0, kept()), before))
             iteration.is_exhausted = True
         finally:
             self._left_out = 0
             epochs.end(iteration)
-            self._training.leaves(iteration)
+            self._training.iteration_ended(iteration)
 
-    def _is_at_its_end(self, before: int, iteration: Pass) -> bool:
+    def _is_at_its_end(self, before: int, iteration: Iteration) -> bool:
         """Return True if the resumed epoch is known to have no batches left."""
         try:
             return before > 0 and not iteration.rest and before >= len(self._source)
         except TypeError:
             return False
 
-    def _rehearsed(self, iteration: Pass) -> Iterator[Any]:
+    def _dry_run_batch(self, iteration: Iteration) -> Iterator[Any]:
         """Yield one dry-run batch for a skipped epoch."""
-        if not self._source.begins_anew:
+        if not self._source.is_rereadable:
             return
         with closing(self._source.batches(iteration.epoch)) as source:
             batch = next(source, _END)
         if batch is not _END:
-            with self._training.rehearsal():
+            with self._training.dry_run():
                 yield batch
 
-    def _batches(self, iteration: Pass, before: int, begun: Callable[[], None]) -> Iterator[Any]:
+    def _batches(self, iteration: Iteration, before: int, on_start: Callable[[], None]) -> Iterator[Any]:
         """Yield this worker's batches, and switch to the new share whenever the epoch is resharded."""
         rest: Remainder | None = None
         while iteration.rest is not rest:
             rest = iteration.rest
-            with closing(self._source.batches(iteration.epoch, before, begun, rest)) as source:
+            with closing(self._source.batches(iteration.epoch, before, on_start, rest)) as source:
                 for batch in source:
                     if iteration.rest is rest:  # Otherwise it was resharded just as this worker started.
                         yield batch
                     if iteration.rest is not rest:
                         break
             before = 0
-            begun = nothing
+            on_start = nothing
 
-    def _with_repeats(self, iteration: Pass, batches: Iterator[Any]) -> Iterator[Any]:
+    def _with_recomputes(self, iteration: Iteration, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches, and repeat all those of a step that was rejected as stale, in the same order."""
         training = self._training
         given = list[Any]()
@@ -179,8 +179,8 @@ class ShardedLoader:
             if training.recomputes:
                 given.append(batch)
             iteration.given = iteration.given + 1
-            iteration.given_here = iteration.given_here + 1
-            iteration.given_at = time.perf_counter()
+            iteration.yielded_here = iteration.yielded_here + 1
+            iteration.yielded_at = time.perf_counter()
             iteration.computes = iteration.computes or torch.is_grad_enabled()
             yield batch
             self._source.data_set.epochs.resumed(iteration)
@@ -189,11 +189,11 @@ class ShardedLoader:
                 is_left_out = training.accepted_steps() == accepted  # Every optimizer's step was rejected.
                 trained = given[: max(0, len(given) - self._source.data_set.epochs.ahead)]
                 del given[: len(trained)]  # The script has prefetched the rest.
-                if last is not None and is_left_out and last.reason in COMES_AGAIN:
+                if last is not None and is_left_out and last.reason in RECOMPUTED_REASONS:
                     again.extendleft(reversed(trained))
                     iteration.given = iteration.given - len(trained)
-                    iteration.given_here = iteration.given_here - len(trained)
-            training.asks(self._source.data_set, iteration)
+                    iteration.yielded_here = iteration.yielded_here - len(trained)
+            training.batch_requested(self._source.data_set, iteration)
 
     def _is_over(self) -> bool:
         """Return True if the training needs no more of these batches. Evaluation data is still read."""

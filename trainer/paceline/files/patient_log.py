@@ -17,7 +17,7 @@ FULL = errno.ENOSPC, errno.EDQUOT
 T = TypeVar("T")
 
 
-def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
+def retry_on_full_disk(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
     """Return the result of `action`, retrying on a full disk for TIMEOUT_SECONDS or until `is_over` returns True.
 
     Raises OSError.
@@ -36,7 +36,7 @@ def patiently(action: Callable[[], T], is_over: Callable[[], bool]) -> T:
         time.sleep(PAUSE_SECONDS)
 
 
-class PatientLog:
+class BufferingLog:
     """A log file, truncated unless `appends` is set. Methods raise OSError, but for a full disk only if it persists."""
 
     def __init__(self, path: Path, appends: bool = False) -> None:
@@ -64,7 +64,7 @@ class PatientLog:
     def close(self) -> None:
         """Write the buffered data and close the file."""
         with self._file:
-            patiently(self._write_waiting, self._has_timed_out)
+            retry_on_full_disk(self._write_waiting, self._has_timed_out)
 
     def _has_timed_out(self) -> bool:
         return bool(self._since) and time.monotonic() - self._since > TIMEOUT_SECONDS

@@ -12,7 +12,7 @@ from paceline import manifest
 from paceline.backends.parameter_server.server.sequencer import read_arrivals
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import bounded_reading
 from paceline.launcher.planned_kills import PlannedKill
 from paceline.manifest.redaction import HIDDEN, masked
@@ -39,12 +39,12 @@ class Request:
     training: DistributedTraining
     folder: Path
     replay: Path | None = None
-    resume: CheckpointPlace | None = None  # The checkpoint to resume from.
+    resume: CheckpointLocation | None = None  # The checkpoint to resume from.
     slow: dict[int, str] = field(default_factory=dict)  # worker -> slowdown
     kills: tuple[PlannedKill, ...] = ()
     port: int = 0  # First port for the servers; 0 means any.
     metrics_port: int = 0  # First port for metrics; 0 means any.
-    rehearses: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
+    needs_dry_runs: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
     timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
@@ -145,7 +145,7 @@ def cluster_only(request: Request) -> list[str]:
     return ignored
 
 
-def earlier_checkpoints(training: DistributedTraining) -> CheckpointPlace | None:
+def earlier_checkpoints(training: DistributedTraining) -> CheckpointLocation | None:
     """Return the checkpoint location to resume from automatically, or None if the training starts from scratch."""
     policy = training.spec.checkpoint
     if policy is None or policy.to is None or policy.resume is not Resume.AUTO:
@@ -246,7 +246,7 @@ def _checkpoint_problems(request: Request) -> list[str]:
     return problems
 
 
-def _newer_problems(location: CheckpointPlace, request: Request) -> list[str]:
+def _newer_problems(location: CheckpointLocation, request: Request) -> list[str]:
     """Return a problem if the save location has a checkpoint newer than the one to resume from.
 
     That checkpoint would take precedence over the ones that this run saves.
@@ -267,7 +267,7 @@ def _newer_problems(location: CheckpointPlace, request: Request) -> list[str]:
     ]
 
 
-def _location_problems(location: CheckpointPlace, own: bool) -> list[str]:
+def _location_problems(location: CheckpointLocation, own: bool) -> list[str]:
     """Return the problems that prevent saving to `location`. `own` means that its checkpoints are this run's."""
     if isinstance(location, Folder):
         existing = next(path for path in (location.path, *location.path.parents) if os.path.exists(path))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from paceline.files.patient_log import PatientLog
+from paceline.files.patient_log import BufferingLog
 from paceline.launcher import shadowed_modules
 from paceline.launcher.output.output_lines import PARTIAL_LINE_SECONDS, OutputLines
 from paceline.launcher.stopped_processes import command_pid
@@ -61,7 +61,7 @@ class Replica:
         self._why_killed = ""
         self.log_problem: Exception | None = None
         self._shows = True
-        self._log = PatientLog(start.log, start.appends)
+        self._log = BufferingLog(start.log, start.appends)
         self.process = _process(start)
         self._reader = threading.Thread(target=self._read, name=f"output-{self.name}", daemon=True)
         self._reader.start()

@@ -18,9 +18,9 @@ from typing import Any
 
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import private_writing
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.files.private_writing import is_plain_file
 from paceline.launcher.planned_kills import PlannedKills
 from paceline.launcher.preflight import Request
@@ -81,7 +81,7 @@ class RunHistory:
 
     def can_recover_from(self, replica: Replica) -> bool:
         """Return True if the run could continue, or resume from a checkpoint, if this process exited now."""
-        alone = self._replaces_alone if replica.is_worker else self._spec.coordinator_returns
+        alone = self._replaces_alone if replica.is_worker else self._spec.replaces_coordinator
         return self._may_restart() and (self._can_resume or alone)
 
     def together(self, replica: Replica, replicas: Sequence[Replica]) -> list[Replica]:
@@ -113,7 +113,7 @@ class RunHistory:
         return restart_policy.replaces_worker_alone(
             self._spec,
             # If a snapshot is needed, a server that has exited reports none.
-            servers_continue=self._spec.knobs.replaced_where_it_was or servers_continue(),
+            servers_continue=self._spec.knobs.replacement_resumes_step or servers_continue(),
             peer_runs=lambda: any(other.is_worker and other.code() is None for other in replicas),
             has_snapshot=has_snapshot,
         )
@@ -127,10 +127,10 @@ class RunHistory:
         """Return True if this process is a replacement that was started without restarting the others."""
         return any(restart.alone and restart.replica == replica.name for restart in self.restarts)
 
-    def coordinator_returns(self, replica: Replica, replicas: Sequence[Replica]) -> bool:
+    def replaces_coordinator(self, replica: Replica, replicas: Sequence[Replica]) -> bool:
         """Return True if `replica` is a lost coordinator that should be restarted while the workers continue."""
         workers = [other for other in replicas if other.is_worker]
-        lost = self._spec.coordinator_returns and not replica.is_worker and killed(replica)
+        lost = self._spec.replaces_coordinator and not replica.is_worker and killed(replica)
         failed = [worker for worker in workers if worker.code() and not (killed(worker) and self._replaces_alone)]
         return lost and not failed and any(worker.code() is None for worker in workers) and self._may_restart()
 
@@ -145,7 +145,7 @@ class RunHistory:
         failure = replica.failure()
         self._enable_dry_run(failure["kind"])
         count = self._record(replica.name, failure, alone=True)
-        others = "continue" if self._spec.knobs.goes_on_without or not replica.is_worker else "wait for it"
+        others = "continue" if self._spec.knobs.continues_without_worker or not replica.is_worker else "wait for it"
         return f"{replica.name}: {failure['message']}. It is replaced ({count}); the others {others}"
 
     def _record(self, replica: str, failure: Mapping[str, Any], alone: bool, step: int | None = None) -> str:
@@ -158,7 +158,7 @@ class RunHistory:
 
     def _enable_dry_run(self, kind: str) -> None:
         if kind == restart_policy.BATCH_NEEDED:
-            self.first_request = replace(self.first_request, rehearses=True)
+            self.first_request = replace(self.first_request, needs_dry_runs=True)
 
     def should_restart_all(self, failure: Mapping[str, Any]) -> bool:
         """Return True if all processes should be restarted after this failure."""
@@ -184,7 +184,9 @@ class RunHistory:
         step = self.request.resumed_step
         count = self._record(failure["replica"], failure, alone=False, step=step)
         self._account(status, step or 0)
-        patiently(lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over)
+        retry_on_full_disk(
+            lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over
+        )
         self._attempt += 1
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
@@ -261,7 +263,7 @@ def needs_replacement(replica: Replica) -> bool:
     return bool(replica.code()) and not killed(replica) and replica.failure()["kind"] in NEEDS_REPLACEMENT
 
 
-def checkpoints_of(request: Request) -> CheckpointPlace:
+def checkpoints_of(request: Request) -> CheckpointLocation:
     """Return the location where a run saves its checkpoints."""
     policy = request.training.spec.checkpoint
     if policy is not None and policy.to is not None:
@@ -269,7 +271,7 @@ def checkpoints_of(request: Request) -> CheckpointPlace:
     return Folder(request.folder / FOLDER)
 
 
-def archive_attempt(folder: Path, attempt: int, checkpoints: CheckpointPlace) -> None:
+def archive_attempt(folder: Path, attempt: int, checkpoints: CheckpointLocation) -> None:
     """Move an attempt's files into attempt-<n>, except for the checkpoints, wherever in `folder` they are.
 
     Raises OSError, after which it is safe to retry.

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from paceline.files import private_writing
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.failures import runner_failure
 from paceline.launcher.output.display import Display
 from paceline.launcher.preflight import Request, check, cluster_only
@@ -55,7 +55,7 @@ def _run(request: Request, display: Display, umask: int) -> int:
         while True:
             monitor = RunMonitor(history, processes, display, interrupts)
             try:
-                patiently(
+                retry_on_full_disk(
                     partial(_write_endpoints, history.request, processes, own_path),
                     # Wait for disk space only after a restart, when there is progress to lose.
                     is_over=lambda: not history.restarts or interrupts.once(),

@@ -12,7 +12,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.failures import root_cause, runner_failure
 from paceline.launcher.machine_log import MachineLog
 from paceline.launcher.output.display import Display
@@ -133,7 +133,7 @@ class RunMonitor:
         if result != "Failed":
             try:
                 with slow_work.announce("merging the servers' weight shards into one file", self._display.note):
-                    weights, self._not_finite = patiently(
+                    weights, self._not_finite = retry_on_full_disk(
                         partial(_weights, self._request.folder), self._interrupts.once
                     )
             except (OSError, ValueError) as error:  # ValueError means that a server has not written its shard.
@@ -151,7 +151,7 @@ class RunMonitor:
         try:
             text = json_text.dumps(summary, indent=1) + "\n"
             path = self._request.folder / "result.json"
-            patiently(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
+            retry_on_full_disk(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
         except OSError as error:
             summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
             self._display.failure(runner_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
@@ -181,7 +181,7 @@ class RunMonitor:
                 continue  # It was already replaced along with another member of its learner.
             if killed(replica) and self._was_done(replica):
                 self._display.note(replica.mark_done())
-            if self._history.coordinator_returns(replica, replicas):
+            if self._history.replaces_coordinator(replica, replicas):
                 self._replace_coordinator(replica)
             elif self._history.should_replace_alone(replica, replicas, self._fetch_status):
                 lost = self._history.together(replica, replicas)
@@ -189,7 +189,7 @@ class RunMonitor:
                 for member in lost:
                     self._processes.start_replacement(member, self._display.line)
         if self._failure is None and any(
-            self._history.coordinator_returns(candidate, replicas) for candidate in replicas
+            self._history.replaces_coordinator(candidate, replicas) for candidate in replicas
         ):
             return False  # Restart the just-lost coordinator first, because it is queried about lost workers.
         is_crash = any(candidate.code() for candidate in ended if candidate in replicas)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from paceline._torch import startup
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher import ports, watchdog
 from paceline.launcher.certificates import RunCertificates
 from paceline.launcher.preflight import ARRIVALS, Request, search_path
@@ -99,7 +99,7 @@ class RunProcesses:
         replica.drain(1)
         name = replica.name
         if replica.failure()["kind"] == BatchNeeded.__name__:
-            self.request = replace(self.request, rehearses=True)
+            self.request = replace(self.request, needs_dry_runs=True)
         (self._private / f"{name}.json").unlink(missing_ok=True)
         self._incarnations[name] += 1
         if name in self._listeners:
@@ -188,7 +188,7 @@ class RunProcesses:
     def _write_credentials(self) -> None:
         try:
             if self._certificates:
-                patiently(self._certificates.write, self._is_over)
+                retry_on_full_disk(self._certificates.write, self._is_over)
         except OSError as error:
             raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {WRITE_HINT}"]) from None
 
@@ -247,7 +247,7 @@ class RunProcesses:
             started=self.began,
             grace=self._grace,
             shares_gpu=0 < len(self._gpus) < self.spec.world_size,
-            rehearses=request.rehearses,
+            needs_dry_runs=request.needs_dry_runs,
             timeouts=request.timeouts,
         )
 
@@ -283,7 +283,7 @@ def gpus_of(worker: int, workers: int, available: Sequence[str]) -> Sequence[str
 def _private_folder(is_over: Callable[[], bool]) -> Path:
     """Create a folder with mode 0700 for credentials and termination messages. Raises SpecError."""
     try:
-        return Path(patiently(lambda: tempfile.mkdtemp(prefix="paceline-"), is_over))
+        return Path(retry_on_full_disk(lambda: tempfile.mkdtemp(prefix="paceline-"), is_over))
     except OSError as error:
         raise SpecError([f"there is no folder for temporary files: {error.strerror}; {WRITE_HINT}"]) from None
 

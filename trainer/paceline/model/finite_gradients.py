@@ -51,7 +51,7 @@ def all_finite(gradients: Sequence[Any]) -> bool:
     return not arrays or _arrays_finite(arrays)
 
 
-def surely_finite(values: torch.Tensor) -> bool:
+def is_certainly_finite(values: torch.Tensor) -> bool:
     """Return True if one CPU dot product proves a 1-D tensor finite. False may mean that it was not checked."""
     return values.is_cpu and values.dtype in DOTTED and math.isfinite(torch.dot(values, values))
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from paceline.checkpoint.random_states import draw_otherwise, random_states, set_random_states
+from paceline.checkpoint.random_states import random_states, reseed, set_random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.data.position import DataPosition
@@ -97,7 +97,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         objects={name: value.state_dict() for name, value in script.objects.items()} | data.objects,
         param_groups=[group_settings(optimizer) for optimizer in optimizers],
         requires_grad=[[each.requires_grad for each in trained_parameters(optimizer)] for optimizer in optimizers],
-        initial_state_digests=list(script.loaded.told()),
+        initial_state_digests=list(script.loaded.digests()),
     )
 
 
@@ -133,7 +133,7 @@ def apply_random_state(snapshot: WorkerSnapshot, script: ScriptState) -> None:
     else:
         is_own = data_sets.rank == snapshot.rank
     if not is_own:
-        draw_otherwise(data_sets.rank)
+        reseed(data_sets.rank)
 
 
 def _changed(parameters: list[torch.Tensor], saved: list[torch.Tensor]) -> dict[int, torch.Tensor]:
@@ -142,7 +142,7 @@ def _changed(parameters: list[torch.Tensor], saved: list[torch.Tensor]) -> dict[
 
 
 def _loaded_state(group: OptimizerGroup) -> dict[int, dict[str, Any]] | None:
-    states = group.given_state()
+    states = group.loaded_state()
     if states is None:
         return None
     tensors = [value for state in states.values() for value in state.values() if isinstance(value, torch.Tensor)]

@@ -20,10 +20,10 @@ class OptimizerGroup(Protocol):
         """Return the number of gradient reductions and buffer broadcasts so far; (0, 0) with parameter servers."""
 
     @property
-    def repeats(self) -> int:
+    def steps_to_replay(self) -> int:
         """Return the number of steps that remain to be replayed."""
 
-    def given_state(self) -> Mapping[int, Mapping[str, Any]] | None:
+    def loaded_state(self) -> Mapping[int, Mapping[str, Any]] | None:
         """Return the optimizer state that the script has loaded and the servers do not have yet, by parameter."""
 
 

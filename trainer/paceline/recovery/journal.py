@@ -28,7 +28,7 @@ class Journal:
         self._compared = dict[str, Entry]()
         self._lock = threading.Lock()
 
-    def asks(self, request: Mapping[str, Any]) -> None:
+    def requested(self, request: Mapping[str, Any]) -> None:
         """Record a request that is about to be sent."""
         with self._lock:
             if request["op"] == "gather":  # Keep the previous call too, because some workers may still lack its answer.

@@ -37,17 +37,17 @@ class LoadedStates:
         self._note(number, optimizer.state_dict()["state"])
         optimizer.register_load_state_dict_pre_hook(lambda _, state: self._note(number, state["state"]))
 
-    def go_on(self, began: Sequence[str] | None) -> None:
+    def compare_with(self, began: Sequence[str] | None) -> None:
         """Compare with the digests from a snapshot. Raises UsageError if the script resumes by itself."""
         self.began = began
         for number in range(len(self._now)):
-            self._demand_same(number)
+            self._check_same(number)
 
-    def told(self) -> Sequence[str]:
+    def digests(self) -> Sequence[str]:
         """Return the digests for a snapshot."""
         return self._now if self.began is None else self.began
 
-    def begins(self) -> None:
+    def stop_watching(self) -> None:
         """Stop watching, because states loaded after the first step are part of the training."""
         self._counts = False
 
@@ -64,9 +64,9 @@ class LoadedStates:
     def _note(self, number: int, state: Mapping[Any, Mapping[str, Any]]) -> None:
         if self._counts:
             self._now[number] = _digest(state)
-            self._demand_same(number)
+            self._check_same(number)
 
-    def _demand_same(self, number: int) -> None:
+    def _check_same(self, number: int) -> None:
         if self.began is not None and self._now[number] not in ("", *self.began[number : number + 1]):
             raise UsageError(OWN_CHECKPOINT)
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
-from paceline.data.position import Pass
+from paceline.data.position import Iteration
 from paceline.recovery.capture import DataState, PendingSnapshot, apply_random_state, apply_to_model, capture
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.script_state import ScriptState
@@ -70,7 +70,7 @@ class Resume:
     @property
     def phase(self) -> Phase:
         """Return the current phase."""
-        is_replaying = self._phase is Phase.LIVE and any(group.repeats for group in self._host.groups)
+        is_replaying = self._phase is Phase.LIVE and any(group.steps_to_replay for group in self._host.groups)
         return Phase.REPLAYING if is_replaying else self._phase
 
     @property
@@ -90,7 +90,7 @@ class Resume:
         if not state:
             return
         snapshot = self.snapshot = WorkerSnapshot.decode(state)
-        self._script.loaded.go_on(snapshot.initial_state_digests)
+        self._script.loaded.compare_with(snapshot.initial_state_digests)
         self._loop.max_steps_per_batch = snapshot.max_steps_per_batch
         positions = snapshot.positions_for(self._loop.data_sets.division.workers)
         leading = snapshot.dataset
@@ -151,7 +151,7 @@ class Resume:
 
     # Events of the script's loop.
 
-    def batch_requested(self, dataset: int, iteration: Pass | None) -> None:
+    def batch_requested(self, dataset: int, iteration: Iteration | None) -> None:
         """Handle a request for the next batch of an iteration, or the start of one (None)."""
         request = self._loop.batch_requested(dataset, iteration)
         if request.follows_first_step:
@@ -167,7 +167,7 @@ class Resume:
                 self._hold(sent.checkpoint, sent.is_last)
         self._loop.dataset = dataset
 
-    def iteration_ended(self, iteration: Pass) -> None:
+    def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration. Random numbers that the script draws before the next one must repeat."""
         self._loop.iteration_ended(iteration)
         if iteration.steps and self._phase in UNRESTORED:
@@ -181,7 +181,7 @@ class Resume:
 
     def step_started(self, group: int) -> None:
         """Handle the start of a step, which is the last chance to send the snapshot for the previous one."""
-        self._script.loaded.begins()
+        self._script.loaded.stop_watching()
         if self._pending is not None and group != self._pending.group:
             self._warn_once(OTHER_ORDER)
         elif self._pending is not None and self._loop.steps_with_batch(group):
@@ -254,7 +254,7 @@ class Resume:
         if self._loop.has_stepped:
             is_possible = self._loop.is_at_step_boundary(stepped_groups, groups)
         else:
-            is_possible = not self._schedule.has_published and self._loop.data_sets.is_everywhere()
+            is_possible = not self._schedule.has_published and self._loop.data_sets.has_reached_positions()
         if self._phase in UNRESTORED or not is_possible or not (force or self._schedule.is_due(now)):
             return
         cpu_time = time.thread_time()  # Wall time would include waiting for a CPU.

@@ -13,7 +13,7 @@ from paceline_core.launch import Role
 WORKER = "worker"
 SERVER = "server"
 REPLICAS = {WORKER: Role.WORKER, SERVER: Role.SERVER}  # The role in ordinals and certificates.
-MOST_PAIRS = 64  # Optimizer groups in one script.
+MAX_OPTIMIZER_GROUPS = 64  # Optimizer groups in one script.
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ CONNECTIONS = {
                     FrameKind.ASK_STATE,
                 }
             ),
-            most=2 * MOST_PAIRS,
+            most=2 * MAX_OPTIMIZER_GROUPS,
         ),
         ConnectionKind(
             "report",
@@ -87,7 +87,7 @@ CONNECTIONS = {
                     FrameKind.KEPT,
                 }
             ),
-            most=2 * MOST_PAIRS,
+            most=2 * MAX_OPTIMIZER_GROUPS,
         ),
         # This goes from the surviving servers to the one with the lowest ordinal.
         ConnectionKind("rescue", SERVER, frozenset({FrameKind.SAVED}), most=16, least=1),

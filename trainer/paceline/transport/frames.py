@@ -27,7 +27,7 @@ ELEMENT_LIMIT = 800_000  # JSON elements per frame. Together with their text, th
 # ESCAPE_SHARE bytes) is limited to WIDE_LIMIT bytes.
 WIDE_LIMIT = 4 << 20
 ESCAPE_SHARE = 8
-PLACE_LIMIT = 16 << 20  # Bytes of a worker's snapshot (KEPT). If the script's state is larger, no snapshot is kept.
+SNAPSHOT_LIMIT = 16 << 20  # Bytes of a worker's snapshot (KEPT). If the script's state is larger, no snapshot is kept.
 REFUSED = 1  # SNAPSHOT flag: the payload is the reason why the state cannot be saved.
 SUPERSEDES = 1  # KEPT flag: a replacement cannot resume from earlier snapshots.
 VALUE_LIMIT = 1 << 20  # Characters of JSON in one value that workers exchange.

@@ -21,7 +21,7 @@ from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch
 
-ASK_SECONDS = 0.1  # The polling interval.
+POLL_SECONDS = 0.1  # The polling interval.
 CONNECT_SECONDS = 1.0  # The connect timeout for polling; a server that is gone is not waited for.
 EXIT = 128 + signal.SIGTERM  # The code that a shell reports for a process killed by SIGTERM.
 # The bytes in the pipe: the system delivered the signal, Python's handler ran, or the script is held.
@@ -34,17 +34,17 @@ log = logging.getLogger("paceline")
 class Preemption:
     """One worker's SIGTERM handling. It does nothing if the script installs its own handler, before or after."""
 
-    def __init__(self, launch: Launch, tell_rest: Callable[[], None]) -> None:
-        self._tell_rest = tell_rest  # Sends the remaining step reports.
+    def __init__(self, launch: Launch, abort: Callable[[], None]) -> None:
+        self._abort = abort  # Sends the remaining step reports.
         self._launch = launch
         self._client = StoreClient(launch, CONNECT_SECONDS)
-        self._told = False
+        self._is_terminating = False
         self._held = 0  # The checkpoint that the script is held for, or 0.
         self._leaving = False
         self._failure: Exception | None = None
         self._released = threading.Event()
         self._lock = threading.Lock()  # Orders a normal exit against an exit by the signal.
-        self._asks: threading.Thread | None = None
+        self._poller: threading.Thread | None = None
         self._forking = threading.local()
         self._watches = self._is_free() and self._watch()
 
@@ -53,7 +53,7 @@ class Preemption:
 
         Raises PeerLost if shard 0 or the coordinator has exited.
         """
-        if not (last or self._told) or not self._is_ours():
+        if not (last or self._is_terminating) or not self._is_ours():
             return
         self._held = checkpoint
         os.write(self._write, HELD)
@@ -125,7 +125,7 @@ class Preemption:
             left = None if until is None else max(0.0, until - time.monotonic())
             event = os.read(self._read, 1) if select.select([self._read], [], [], left)[0] else b""
             if event == HELD:
-                self._ask()
+                self._start_polling()
             elif event in seen and self._is_ours():
                 seen[event] += 1
                 if time.monotonic() < same_until:
@@ -146,33 +146,33 @@ class Preemption:
             self._launch.name,
             self._launch.end_limit,
         )
-        self._told = True
-        self._ask()
+        self._is_terminating = True
+        self._start_polling()
         return time.monotonic() + self._launch.end_limit
 
-    def _ask(self) -> None:
-        if self._asks is None:
-            self._asks = threading.Thread(target=self._ask_until_over, name="preemption-questions", daemon=True)
-            self._asks.start()
+    def _start_polling(self) -> None:
+        if self._poller is None:
+            self._poller = threading.Thread(target=self._poll_until_over, name="preemption-questions", daemon=True)
+            self._poller.start()
 
-    def _ask_until_over(self) -> None:
+    def _poll_until_over(self) -> None:
         while not self._leaving:
             try:
-                if self._told or self._held:
-                    self._ask_once()
+                if self._is_terminating or self._held:
+                    self._poll_once()
             except Exception as error:  # The held script must be released.
                 self._nobody_answers(error)
                 return
-            time.sleep(ASK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
-    def _ask_once(self) -> None:
-        over, saved = self._client.ending(self._held, self._told)
-        if over and self._told:
-            self._tell_rest()
+    def _poll_once(self) -> None:
+        over, saved = self._client.ending(self._held, self._is_terminating)
+        if over and self._is_terminating:
+            self._abort()
             self._end(f"exits; the newest checkpoint is at step {saved}" if saved else "exits: nothing to save")
 
     def _nobody_answers(self, error: Exception) -> None:
-        if self._told:
+        if self._is_terminating:
             self._end(f"exits: {error}")
         gone = f"{self._launch.first_server} exited after the checkpoint at step {self._held}"
         named = isinstance(error, PacelineError) and error.from_peer

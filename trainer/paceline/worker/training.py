@@ -17,13 +17,13 @@ from paceline._torch.exit_code import Exits
 from paceline.backends import factory
 from paceline.backends.base import Backend, WorkerContext
 from paceline.backends.native.backend import NativeBackend
-from paceline.control.collectives.store_client import ScriptPlace, StoreClient
+from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.legacy_shard import legacy_batch_source
 from paceline.data.loader_kinds import batch_source
 from paceline.data.loop_inference import LoopTracker
-from paceline.data.position import Pass
+from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
@@ -57,7 +57,7 @@ class Training:
         self.clock = telemetry.clock
         self.injected_delay = telemetry.injected_delay
         self.recomputes = launch.spec.knobs.repeats
-        self.rehearses = launch.rehearses
+        self.needs_dry_runs = launch.needs_dry_runs
         self.store_client = StoreClient(launch, call_site=self._collective_called)
         self._data_sets = DataSets(self.store_client, self._position_reached)
         self._script = ScriptState(LoopTracker(self._data_sets, self.clock))
@@ -85,7 +85,7 @@ class Training:
     @torch.inference_mode(mode=False)  # Tensors created in inference mode could not be updated later.
     def distribute(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         """Add a model and its optimizer. The first call joins the training."""
-        self._own.demand("paceline.distribute()")
+        self._own.check("paceline.distribute()")
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
         warn_of_modules_outside(model, optimizer)
@@ -161,7 +161,7 @@ class Training:
         return first
 
     @contextmanager
-    def rehearsal(self) -> Iterator[None]:
+    def dry_run(self) -> Iterator[None]:
         """Let the script process one batch without effect: no step, report or collective counts.
 
         A prefetching script steps only after the context, so the dry run then lasts until its next iteration starts.
@@ -175,27 +175,27 @@ class Training:
             if run is None or run.has_stepped:
                 self._dry_run.close()
 
-    def asks(self, data_set: DataSet, iteration: Pass | None) -> None:
+    def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
         """Handle a request for the next batch of an iteration, or the start of one (None)."""
         if iteration is None:
             self._has_read_data = True
             self._dry_run.close()
-        self._data_sets.asked(data_set.number)
+        self._data_sets.record_request(data_set.number)
         self.backend.resume.batch_requested(data_set.number, iteration)
 
-    def leaves(self, iteration: Pass) -> None:
+    def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration."""
         self.backend.resume.iteration_ended(iteration)
 
     def _position_reached(self) -> None:
         self.backend.resume.position_reached()
 
-    def _collective_called(self) -> ScriptPlace:
+    def _collective_called(self) -> CallSite:
         resume = self.backend.resume
-        position, in_epoch = self._data_sets.place()
+        position, in_epoch = self._data_sets.position_label()
         if in_epoch:
             resume.collective_called()
-        return ScriptPlace(position, in_epoch, resume.is_before_position, self._data_sets.has_clear_place())
+        return CallSite(position, in_epoch, resume.is_before_position, self._data_sets.has_stable_label())
 
     def _hold(self, checkpoint: int, is_last: bool) -> None:
         if self._preemption is not None:
@@ -269,7 +269,7 @@ class Training:
         """Return the error to report for one that ended the script."""
         error = self.backend.explain(error)
         resume = self.backend.resume
-        in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.rehearses
+        in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.needs_dry_runs
         if in_skipped_epoch and not isinstance(error, PacelineError):
             explained: PacelineError = BatchNeeded(
                 f"{type(error).__name__}: {error}: the script failed in an epoch that the resume skips and that has no "

@@ -5,11 +5,11 @@ from enum import StrEnum
 from pydantic import Field
 
 from paceline_core.knobs import Knobs
-from paceline_core.resource import GREATEST_COUNT, Strict
+from paceline_core.resource import MAX_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
 # Floor of the default staleness limit. With N equally fast workers, each gradient has staleness N - 1.
-LEAST_STALENESS = 8
+MIN_STALENESS = 8
 
 
 class OnStale(StrEnum):
@@ -25,7 +25,7 @@ class Asynchronous(Strict):
     max_staleness: int | None = Field(
         default=None,
         ge=0,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Maximum staleness of a gradient: the number of updates applied since the parameters it was "
         "computed from. Staler gradients are rejected. Default: 8 or twice the number of workers, whichever is "
         "greater.",
@@ -42,7 +42,7 @@ def knobs(settings: Asynchronous, world_size: int) -> Knobs:
     staleness = settings.max_staleness
     return Knobs(
         quorum=1,
-        greatest_delay=max(LEAST_STALENESS, 2 * world_size) if staleness is None else staleness,
+        greatest_delay=max(MIN_STALENESS, 2 * world_size) if staleness is None else staleness,
         replaces_alone=True,
         repeats=settings.on_stale is OnStale.RECOMPUTE,
     )

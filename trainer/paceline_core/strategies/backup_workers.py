@@ -7,7 +7,7 @@ N + b workers the first N gradients of each step are applied, and those of the b
 from pydantic import Field
 
 from paceline_core.knobs import Knobs
-from paceline_core.resource import GREATEST_COUNT, Strict
+from paceline_core.resource import MAX_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
 
@@ -17,7 +17,7 @@ class BackupWorkers(Strict):
     backups: int = Field(
         default=1,
         ge=1,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Number of slowest workers that each update does not wait for. Their gradients are rejected as "
         "stale when they arrive. Default: 1.",
     )

@@ -13,7 +13,7 @@ from paceline_core.strategies.declaration import Strategy
 
 
 @dataclass(frozen=True)
-class FallsWithDelay:
+class DelayScaledRate:
     """A learning-rate rule that scales stale gradients down."""
 
     workers: int
@@ -26,7 +26,7 @@ class FallsWithDelay:
 def knobs(settings: None, world_size: int) -> Knobs:
     """Return knobs with a quorum of one and no staleness limit."""
     del settings
-    return Knobs(quorum=1, learning_rate=FallsWithDelay(world_size), replaces_alone=True)
+    return Knobs(quorum=1, learning_rate=DelayScaledRate(world_size), replaces_alone=True)
 
 
 DELAY_ADAPTIVE = Strategy(

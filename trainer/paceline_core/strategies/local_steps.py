@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from paceline_core.knobs import Encoding, Knobs, LocalRounds
-from paceline_core.resource import GREATEST_COUNT, LONGEST_SECONDS, Strict
+from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
 
@@ -41,11 +41,11 @@ class LocalSteps(Strict):
     steps: int = Field(
         default=100,
         ge=1,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Steps that a worker runs with its own optimizer between exchanges. Default: 100.",
     )
     outer: Outer = Field(default=Outer(), description="The servers' optimizer.")
-    quorum: Literal["All"] | Annotated[int, Field(ge=1, le=GREATEST_COUNT)] = Field(
+    quorum: Literal["All"] | Annotated[int, Field(ge=1, le=MAX_COUNT)] = Field(
         default="All",
         description="Workers that must finish their `steps` before an update; the others are then asked for the "
         "steps they have so far. A number (capped at the worker count) or All. Default: All.",
@@ -60,7 +60,7 @@ class LocalSteps(Strict):
     max_staleness: int | None = Field(
         default=None,
         ge=0,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Reject a change that was started more than this many updates ago. Default: none.",
     )
     weighting: Literal["Samples", "Equal"] = Field(
@@ -76,14 +76,14 @@ class LocalSteps(Strict):
     overlap_steps: int = Field(
         default=0,
         ge=0,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Steps that a worker keeps running during an exchange, to hide a slow network; must be less than "
         "`steps`. Their changes are kept. Default: 0, workers wait for each exchange.",
     )
     updates: int | None = Field(
         default=None,
         ge=1,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Updates after which the training ends: paceline.shard() yields no more batches and "
         "paceline.finished() returns true. Default: none, each script decides.",
     )

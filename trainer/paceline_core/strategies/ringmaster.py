@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from paceline_core.knobs import Knobs
-from paceline_core.resource import GREATEST_COUNT, Strict
+from paceline_core.resource import MAX_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
 UPDATES_EACH = 2  # The Auto threshold, in updates per worker.
@@ -20,7 +20,7 @@ UPDATES_EACH = 2  # The Auto threshold, in updates per worker.
 class Ringmaster(Strict):
     """Settings of the Ringmaster strategy."""
 
-    threshold: Literal["Auto"] | Annotated[int, Field(ge=1, le=GREATEST_COUNT)] = Field(
+    threshold: Literal["Auto"] | Annotated[int, Field(ge=1, le=MAX_COUNT)] = Field(
         default="Auto",
         description="Staleness, in updates, at which a gradient is rejected: a number, or Auto for twice the number "
         "of workers. Default: Auto.",

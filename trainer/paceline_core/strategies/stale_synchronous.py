@@ -8,7 +8,7 @@ different worker is slow each time, but a worker that is always slow delays all 
 from pydantic import Field
 
 from paceline_core.knobs import Knobs
-from paceline_core.resource import GREATEST_COUNT, Strict
+from paceline_core.resource import MAX_COUNT, Strict
 from paceline_core.strategies.declaration import Strategy
 
 
@@ -18,7 +18,7 @@ class StaleSynchronous(Strict):
     bound: int = Field(
         default=4,
         ge=0,
-        le=GREATEST_COUNT,
+        le=MAX_COUNT,
         description="Steps that a worker may be ahead of the slowest before it waits. With 0, all workers run the "
         "same number of steps. Default: 4.",
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.backends.all_reduce.direct_sum import MOST_BYTES, MOST_BYTES_OF_TWO, PeerLine, is_small
+from paceline.backends.all_reduce.direct_sum import MAX_BYTES, MAX_BYTES_OF_TWO, PeerLine, is_small
 
 SUMS = """
 import os, socket, sys, time, torch, torch.distributed as dist
@@ -142,8 +142,8 @@ def test_a_stranger_takes_no_place(tmp_path: Path) -> None:
 
 
 def test_only_small_dense_tensors_are_summed_so() -> None:
-    assert is_small(torch.zeros(MOST_BYTES // 16), 4)
-    assert not is_small(torch.zeros(MOST_BYTES // 16), 5)
-    assert is_small(torch.zeros(MOST_BYTES_OF_TWO // 4), 2)
-    assert not is_small(torch.zeros(MOST_BYTES_OF_TWO // 4 + 1), 2)
+    assert is_small(torch.zeros(MAX_BYTES // 16), 4)
+    assert not is_small(torch.zeros(MAX_BYTES // 16), 5)
+    assert is_small(torch.zeros(MAX_BYTES_OF_TWO // 4), 2)
+    assert not is_small(torch.zeros(MAX_BYTES_OF_TWO // 4 + 1), 2)
     assert not is_small(torch.eye(3).to_sparse(), 2)

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.backends.all_reduce.reducer import FAILED, OTHER_SETTINGS, Reducer
 from paceline.model.description import describe
-from paceline.recovery.ring.group_recovery import PairRecovery
+from paceline.recovery.ring.group_recovery import GroupRecovery
 from paceline_core.errors import PeerLost, UsageError
 from tests.support.rings import Worker, by_one, seeded, together, weights
 
@@ -497,7 +497,7 @@ def test_where_a_worker_was_replaced_another_learning_rate_is_found_before_the_u
     def work(worker: Worker) -> tuple[int, str] | None:
         model, optimizer = make()
         pair = worker.distribute(model, optimizer)
-        recovery = PairRecovery(pair, worker.group)
+        recovery = GroupRecovery(pair, worker.group)
         recovery.compare_settings(0)
         worker.group.settings_checksum = recovery.settings_checksum
         for number in range(STEPS):
@@ -531,12 +531,12 @@ def test_who_joins_a_ring_that_has_unfrozen_a_layer_reduces_as_the_others(tmp_pa
 
     def work(worker: Worker) -> None:
         reducer, model = passes(worker, range(2), lambda _: None)
-        _, other = passes(worker, range(2), lambda it: it.go_on(0, 2, reducer.means()))
+        _, other = passes(worker, range(2), lambda it: it.continue_from(0, 2, reducer.means()))
         for own, taken in zip(model.parameters(), other.parameters(), strict=True):
             assert (own.grad is None and taken.grad is None) or torch.equal(own.grad, taken.grad)
         sent, summed = list[int](), worker.group.sum
         worker.group.sum = lambda tensor: (sent.append(len(tensor)), summed(tensor))[1]
-        passes(worker, range(2, 3), lambda it: it.go_on(2, 2, None))
+        passes(worker, range(2, 3), lambda it: it.continue_from(2, 2, None))
         assert sent == [len(each) for each in reducer.means()]
 
     together(work, tmp_path, workers=1)
@@ -547,7 +547,7 @@ def test_so_is_another_scale_of_a_gradient_scaler(tmp_path: Path) -> None:
         model, optimizer = make()
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3 + worker.rank)
         pair = worker.distribute(model, optimizer)
-        recovery = PairRecovery(pair, worker.group)
+        recovery = GroupRecovery(pair, worker.group)
         recovery.compare_settings(0)
         worker.group.settings_checksum = recovery.settings_checksum
         for number in range(3 + 1):  # with the last the scales differ

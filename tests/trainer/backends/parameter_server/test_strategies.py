@@ -38,7 +38,7 @@ def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mod
     verdict = result["verdict"]
     assert (verdict["worker"] if verdict else None) == (SLOW if mode.knobs.waits_for_all else None)
     assert ("made the others wait:" in outcome.output) == mode.knobs.waits_for_all
-    assert all((w["lag_seconds"] is not None) == mode.knobs.names_lag for w in workers)
+    assert all((w["lag_seconds"] is not None) == mode.knobs.measures_lag for w in workers)
     late = [w["rejected_by_reason"].get("stale", 0) for w in workers]
     if mode.knobs.rejects_late:  # others may miss an update as well, now and then
         assert late[SLOW] > sum(late) / 2

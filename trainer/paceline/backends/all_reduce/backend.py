@@ -36,8 +36,8 @@ class AllReduceBackend(Backend):
     ) -> None:
         super().__init__(context)
         launch, telemetry = self.launch, self.telemetry
-        self._pairs: list[RingOptimizer] = []
-        self.groups = self._pairs
+        self._groups: list[RingOptimizer] = []
+        self.groups = self._groups
         self.publishes_snapshots = launch.replaced
         self._in_dry_run = False
         self._models = [model]
@@ -46,7 +46,7 @@ class AllReduceBackend(Backend):
         signature = describe(model, optimizer)
         device = parameters[0].device
         self._library = _backend(launch, device)
-        _demand_reducible(model, parameters, self._library)
+        _check_reducible(model, parameters, self._library)
         self._store = RendezvousStore(launch)
         self._member = RingMember(
             launch,
@@ -71,40 +71,40 @@ class AllReduceBackend(Backend):
         )
         self._member.join(self._recovery.connections, device, self._library)
         self._checkpoints: RingCheckpointing = RingCheckpointing(
-            context, self._store, self.resume, self._member.reporter, self._pairs, self._recovery
+            context, self._store, self.resume, self._member.reporter, self._groups, self._recovery
         )
         self._member.number = self._checkpoints.step
         if self._member.number:
-            self._member.reporter.went_on(self._member.number)
+            self._member.reporter.resumed_at(self._member.number)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         """Give all workers the same weights, and average this model's gradients from now on."""
         del total_steps
-        if any(pair.optimizer is optimizer for pair in self._pairs):
+        if any(group.optimizer is optimizer for group in self._groups):
             raise UsageError(ALREADY_DISTRIBUTED)
-        _demand_reducible(model, trained_parameters(optimizer), self._library)
+        _check_reducible(model, trained_parameters(optimizer), self._library)
         if model not in self._models:
             self._models.append(model)
             self._member.observer.watch(model, self._on_backward(model))
-        is_known = any(pair.model is model for pair in self._pairs)
+        is_known = any(group.model is model for group in self._groups)
         signature = describe(model, optimizer, self._models.index(model), is_known)
         self._check_same_model(signature)
-        group = self._recovery.new_group()
-        is_replacement = self._recovery.takes_over(len(self._pairs))
+        process_group = self._recovery.new_group()
+        is_replacement = self._recovery.takes_over(len(self._groups))
         step = self._checkpoints.add(model, optimizer, signature, self._reducer_of)
         names = [info.name for info in signature.parameters]
         gradients, waiting = self.launch.spec.gradients, self._member.waiting
-        pair = make_ring_optimizer(
-            model, optimizer, names, self._reducer_of, group, gradients, self, waiting, is_replacement
+        group = make_ring_optimizer(
+            model, optimizer, names, self._reducer_of, process_group, gradients, self, waiting, is_replacement
         )
-        pair.number = step
-        pair.is_repeatable = self.launch.replaced
-        self._pairs.append(pair)
+        group.number = step
+        group.is_replaceable = self.launch.replaced
+        self._groups.append(group)
         snapshot = self.resume.snapshot
-        replayed = self._recovery.joined(pair, snapshot.ring_counts if snapshot else [])
-        self._checkpoints.ask_after = self._recovery.next_question(self._checkpoints.ask_after)
+        replayed = self._recovery.joined(group, snapshot.ring_counts if snapshot else [])
+        self._checkpoints.ask_after = self._recovery.next_save_check(self._checkpoints.ask_after)
         if is_replacement:
-            self._member.reporter.repeats = self._member.reporter.repeats or replayed > 0
+            self._member.reporter.is_replaying = self._member.reporter.is_replaying or replayed > 0
             log.warning(REJOINED, self.launch.ordinal, step, replayed)
         self._checkpoints.added()
         self.resume.object_added()
@@ -125,12 +125,12 @@ class AllReduceBackend(Backend):
         self._in_dry_run = True
         self._pause(True)
         try:
-            with dry_run(self._models, [pair.optimizer for pair in self._pairs], self._member.observer) as run:
+            with dry_run(self._models, [group.optimizer for group in self._groups], self._member.observer) as run:
                 yield run
         finally:
             self._in_dry_run = False
             self._pause(False)
-            for reducer in dict.fromkeys(each for pair in self._pairs for each in pair.reducers):
+            for reducer in dict.fromkeys(each for group in self._groups for each in group.reducers):
                 reducer.forget()
 
     def report(self, values: dict[str, Any]) -> None:
@@ -143,7 +143,9 @@ class AllReduceBackend(Backend):
 
     def explain(self, error: BaseException) -> BaseException:
         """Name the worker that broke the ring. An error in a replayed step is not the script's fault either."""
-        if any(pair.repeats and pair.is_within for pair in self._pairs) and not isinstance(error, PacelineError):
+        if any(group.steps_to_replay and group.hides_gradients for group in self._groups) and not isinstance(
+            error, PacelineError
+        ):
             lost = PeerLost(
                 f"worker-{self.launch.ordinal} cannot be replaced alone: the optimizer fails without gradients, which "
                 f"a replayed step does not have: {error}"
@@ -154,58 +156,58 @@ class AllReduceBackend(Backend):
 
     def abort(self) -> None:
         """Send the remaining step reports."""
-        self._member.reporter.tell_rest()
+        self._member.reporter.abort()
 
     def leave(self) -> None:
         """Finish a checkpoint in progress, write the weights on the lowest rank, and disconnect."""
         self._checkpoints.leave()
         if self._recovery.is_first:
             self._member.save(self._models)
-        if self._member.ends_uncompared() and not any(pair.since_step.has_changed() for pair in self._pairs):
+        if self._member.ends_uncompared() and not any(group.since_step.has_changed() for group in self._groups):
             self._report_checksums()
         self._member.leave()
 
     # The events of a step, from RingOptimizer.
 
-    def before_update(self, pair: RingOptimizer) -> None:
+    def before_update(self, group: RingOptimizer) -> None:
         """Handle the start of an update, when the gradients are final."""
-        self._checkpoints.step_begins(pair)
-        self._member.steps.sample_norm(pair.parameters, pair.optimizer)
+        self._checkpoints.step_begins(group)
+        self._member.steps.sample_norm(group.parameters, group.optimizer)
         self.telemetry.clock.enter("apply")
 
-    def not_finite(self, pair: RingOptimizer, name: str, own: str | None) -> None:
+    def not_finite(self, group: RingOptimizer, name: str, own: str | None) -> None:
         """Handle a non-finite mean gradient. `own` names a parameter whose local gradient is not finite."""
-        self._member.not_finite(self._pairs.index(pair), pair.number + 1, name, own)
+        self._member.not_finite(self._groups.index(group), group.number + 1, name, own)
 
-    def after_update(self, pair: RingOptimizer, skipped: bool) -> None:
+    def after_update(self, group: RingOptimizer, skipped: bool) -> None:
         """Record a step, and save a checkpoint if one is due."""
-        if pair.repeats:
-            self._replay_step(pair)
+        if group.steps_to_replay:
+            self._replay_step(group)
             return
-        self._recovery.stepped(pair)
-        pair.number += 1
-        self._member.step_ended(pair.gradient_bytes, skipped)
+        self._recovery.stepped(group)
+        group.number += 1
+        self._member.step_ended(group.gradient_bytes, skipped)
         if self._member.weights_due():
             self._report_checksums()
-        self._checkpoints.step_ended(pair)
+        self._checkpoints.step_ended(group)
 
     # ResumeHost.
 
     def untrained_tensors(self) -> list[torch.Tensor]:
         """Return the frozen parameters and buffers of all models."""
-        return [tensor for number in range(len(self._pairs)) for tensor in self._checkpoints.untrained(number)]
+        return [tensor for number in range(len(self._groups)) for tensor in self._checkpoints.untrained(number)]
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""
         self._checkpoints.write(checkpoint)
-        self._member.reporter.send_state(checkpoint, state)
+        self._member.reporter.send_snapshot(checkpoint, state)
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot to the coordinator, or an empty one if a replacement could not use it."""
         modules = self.script.modules().values()  # A replacement gets their state from the other workers.
         is_useless = self.script.depends_on_weights(modules) or self._recovery.obstacle() is not None
-        supersedes = self._recovery.has_divided_anew()  # A replay from an older snapshot would read other data.
-        self._member.reporter.keep_place(step, len(self._pairs), b"" if is_useless else state, supersedes)
+        supersedes = self._recovery.was_resharded()  # A replay from an older snapshot would read other data.
+        self._member.reporter.publish_snapshot(step, len(self._groups), b"" if is_useless else state, supersedes)
 
     def snapshot_published(self) -> None:
         """Admit a waiting replacement, which starts from that snapshot."""
@@ -217,16 +219,16 @@ class AllReduceBackend(Backend):
 
     def training_batch_requested(self) -> None:
         """Mark the point at which a replacement would join."""
-        self._recovery.asked()
+        self._recovery.batch_requested()
 
-    def _replay_step(self, pair: RingOptimizer) -> None:
+    def _replay_step(self, group: RingOptimizer) -> None:
         """Pass over a step that the lost worker had already made and reported."""
         self.resume.check_replay(self.launch.ordinal)
-        pair.number += 1
-        self._member.step_repeated()
-        self.resume.step_ended(self._pairs.index(pair))
-        self._recovery.stepped(pair)
-        self._member.reporter.repeats = any(each.repeats for each in self._pairs)
+        group.number += 1
+        self._member.step_replayed()
+        self.resume.step_ended(self._groups.index(group))
+        self._recovery.stepped(group)
+        self._member.reporter.is_replaying = any(each.steps_to_replay for each in self._groups)
 
     def _registered_modules(self) -> dict[str, torch.nn.Module]:
         """Return the modules passed to paceline.state() that share no tensor with a trained model."""
@@ -238,7 +240,7 @@ class AllReduceBackend(Backend):
         }
 
     def _check_same_model(self, signature: Signature) -> None:
-        key = f"paceline/model-{len(self._pairs)}"
+        key = f"paceline/model-{len(self._groups)}"
         if self.launch.ordinal == 0:
             self._store.set(key, json.dumps(signature.to_json()))
             return
@@ -248,22 +250,22 @@ class AllReduceBackend(Backend):
 
     def _on_backward(self, model: torch.nn.Module) -> Callable[[], None]:
         def backward_started() -> None:
-            for pair in self._pairs:
-                if pair.model is model:
-                    for reducer in pair.reducers:
+            for group in self._groups:
+                if group.model is model:
+                    for reducer in group.reducers:
                         reducer.expect()
 
         return backward_started
 
     def _pause(self, paused: bool) -> None:
-        for pair in self._pairs:
-            for reducer in pair.reducers:
+        for group in self._groups:
+            for reducer in group.reducers:
                 reducer.paused = paused or self._in_dry_run
 
     def _report_checksums(self) -> None:
-        for index, pair in enumerate(self._pairs):
-            names = [name if index == 0 else f"{name} (model {index + 1})" for name in pair.names]
-            self._member.tell_weights(index, names, pair.parameters)
+        for index, group in enumerate(self._groups):
+            names = [name if index == 0 else f"{name} (model {index + 1})" for name in group.names]
+            self._member.report_checksums(index, names, group.parameters)
 
 
 def _backend(launch: Launch, device: torch.device) -> str:
@@ -272,7 +274,7 @@ def _backend(launch: Launch, device: torch.device) -> str:
     return chosen.lower()
 
 
-def _demand_reducible(model: torch.nn.Module, parameters: Sequence[torch.Tensor], backend: str) -> None:
+def _check_reducible(model: torch.nn.Module, parameters: Sequence[torch.Tensor], backend: str) -> None:
     """Raise UsageError for what NCCL does not reduce: sparse gradients, and those of another device than its own."""
     if backend != "nccl":
         return

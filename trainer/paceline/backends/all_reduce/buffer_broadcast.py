@@ -24,7 +24,7 @@ SEARCH_STEPS = 1000  # Steps between two searches for newly registered buffers.
 
 
 @dataclass
-class Place:
+class BufferSlot:
     """A buffer's entry in its module. A tensor of another shape or dtype in that entry is not broadcast."""
 
     name: str
@@ -55,17 +55,17 @@ class Buffers:
         self.exchanges = 0
         self._arriving: list[tuple[Any, _Packed]] = []
         self._changed: tuple[Any, torch.Tensor] | None = None  # The previous step's change count per large buffer.
-        self._places: list[Place] = []
+        self._slots: list[BufferSlot] = []
         self._large_changed = False  # A large buffer has changed at some point.
-        self._laid_out_anew = False
+        self._layout_changed = False
         self._reached = 0  # The broadcasts that other workers have completed; `_given` is the result of the last.
-        self._given: torch.Tensor | None = None
-        self._held = 0  # The broadcast that `_small` holds.
+        self._received: torch.Tensor | None = None
+        self._completed = 0  # The broadcast that `_small` holds.
         self._small: _Packed | None = None
-        self._coming: _Packed | None = None  # The broadcast in progress.
-        self._noted: _Packed | None = None  # A copy from the last batch request.
-        self._noted_after = 0  # The last broadcast before that request.
-        self._lay_out(list(_places(model)))
+        self._incoming: _Packed | None = None  # The broadcast in progress.
+        self._copy: _Packed | None = None  # A copy from the last batch request.
+        self._copy_after = 0  # The last broadcast before that request.
+        self._lay_out(list(_slots(model)))
         if self._small:
             self._small.pack()
 
@@ -89,7 +89,7 @@ class Buffers:
         elif not self._sent:
             for _, packed in self._arriving:
                 packed.unpack()
-            self._hold()
+            self._mark_completed()
         self._arriving.clear()
 
     @property
@@ -104,69 +104,69 @@ class Buffers:
             if self.exchanges <= self._reached:  # The ring was rebuilt, and the others completed this broadcast.
                 return
         self._sent = self._is_source
-        if self._coming:
-            self._send(self._coming)
+        if self._incoming:
+            self._send(self._incoming)
             if self._sent:
-                self._hold()
+                self._mark_completed()
         if self._large:
             self._send_changed()
 
-    def _hold(self) -> None:
+    def _mark_completed(self) -> None:
         """Record that this worker has the small buffers of the current broadcast."""
-        self._small, self._coming, self._held = self._coming, self._small, self.exchanges
+        self._small, self._incoming, self._completed = self._incoming, self._small, self.exchanges
 
     @property
-    def held(self) -> int:
+    def completed(self) -> int:
         """Return the last broadcast that this worker has completely."""
-        return self._held if self._small else self.exchanges
+        return self._completed if self._small else self.exchanges
 
     def packed(self) -> torch.Tensor:
         """Return the small buffers of that broadcast, as bytes."""
         return self._small.flat if self._small else torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    def go_on(self, exchanges: int, reached: int, given: torch.Tensor | None) -> None:
+    def continue_from(self, exchanges: int, reached: int, received: torch.Tensor | None) -> None:
         """Continue after `exchanges` broadcasts, while the others have completed `reached`, the last with result
         `given`.
 
         Raises PeerLost if the result has another size than this worker's buffers.
         """
-        if given is not None and len(given) != len(self.packed()):
-            raise PeerLost(f"another worker sent {len(given)} bytes of buffers instead of {len(self.packed())}")
+        if received is not None and len(received) != len(self.packed()):
+            raise PeerLost(f"another worker sent {len(received)} bytes of buffers instead of {len(self.packed())}")
         self.exchanges = exchanges
         self._reached = reached
-        self._given = given
+        self._received = received
 
     def small(self) -> list[torch.Tensor]:
         """Return the buffers that are sent in each step."""
-        return [t for p in self._places if p.nbytes <= SMALL_BYTES and (t := p.tensor()) is not None]
+        return [t for p in self._slots if p.nbytes <= SMALL_BYTES and (t := p.tensor()) is not None]
 
-    def note(self) -> None:
+    def take_copy(self) -> None:
         """Copy the small buffers at a batch request."""
-        if self._noted:
-            self._noted.pack()
-            self._noted_after = self._held
+        if self._copy:
+            self._copy.pack()
+            self._copy_after = self._completed
 
-    def noted(self) -> torch.Tensor:
+    def copied(self) -> torch.Tensor:
         """Return that copy, as bytes."""
-        return self._noted.flat if self._noted else torch.empty(0, dtype=torch.uint8, device="cpu")
+        return self._copy.flat if self._copy else torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    def noted_others(self) -> bool:
+    def copy_differs(self) -> bool:
         """Return True if that copy differs from the result of the broadcast before it."""
-        if not (self._noted and self._small and self._coming):
+        if not (self._copy and self._small and self._incoming):
             return False
-        before = self._small if self._held == self._noted_after else self._coming
-        return not torch.equal(before.flat, self._noted.flat)
+        before = self._small if self._completed == self._copy_after else self._incoming
+        return not torch.equal(before.flat, self._copy.flat)
 
-    def set_noted(self, given: torch.Tensor) -> None:
+    def restore_copy(self, received: torch.Tensor) -> None:
         """Set the small buffers to another worker's copy."""
-        if self._noted:
-            self._noted.flat.copy_(given)
-            self._noted.unpack()
+        if self._copy:
+            self._copy.flat.copy_(received)
+            self._copy.unpack()
 
     def obstacle(self) -> str | None:
         """Return the reason why a broadcast could not be repeated in a rebuilt ring, or None."""
-        if self._laid_out_anew or [(p.name, p.like.shape) for p in _places(self._model)] != [
-            (p.name, p.like.shape) for p in self._places
+        if self._layout_changed or [(p.name, p.like.shape) for p in _slots(self._model)] != [
+            (p.name, p.like.shape) for p in self._slots
         ]:
             return "buffers were registered during the training"
         if self._large_changed or any(watcher.changed_flag(self._device) for watcher in self._watchers):
@@ -175,19 +175,19 @@ class Buffers:
 
     def take(self) -> None:
         """Apply the result that another worker provided, if it is for the current broadcast."""
-        if self._small and self._given is not None and self.exchanges == self._reached:
-            self._small.flat.copy_(self._given)
+        if self._small and self._received is not None and self.exchanges == self._reached:
+            self._small.flat.copy_(self._received)
             self._small.unpack()
-            self._held = self.exchanges
-            self._given = None
+            self._completed = self.exchanges
+            self._received = None
 
-    def are_set(self) -> None:
+    def mark_received(self) -> None:
         """Handle buffers that were copied from another worker. The small ones are reset to the last broadcast."""
         if self._small:
             self._small.unpack()
-        self.were_set_alike()
+        self.mark_synchronized()
 
-    def were_set_alike(self) -> None:
+    def mark_synchronized(self) -> None:
         """Record that every worker has set the buffers to the same values."""
         self._watchers = [_watch(buffer) for buffer in self._large]
 
@@ -218,9 +218,9 @@ class Buffers:
         self._sent = not self._sent
         if self._sent:
             small.pack()
-            self._hold()
+            self._mark_completed()
         else:  # Undo `_hold`.
-            self._small, self._coming, self._held = self._coming, self._small, self.exchanges - 1
+            self._small, self._incoming, self._completed = self._incoming, self._small, self.exchanges - 1
 
     def _wait(self) -> None:
         waits = True
@@ -232,20 +232,20 @@ class Buffers:
             except RuntimeError as error:
                 self._group.recover(error)
 
-    def _lay_out(self, places: list[Place]) -> None:
-        small = [p for p in places if p.nbytes <= SMALL_BYTES]
-        self._places = places
+    def _lay_out(self, slots: list[BufferSlot]) -> None:
+        small = [p for p in slots if p.nbytes <= SMALL_BYTES]
+        self._slots = slots
         self._small = _Packed(small, self._device) if small else None
-        self._coming = _Packed(small, self._device) if small else None
-        self._noted = _Packed(small, self._device) if small else None
-        self._large = [p for p in places if p.nbytes > SMALL_BYTES]
+        self._incoming = _Packed(small, self._device) if small else None
+        self._copy = _Packed(small, self._device) if small else None
+        self._large = [p for p in slots if p.nbytes > SMALL_BYTES]
         self._watchers = [_watch(buffer) for buffer in self._large]
         self._changed = None
 
     def _search(self) -> None:
         """Look for new buffers, and include them once all workers have the same. If the ring breaks, try next time."""
-        known = {(p.name, p.key): p for p in self._places}
-        found = [known.get((p.name, p.key), p) for p in _places(self._model)]
+        known = {(p.name, p.key): p for p in self._slots}
+        found = [known.get((p.name, p.key), p) for p in _slots(self._model)]
         layout = repr([(p.name, tuple(p.like.shape), p.like.dtype) for p in found])
         digest = int.from_bytes(hashlib.sha256(layout.encode()).digest()[:7], "big")
         both = torch.tensor([digest, -digest], dtype=torch.int64, device=self._device)
@@ -255,10 +255,10 @@ class Buffers:
             self._group.recover(error)
             return
         greatest, least = both.tolist()
-        others = len(found) != len(self._places) or any(map(is_not, found, self._places))
+        others = len(found) != len(self._slots) or any(map(is_not, found, self._slots))
         if greatest == -least and others:
             self._lay_out(found)
-            self._laid_out_anew = True
+            self._layout_changed = True
 
     def _send_changed(self) -> None:
         """Send the large buffers that changed in the previous step, and start counting the changes of this one."""
@@ -284,37 +284,37 @@ class Buffers:
 class _Packed:
     """Buffers of any dtype in one byte tensor. The widest elements come first, so that all are aligned."""
 
-    def __init__(self, places: Sequence[Place], device: torch.device) -> None:
-        self._places = sorted(places, key=lambda p: -p.like.element_size())
-        self.flat = torch.zeros(sum(p.nbytes for p in places), dtype=torch.uint8, device=device)
-        pieces = self.flat.split([p.nbytes for p in self._places])
+    def __init__(self, slots: Sequence[BufferSlot], device: torch.device) -> None:
+        self._slots = sorted(slots, key=lambda p: -p.like.element_size())
+        self.flat = torch.zeros(sum(p.nbytes for p in slots), dtype=torch.uint8, device=device)
+        pieces = self.flat.split([p.nbytes for p in self._slots])
         self._views = [
-            piece.view(p.like.dtype).view(p.like.shape) for piece, p in zip(pieces, self._places, strict=True)
+            piece.view(p.like.dtype).view(p.like.shape) for piece, p in zip(pieces, self._slots, strict=True)
         ]
 
     def pack(self) -> None:
         """Copy the buffers into the byte tensor."""
-        pairs = [(v, t) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
+        pairs = [(v, t) for v, p in zip(self._views, self._slots, strict=True) if (t := p.tensor()) is not None]
         if pairs:
             copy_each([v for v, _ in pairs], [t for _, t in pairs])
 
     def unpack(self) -> None:
         """Copy the byte tensor into the buffers."""
-        pairs = [(t, v) for v, p in zip(self._views, self._places, strict=True) if (t := p.tensor()) is not None]
+        pairs = [(t, v) for v, p in zip(self._views, self._slots, strict=True) if (t := p.tensor()) is not None]
         if pairs:
             copy_each([t for t, _ in pairs], [v for _, v in pairs])
 
 
-def _watch(buffer: Place) -> TensorWatcher:
+def _watch(buffer: BufferSlot) -> TensorWatcher:
     return TensorWatcher(lambda: [buffer.tensor()], sampled=lambda: [0])
 
 
-def _places(model: torch.nn.Module) -> Iterator[Place]:
+def _slots(model: torch.nn.Module) -> Iterator[BufferSlot]:
     seen = set()
     for prefix, module in model.named_modules():
         for key, tensor in buffer_table(module).items():
             if tensor is not None and tensor.numel() and id(tensor) not in seen:
                 seen.add(id(tensor))
-                yield Place(
+                yield BufferSlot(
                     f"{prefix}.{key}".lstrip("."), buffer_table(module), key, torch.empty_like(tensor, device="meta")
                 )

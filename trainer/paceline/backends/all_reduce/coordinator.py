@@ -62,7 +62,7 @@ class Coordinator(ServerShell):
         self.checkpoints = RingCheckpoints(
             launch, membership, self.store, status.checkpoints, has_replacement=self.regrouping.has_replacement
         )
-        if launch.spec.coordinator_returns:
+        if launch.spec.replaces_coordinator:
             self.termination = Termination(
                 launch.end_limit, self._can_exit, "waiting for any terminating workers to save a checkpoint"
             )
@@ -107,7 +107,7 @@ class Coordinator(ServerShell):
             finished = (self.membership.finished() or self._finished_without()) and self.checkpoints.idle()
             if self.membership.failure:  # Checked after `finished`: the last worker's final report may have set it.
                 raise self.membership.failure
-            replaceable = self.launch.spec.coordinator_returns
+            replaceable = self.launch.spec.replaces_coordinator
             if finished or self.termination.should_exit():
                 self.termination.is_replaced = replaceable and not finished and self.membership.connected_workers() > 0
                 return True

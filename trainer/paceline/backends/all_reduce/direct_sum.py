@@ -19,13 +19,13 @@ from typing import Any
 
 import torch
 
-MOST_BYTES = 256 * 1024  # Summed over all workers, because everything passes through rank 0.
-MOST_BYTES_OF_TWO = 1 << 20  # Per worker. Two workers send no more this way than with gloo.
+MAX_BYTES = 256 * 1024  # Summed over all workers, because everything passes through rank 0.
+MAX_BYTES_OF_TWO = 1 << 20  # Per worker. Two workers send no more this way than with gloo.
 TOKEN_BYTES = 16
 RANK = struct.Struct("!I")
 GREETING_SECONDS = 1.0  # For a new connection to send its token.
 LONGEST = (1 << 31) - 1  # The longest timeout that poll(2) accepts, in milliseconds.
-MOST_WORKERS = 64  # Each worker costs rank 0 a connection, and with more, few gradients are small enough.
+MAX_WORKERS = 64  # Each worker costs rank 0 a connection, and with more, few gradients are small enough.
 NOTHING = memoryview(b"")
 NOWHERE = "-"  # Stored instead of an address if rank 0 does not know its own.
 
@@ -34,7 +34,7 @@ def is_small(tensor: torch.Tensor, workers: int) -> bool:
     """Return True if the tensor should be summed directly."""
     if not tensor.is_cpu or tensor.layout is not torch.strided:
         return False
-    return tensor.nbytes <= MOST_BYTES_OF_TWO if workers == 2 else tensor.nbytes * workers <= MOST_BYTES
+    return tensor.nbytes <= MAX_BYTES_OF_TWO if workers == 2 else tensor.nbytes * workers <= MAX_BYTES
 
 
 class PeerLine:
@@ -191,7 +191,7 @@ def connect(
     Rank 0 publishes its address and a token, which keeps strangers out, under `key`. `connects` is the timeout for
     connecting, and `limit` the one for a sum. Raises RuntimeError if a worker does not connect.
     """
-    if workers > MOST_WORKERS:
+    if workers > MAX_WORKERS:
         return None
     if rank:
         address = store.get(key).decode()

@@ -28,26 +28,26 @@ FLAT = "flat:"  # Marks a flat state with one element per element of its paramet
 ON_CPU = ("step", "mu_product")  # torch.optim keeps these on the CPU, unless the optimizer is capturable or fused.
 
 
-def share(launch: Launch, pairs: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Part:
+def share(launch: Launch, groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Part:
     """Copy this worker's share of a group. Raises UsageError if the model has changed since it was distributed."""
-    pair = pairs[number]
+    group = groups[number]
     signature = signatures[number]
     first = launch.ordinal == 0
-    _demand_unchanged(pair, signature, again=any(each.model is pair.model for each in pairs[:number]))
+    _check_unchanged(group, signature, again=any(each.model is group.model for each in groups[:number]))
     slices = _slices(launch, signature)
     tensors = {
-        f"{cut.parameter}:{cut.start}": part_writer.copy(_piece(pair.parameters[cut.parameter], cut)) for cut in slices
+        f"{cut.parameter}:{cut.start}": part_writer.copy(_piece(group.parameters[cut.parameter], cut)) for cut in slices
     }
     if first:
-        tensors |= {name: part_writer.copy(tensor) for name, tensor in untrained(pair.model, signature).items()}
-    step = sum(each.number for each in pairs)
+        tensors |= {name: part_writer.copy(tensor) for name, tensor in untrained(group.model, signature).items()}
+    step = sum(each.number for each in groups)
     described = signature.to_json() if first else None
-    return Part(step, number, len(pairs), pair.number, tensors, [_state(pair, cut) for cut in slices], described)
+    return Part(step, number, len(groups), group.number, tensors, [_state(group, cut) for cut in slices], described)
 
 
-def with_state(part: Part, launch: Launch, pair: RingOptimizer, signature: Signature) -> Part:
+def with_state(part: Part, launch: Launch, group: RingOptimizer, signature: Signature) -> Part:
     """Return the part with the optimizer's current state."""
-    return replace(part, optimizer=[_state(pair, cut) for cut in _slices(launch, signature)])
+    return replace(part, optimizer=[_state(group, cut) for cut in _slices(launch, signature)])
 
 
 def with_changed(part: Part, signature: Signature, changed: Mapping[int, torch.Tensor]) -> Part:
@@ -85,9 +85,9 @@ def restore(
             untrained_tensors[info.name].copy_(saved.view(info.shape))
     optimizer.state.clear()
     for index, state in saved_tensors.optimizer_states(restored, number, parameters).items():
-        group = optimizer.param_groups[signature.groups[index]]
+        settings = optimizer.param_groups[signature.groups[index]]
         optimizer.state[parameters[index]] = {
-            key.removeprefix(FLAT): placed(key, value, parameters[index], group)
+            key.removeprefix(FLAT): place_state_value(key, value, parameters[index], settings)
             for key, value in optimizer_state.split(state)[0].items()
         }
 
@@ -100,10 +100,10 @@ def _slices(launch: Launch, signature: Signature) -> list[Slice]:
     return [cut for bucket in plan.buckets for cut in bucket.slices]
 
 
-def _demand_unchanged(pair: RingOptimizer, signature: Signature, again: bool) -> None:
-    now = replace(describe(pair.model, pair.optimizer, signature.model, again), settings=signature.settings)
+def _check_unchanged(group: RingOptimizer, signature: Signature, again: bool) -> None:
+    now = replace(describe(group.model, group.optimizer, signature.model, again), settings=signature.settings)
     difference = signature.difference(now)
-    if difference is None and set(pair.optimizer.state) - set(pair.parameters):
+    if difference is None and set(group.optimizer.state) - set(group.parameters):
         difference = "the optimizer has a state that belongs to no parameter"
     if difference is not None:
         raise UsageError(f"the model or its optimizer has changed since paceline.distribute(): {difference}")
@@ -113,9 +113,9 @@ def _piece(parameter: torch.Tensor, cut: Slice) -> torch.Tensor:
     return parameter.detach().reshape(-1)[cut.start : cut.stop]
 
 
-def _state(pair: RingOptimizer, cut: Slice) -> tuple[Slice, dict[str, Any]]:
-    parameter = pair.parameters[cut.parameter]
-    whole = pair.optimizer.state.get(parameter, {})
+def _state(group: RingOptimizer, cut: Slice) -> tuple[Slice, dict[str, Any]]:
+    parameter = group.parameters[cut.parameter]
+    whole = group.optimizer.state.get(parameter, {})
     state = optimizer_state.cut(parameter, whole, cut)
     return cut, {_named(key, whole[key], parameter): part_writer.copy(value) for key, value in state.items()}
 
@@ -132,7 +132,7 @@ def untrained(model: torch.nn.Module, signature: Signature) -> dict[str, torch.T
     return {info.name: tensors[info.name] for info in signature.untrained}
 
 
-def placed(key: str, value: Any, parameter: torch.Tensor, group: dict[str, Any]) -> Any:
+def place_state_value(key: str, value: Any, parameter: torch.Tensor, settings: dict[str, Any]) -> Any:
     """Move a state value to where the optimizer keeps it, in the parameter's memory layout if it has its shape."""
     if not isinstance(value, torch.Tensor):
         return value
@@ -140,5 +140,5 @@ def placed(key: str, value: Any, parameter: torch.Tensor, group: dict[str, Any])
         return value.reshape(-1).to(parameter.device)
     if value.dim() and value.shape == parameter.shape:
         return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
-    on_cpu = key in ON_CPU and not (group.get("capturable") or group.get("fused"))
+    on_cpu = key in ON_CPU and not (settings.get("capturable") or settings.get("fused"))
     return value if on_cpu else value.to(parameter.device)

@@ -15,7 +15,7 @@ from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce import weight_checksum
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.server_line import ServerLine
-from paceline.files.patient_log import patiently
+from paceline.files.patient_log import retry_on_full_disk
 from paceline.model import weight_files, weights
 from paceline.model.signature import Signature
 from paceline.telemetry import failure
@@ -27,7 +27,7 @@ from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core import finiteness, limits
 from paceline_core.errors import NotFinite, PacelineError, PeerLost
-from paceline_core.finiteness import MOST_IN_A_ROW, NONFINITE
+from paceline_core.finiteness import MAX_CONSECUTIVE, NONFINITE
 from paceline_core.launch import Launch, Slowed
 from paceline_core.spec import OnNonFinite
 
@@ -71,24 +71,24 @@ class RingMember:
     def join(self, connections: Iterable[int], device: torch.device, backend: str) -> None:
         """Start watching the sockets of the new process group, and answering the coordinator's questions."""
         self.socket_queues.add(connections)
-        self._responder = ServerLine(self.launch, "diagnosis", self._asked)
+        self._responder = ServerLine(self.launch, "diagnosis", self._answer)
         self._telemetry.describe(device, backend, self.launch.node)
 
-    def not_finite(self, pair: int, step: int, name: str, own: str | None) -> None:
+    def not_finite(self, group: int, step: int, name: str, own: str | None) -> None:
         """Handle a non-finite mean gradient, whose update every worker skips.
 
         `step` is the group's own count, and `own` names a parameter whose local gradient is not finite. Raises
         NotFinite if the training must fail, or WorkerQuarantined if this worker must be replaced.
         """
-        last, in_a_row = self._not_finite.get(pair, (0, 0))
+        last, in_a_row = self._not_finite.get(group, (0, 0))
         in_a_row = in_a_row + 1 if step == last + 1 else 1
-        self._not_finite[pair] = step, in_a_row
+        self._not_finite[group] = step, in_a_row
         fails = self.launch.spec.gradients.on_non_finite is OnNonFinite.FAIL
         if self.launch.replaced and not fails:
-            self._store.gradients(pair, step, own)
+            self._store.gradients(group, step, own)
         elif own is not None:
-            self.reporter.gradient_not_finite(pair, step, own)
-        if fails or in_a_row >= MOST_IN_A_ROW:
+            self.reporter.gradient_not_finite(group, step, own)
+        if fails or in_a_row >= MAX_CONSECUTIVE:
             mean = f"the mean gradient of {name} is not finite at step {step}"
             raise NotFinite(mean if own is None else finiteness.of_gradient(self.launch.ordinal, step, own))
 
@@ -107,7 +107,7 @@ class RingMember:
         if self._injected_delay.part is Slowed.SEND and seconds > 0:
             self.socket_queues.pace(shared / seconds)
 
-    def step_repeated(self) -> None:
+    def step_replayed(self) -> None:
         """Count a replayed step, which the lost worker has already reported."""
         self.number += 1
         self.observer.discard_step()
@@ -120,10 +120,10 @@ class RingMember:
         """Return True if the weights of the last step have not been compared yet."""
         return self.number > 0 and not self.weights_due()
 
-    def tell_weights(self, pair: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
+    def report_checksums(self, group: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         """Send checksums of the weights, which the coordinator compares with the other workers'."""
         sums = weight_checksum.checksums(parameters)
-        self.reporter.weights(partial(weight_checksum.told, self.number, pair, names, sums))
+        self.reporter.weights(partial(weight_checksum.to_message, self.number, group, names, sums))
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
         """Write the final weights."""
@@ -132,7 +132,9 @@ class RingMember:
         for index, model in enumerate(models):
             state: Mapping[str, object] = uncompiled(model).state_dict()
             tensors = {k: v for k, v in state.items() if isinstance(v, torch.Tensor)}
-            patiently(partial(weights.save, tensors, Path(self.launch.output, weight_files.file(index))), lambda: False)
+            retry_on_full_disk(
+                partial(weights.save, tensors, Path(self.launch.output, weight_files.file(index))), lambda: False
+            )
             trained = {name for name, _ in uncompiled(model).named_parameters(remove_duplicate=False)}
             name = weights.first_not_finite(
                 ((n, t) for n, t in tensors.items() if n in trained),
@@ -166,7 +168,7 @@ class RingMember:
             return waited
         return error
 
-    def _asked(self, message: Mapping[str, Any]) -> dict[str, Any] | None:
+    def _answer(self, message: Mapping[str, Any]) -> dict[str, Any] | None:
         """Answer whether this worker is waiting too, or shut down a generation that the coordinator declares broken."""
         broken = message.get("broken")
         if broken is None:

@@ -54,7 +54,7 @@ class Reducer:
         sparse: set[torch.Tensor],
         group: Any,
         waits: Waits,
-        most_bytes: int,
+        max_bytes: int,
         overlap: bool,
     ) -> None:
         self._parameters: list[torch.Tensor] = []
@@ -63,17 +63,17 @@ class Reducer:
         self._group = group
         self._waits = waits
         self._own = OwnProcess()
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self._overlap = overlap
         self.passes = 0
         self.paused = False
-        self._begun_with: Any = None  # The autograd node of the model's output, during a backward pass.
+        self._started_with: Any = None  # The autograd node of the model's output, during a backward pass.
         self._watches = self._keeps = False
         self._count = group.size()
         self._adds = True
         self._first = True  # No reduction has completed in this process.
         self._reached = 0  # The reductions that other workers have completed, which are skipped here.
-        self._given: Sequence[torch.Tensor] | None = None  # The means of the last of those.
+        self._received: Sequence[torch.Tensor] | None = None  # The means of the last of those.
         self._pending = False  # There are gradients that have not been reduced.
         self._queued = False  # The end of this backward pass will reduce.
         # A weak reference to that callback, which dies if the pass fails.
@@ -105,7 +105,7 @@ class Reducer:
         """Make sure that the backward pass ends with a reduction, even if it is nested or reaches no parameter."""
         self._forget_failed()
         if not self._queued and not self.paused:
-            self._begun_with = autograd.current_node()
+            self._started_with = autograd.current_node()
             self._queue()
 
     def settle(self, since: int) -> int:
@@ -152,11 +152,11 @@ class Reducer:
         kept = [means for bucket in self._buckets if (means := bucket.means) is not None]
         return kept if len(kept) == len(self._buckets) else None
 
-    def go_on(self, passes: int, reached: int, given: Sequence[torch.Tensor] | None) -> None:
+    def continue_from(self, passes: int, reached: int, received: Sequence[torch.Tensor] | None) -> None:
         """Continue after `passes` reductions, while the others have completed `reached`, the last with `given`."""
         self.passes = passes
         self._reached = reached
-        self._given = given if passes < reached else None
+        self._received = received if passes < reached else None
 
     def mean_of(self, workers: Sequence[int], own: int) -> None:
         """Average over only these workers from the next bucket on. Any other worker contributes zeros."""
@@ -212,15 +212,15 @@ class Reducer:
                     bucket.wait()
         if self.passes >= self._reached:
             return True
-        if self._given is None or self.passes + 1 < self._reached:
+        if self._received is None or self.passes + 1 < self._reached:
             return False
         # Sparse buckets keep no means.
         dense = [bucket for bucket in self._buckets if isinstance(bucket, ReductionBucket)]
-        if [len(means) for means in self._given] != [bucket.length for bucket in dense]:
+        if [len(means) for means in self._received] != [bucket.length for bucket in dense]:
             raise PeerLost("another worker has divided its gradients into different buckets")
-        for bucket, means in zip(dense, self._given, strict=True):
+        for bucket, means in zip(dense, self._received, strict=True):
             bucket.take(means)
-        self._given = None
+        self._received = None
         return True
 
     def _wait(self) -> None:
@@ -241,7 +241,7 @@ class Reducer:
         dense = [p for p in trained if p not in self._sparse]
         world_size = self._count
         self._buckets: list[ReductionBucket | SparseBucket] = [
-            *fill(dense, world_size, self._most_bytes),
+            *fill(dense, world_size, self._max_bytes),
             *(SparseBucket(p, world_size) for p in trained if p in self._sparse),
         ]
         for each in self._buckets:
@@ -249,12 +249,12 @@ class Reducer:
             each.keeps = self._keeps
             each.adds = self._adds
         bucket_of = {p: number for number, bucket in enumerate(self._buckets) for p in bucket.parameters}
-        self._places = [bucket_of.get(p, -1) for p in self._parameters]
+        self._bucket_indices = [bucket_of.get(p, -1) for p in self._parameters]
         self._sizes = [len(bucket.parameters) for bucket in self._buckets]
         self._begin()
 
     def _begin(self) -> None:
-        self._left = list(self._sizes)
+        self._missing = list(self._sizes)
         self._fired = bytearray(len(self._parameters))
         self._next = 0
         self._pending = self._queued = False
@@ -275,13 +275,13 @@ class Reducer:
             if self._fired[index]:
                 if not self._forget_failed():
                     note(parameter)
-                    self._came_again(index)
+                    self._second_gradient(index)
                     return
                 self._queue()
             self._fired[index] = 1
-            bucket = self._places[index]
+            bucket = self._bucket_indices[index]
             if bucket >= 0:
-                self._left[bucket] = left = self._left[bucket] - 1
+                self._missing[bucket] = left = self._missing[bucket] - 1
                 if not left or self._notes_each:
                     note(parameter)
                 if not left and bucket == self._next and self._overlap and not self._first:
@@ -303,13 +303,13 @@ class Reducer:
         self._pending = pending
         return True
 
-    def _came_again(self, index: int) -> None:
+    def _second_gradient(self, index: int) -> None:
         """Stop sending early, because a nested pass produced a second gradient for a parameter.
 
         The first pass sends nothing early, in order to detect this. Raises UsageError if the bucket was already sent.
         """
         self._overlap = False
-        if 0 <= self._places[index] < self._next:
+        if 0 <= self._bucket_indices[index] < self._next:
             raise UsageError(
                 f"{self._names[index]} got a second gradient in a backward pass after its first was sent, as happens "
                 "with reentrant checkpointing; pass use_reentrant=False, or set gradients.overlap to false"
@@ -317,7 +317,7 @@ class Reducer:
 
     def _launch_complete(self) -> None:
         end = self._next
-        while end < len(self._left) and not self._left[end]:
+        while end < len(self._missing) and not self._missing[end]:
             end += 1
         if torch.is_grad_enabled():  # backward(create_graph=True)
             with torch.no_grad():
@@ -329,7 +329,7 @@ class Reducer:
         """Send the unsent buckets before `end`."""
         if self.passes < self._reached or self._next >= end:
             return
-        self._own.demand("backward() or step() of a distributed model")
+        self._own.check("backward() or step() of a distributed model")
         if not self._next:
             for bucket in self._buckets[:1]:
                 bucket.common = self._group.settings_checksum()
@@ -365,13 +365,15 @@ class Reducer:
         elif self._queued:
             self._queued = False
             has_some = any(self._fired)
-            self._notes_each = has_some and any(self._left)  # An incomplete bucket does not report its last gradient.
+            self._notes_each = has_some and any(
+                self._missing
+            )  # An incomplete bucket does not report its last gradient.
             if self._notes_each:
                 self._waits.gradient_ready(self._parameters[0])
             # torch.autograd.grad may run on one worker alone, so it must not start a reduction.
-            if has_some or not autograd.is_partial_backward(self._begun_with):
+            if has_some or not autograd.is_partial_backward(self._started_with):
                 self.reduce()
-            self._begun_with = None
+            self._started_with = None
 
 
 def _register(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:

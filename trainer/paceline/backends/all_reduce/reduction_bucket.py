@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from paceline._torch.tensors import copy_each, norm_each
-from paceline.model.finite_gradients import surely_finite
+from paceline.model.finite_gradients import is_certainly_finite
 
 HALVES = (torch.float16, torch.bfloat16)
 EXACT = 1 << 24  # float32 represents integers exactly up to this value.
@@ -125,7 +125,7 @@ class ReductionBucket:
         self.means = buffer.flat if self.keeps else None
         present: list[Any] = [g for g in gradients if g is not None]
         if self.watches:
-            self._own_norms = () if surely_finite(buffer.flat) or not self.adds else _norms(gradients)
+            self._own_norms = () if is_certainly_finite(buffer.flat) or not self.adds else _norms(gradients)
         if len(present) == len(gradients):
             copy_each(present, buffer.views)
             return []
@@ -213,7 +213,7 @@ def _no_rows(parameter: torch.Tensor) -> torch.Tensor:
     return torch.sparse_coo_tensor(index, rows, parameter.shape, check_invariants=False)
 
 
-def fill(parameters: Sequence[torch.Tensor], world_size: int, most_bytes: int) -> Iterator[ReductionBucket]:
+def fill(parameters: Sequence[torch.Tensor], world_size: int, max_bytes: int) -> Iterator[ReductionBucket]:
     """Group dense parameters into buckets from last to first, the order in which backward computes their gradients.
 
     A bucket holds at most `most_bytes`, or a single larger parameter.
@@ -222,7 +222,7 @@ def fill(parameters: Sequence[torch.Tensor], world_size: int, most_bytes: int) -
     for parameter in reversed(parameters):
         kind = parameter.device, parameter.dtype
         filled = open_buckets.setdefault(kind, [])
-        if filled and sum(_nbytes(p) for p in filled) + _nbytes(parameter) > most_bytes:
+        if filled and sum(_nbytes(p) for p in filled) + _nbytes(parameter) > max_bytes:
             yield ReductionBucket(filled, world_size)
             filled = open_buckets[kind] = []
         filled.append(parameter)

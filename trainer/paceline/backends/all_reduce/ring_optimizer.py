@@ -23,13 +23,13 @@ from paceline_core.spec import Gradients
 class StepListener(Protocol):
     """The receiver of an optimizer's step events."""
 
-    def before_update(self, pair: "RingOptimizer") -> None:
+    def before_update(self, group: "RingOptimizer") -> None:
         """Handle the start of an update, when gradients and settings are final."""
 
-    def after_update(self, pair: "RingOptimizer", skipped: bool) -> None:
+    def after_update(self, group: "RingOptimizer", skipped: bool) -> None:
         """Handle the end of a step. If it was `skipped`, the parameters are unchanged."""
 
-    def not_finite(self, pair: "RingOptimizer", name: str, own: str | None) -> None:
+    def not_finite(self, group: "RingOptimizer", name: str, own: str | None) -> None:
         """Handle a non-finite mean gradient; `own` names a non-finite local one. May raise NotFinite."""
 
 
@@ -46,7 +46,7 @@ class RingOptimizer:
     names: list[str]
     reducers: Sequence[Reducer]
     reducer_of: dict[torch.Tensor, Reducer]  # Shared by all groups.
-    group: Any
+    process_group: Any
     max_norm: float | None
     listener: StepListener
     waiting: Waiting
@@ -59,22 +59,22 @@ class RingOptimizer:
     changes_settings: bool = False  # The optimizer changes its own parameter groups.
     # If worker 0 can be replaced, buffers are received before the update. Its replacement can then repeat the forward
     # pass with the same weights.
-    is_repeatable: bool = False
+    is_replaceable: bool = False
 
     def __post_init__(self) -> None:
         self.gradient_bytes = gradient_bytes(self.parameters)
         self.since_step = TensorWatcher.quick(self.parameters)
-        self.look()
+        self.start_counting()
         self._evaluates = False  # The current step has a closure.
         # The gradients, while they are hidden from the optimizer.
-        self._left_out: list[torch.Tensor | None] | None = None
+        self._hidden: list[torch.Tensor | None] | None = None
         self._settings: bytes | None = None  # A third-party optimizer's settings at the start of the update.
         if self.checks_gradients:
             for reducer in self.reducers:
                 reducer.watch()
         on_step(self.optimizer, self._before, self._after)
 
-    def look(self) -> None:
+    def start_counting(self) -> None:
         """Attribute all reductions so far to earlier steps."""
         self._seen = [reducer.passes for reducer in self.reducers]
 
@@ -88,14 +88,14 @@ class RingOptimizer:
         self._settle()
         if self.buffers:
             self.buffers.begin()
-            if self.is_repeatable:
+            if self.is_replaceable:
                 self._end_exchange()
         self.listener.before_update(self)
-        if self.repeats:
-            self._leave_out()
+        if self.steps_to_replay:
+            self._hide_gradients()
         elif self.checks_gradients:
-            self._leave_out_what_is_not_finite()
-        if self.is_repeatable and not _is_torchs_own(self.optimizer):
+            self._skip_if_not_finite()
+        if self.is_replaceable and not _is_torchs_own(self.optimizer):
             self._settings = _settings(self.optimizer)
         return None
 
@@ -104,21 +104,21 @@ class RingOptimizer:
         """Return the number of gradient reductions and buffer broadcasts in this attempt."""
         return self.reducers[0].passes, self.buffers.exchanges
 
-    def were_set_alike(self) -> None:
+    def mark_synchronized(self) -> None:
         """Record that every worker has loaded the same weights and buffers, so none need to be sent."""
         self.since_step.reset()
-        self.buffers.were_set_alike()
+        self.buffers.mark_synchronized()
 
-    def given_state(self) -> None:
+    def loaded_state(self) -> None:
         """Return None, because a ring's checkpoint holds the optimizer state as the script left it."""
 
     @property
-    def is_within(self) -> bool:
+    def hides_gradients(self) -> bool:
         """Return True during a step whose gradients are hidden."""
-        return self._left_out is not None
+        return self._hidden is not None
 
     @property
-    def repeats(self) -> int:
+    def steps_to_replay(self) -> int:
         """Return the number of steps that remain to be replayed, including the current one."""
         return max(0, self.reached - self.number)
 
@@ -128,7 +128,7 @@ class RingOptimizer:
         self.waiting.end()
 
     def _after(self, *_: Any) -> None:
-        if self.buffers and (self._evaluates or not self.is_repeatable):
+        if self.buffers and (self._evaluates or not self.is_replaceable):
             if self._evaluates:  # The model ran within this step.
                 self.buffers.begin()
             self._end_exchange()
@@ -136,14 +136,14 @@ class RingOptimizer:
         if self._settings is not None:
             self.changes_settings = self.changes_settings or self._settings != _settings(self.optimizer)
             self._settings = None
-        skipped = self._left_out is not None
-        if self._left_out is not None:
-            for parameter, gradient in zip(self.parameters, self._left_out, strict=True):
+        skipped = self._hidden is not None
+        if self._hidden is not None:
+            for parameter, gradient in zip(self.parameters, self._hidden, strict=True):
                 parameter.grad = gradient
-            self._left_out = None
+            self._hidden = None
         self.listener.after_update(self, skipped)
 
-    def _leave_out_what_is_not_finite(self) -> None:
+    def _skip_if_not_finite(self) -> None:
         """Skip the update if the mean gradient is not finite. Every worker sees the same mean; a GradScaler checks
         itself.
         """
@@ -155,11 +155,11 @@ class RingOptimizer:
             return
         own = next((name for r in self.reducers if (name := r.own_not_finite()) is not None), None)
         self.listener.not_finite(self, self.names[index], own)
-        self._leave_out()
+        self._hide_gradients()
 
-    def _leave_out(self) -> None:
+    def _hide_gradients(self) -> None:
         """Hide the gradients, so that the optimizer changes nothing."""
-        self._left_out = [p.grad for p in self.parameters]
+        self._hidden = [p.grad for p in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
 
@@ -180,7 +180,7 @@ class RingOptimizer:
         new = [p for p in trained_parameters(self.optimizer) if p not in known]
         named: dict[torch.Tensor, str] = {p: name for name, p in self.model.named_parameters()}
         names = [named.get(p, f"optimizer.{i}") for i, p in enumerate(new, len(known))]
-        spread(new, self.group, self.parameters[0].device)
+        spread(new, self.process_group, self.parameters[0].device)
         own = [(p, name) for p, name in zip(new, names, strict=True) if p not in self.reducer_of]
         self.reducers[0].reduce()  # Finish with the old bucket layout first.
         self.reducers[0].add([p for p, _ in own], [name for _, name in own])
@@ -193,7 +193,7 @@ class RingOptimizer:
 
     def _evaluated(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Wrap a closure so that it averages the gradients and, if the optimizer depends on it, the loss."""
-        common = _goes_by_the_loss(self.optimizer)
+        common = _depends_on_loss(self.optimizer)
 
         def evaluate() -> Any:
             with torch.enable_grad():
@@ -209,8 +209,8 @@ class RingOptimizer:
     def _mean(self, loss: Any) -> Any:
         device = self.parameters[0].device
         value = torch.as_tensor(loss, dtype=getattr(loss, "dtype", torch.float64), device=device).detach().clone()
-        self.group.allreduce([value], ReduceOp.SUM).wait()
-        mean = value / self.group.size()
+        self.process_group.allreduce([value], ReduceOp.SUM).wait()
+        mean = value / self.process_group.size()
         return mean if isinstance(loss, torch.Tensor) else mean.item()
 
 
@@ -219,7 +219,7 @@ def make_ring_optimizer(
     optimizer: torch.optim.Optimizer,
     names: Sequence[str],
     reducer_of: dict[torch.Tensor, Reducer],
-    group: Any,
+    process_group: Any,
     gradients: Gradients,
     listener: StepListener,
     waiting: Waiting,
@@ -232,14 +232,14 @@ def make_ring_optimizer(
     parameters = trained_parameters(optimizer)
     device = parameters[0].device
     if not joins:
-        spread([*parameters, *model.parameters(), *model.buffers()], group, device)
+        spread([*parameters, *model.parameters(), *model.buffers()], process_group, device)
     own = {p: name for p, name in zip(parameters, names, strict=True) if p not in reducer_of}
     most_bytes = int(gradients.bucket_mib * (1 << 20))
     sparse = with_sparse_gradients(model)
-    reducer = Reducer(list(own), list(own.values()), sparse, group, waiting, most_bytes, gradients.overlap)
+    reducer = Reducer(list(own), list(own.values()), sparse, process_group, waiting, most_bytes, gradients.overlap)
     reducer_of.update(dict.fromkeys(own, reducer))
     reducers = list(dict.fromkeys([reducer, *(reducer_of[p] for p in parameters)]))
-    buffers = Buffers(model, group, device)
+    buffers = Buffers(model, process_group, device)
     most = gradients.max_norm
     return RingOptimizer(
         model,
@@ -248,7 +248,7 @@ def make_ring_optimizer(
         list(names),
         reducers,
         reducer_of,
-        group,
+        process_group,
         most,
         listener,
         waiting,
@@ -264,7 +264,7 @@ def _clip(parameters: Iterable[torch.Tensor], most: float, scale: torch.Tensor |
     torch.nn.utils.clip_grads_with_norm_(known, most, norm if scale is None else norm / scale)
 
 
-def _goes_by_the_loss(optimizer: torch.optim.Optimizer) -> bool:
+def _depends_on_loss(optimizer: torch.optim.Optimizer) -> bool:
     """Return True if the optimizer may depend on the loss. Of torch's own, only LBFGS does."""
     return not _is_torchs_own(optimizer) or isinstance(optimizer, torch.optim.LBFGS)
 
@@ -274,7 +274,9 @@ def _is_torchs_own(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _settings(optimizer: torch.optim.Optimizer) -> bytes:
-    return state_values.encode([{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups])
+    return state_values.encode(
+        [{k: v for k, v in settings.items() if k != "params"} for settings in optimizer.param_groups]
+    )
 
 
 def _without(named: dict[str, Any], key: str) -> dict[str, Any]:
@@ -287,13 +289,13 @@ def with_sparse_gradients(model: torch.nn.Module) -> set[torch.Tensor]:
     return {module.weight for module in model.modules() if isinstance(module, kinds) and module.sparse}
 
 
-def spread(tensors: Sequence[torch.Tensor], group: Any, device: torch.device) -> None:
+def spread(tensors: Sequence[torch.Tensor], process_group: Any, device: torch.device) -> None:
     """Broadcast worker 0's tensors as bytes, because not every backend supports every dtype."""
     sent = []
     for tensor in dict.fromkeys(tensors):
         raw = tensor.detach().contiguous().view(-1).view(torch.uint8).to(device)
         if len(raw):
-            sent.append((tensor, raw, group.broadcast(raw, 0)))
+            sent.append((tensor, raw, process_group.broadcast(raw, 0)))
     for tensor, raw, work in sent:
         work.wait()
         tensor.detach().copy_(raw.view(tensor.dtype).view(tensor.shape))

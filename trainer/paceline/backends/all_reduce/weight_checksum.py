@@ -19,9 +19,9 @@ def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.stack([_bits(p.detach()).to(device) for p in parameters])
 
 
-def told(step: int, pair: int, names: Sequence[str], sums: torch.Tensor) -> Mapping[str, object]:
+def to_message(step: int, group: int, names: Sequence[str], sums: torch.Tensor) -> Mapping[str, object]:
     """Return the checksums in the form in which they are sent."""
-    return {"step": step, "pair": pair, "sums": dict(zip(names, sums.tolist(), strict=True))}
+    return {"step": step, "pair": group, "sums": dict(zip(names, sums.tolist(), strict=True))}
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

@@ -29,11 +29,11 @@ from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.telemetry.worker.reporter import Reporter
 from paceline_core.errors import UsageError
 
-MOST_COPIES = 16  # Per checkpoint, for a script that makes many steps with one batch.
+MAX_COPIES = 16  # Per checkpoint, for a script that makes many steps with one batch.
 
 
 class RingCheckpointing:
-    """One worker's checkpointing. `pairs` grows with each call of paceline.distribute().
+    """One worker's checkpointing. `groups` grows with each call of paceline.distribute().
 
     The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot resume.
     """
@@ -44,7 +44,7 @@ class RingCheckpointing:
         store: RendezvousStore,
         resume: Resume,
         reporter: Reporter,
-        pairs: Sequence[RingOptimizer],
+        groups: Sequence[RingOptimizer],
         recovery: RingRecovery,
     ) -> None:
         self._launch = launch = context.launch
@@ -52,7 +52,7 @@ class RingCheckpointing:
         self._loop = context.script.loop
         self._store = store
         self._resume = resume
-        self._pairs = pairs
+        self._groups = groups
         self._recovery = recovery
         self._signatures: list[Signature] = []
         self._others: list[Collection[torch.Tensor]] = []  # Per group, the parameters that earlier groups train.
@@ -63,10 +63,10 @@ class RingCheckpointing:
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
         self._restored = None if recovery.joins else self._verified()
         if self._restored or recovery.joins:
-            resume.start(reporter.fetch_state()[0])
+            resume.start(reporter.fetch_snapshot()[0])
         self._numbers = resume.snapshot.steps if resume.snapshot else []
         if self._restored is not None:
-            self._demand_common(self._restored, self._numbers)
+            self._check_lockstep(self._restored, self._numbers)
         self.ask_after = self.step + 1  # The next step after which to ask the coordinator whether to save.
         self._last = False  # The training ends with the checkpoint.
         # These are filled while a checkpoint is due, with one entry per group.
@@ -96,7 +96,7 @@ class RingCheckpointing:
         self._signatures.append(signature)
         self._others.append(others)
         if self._writer is not None:
-            _demand_plain(optimizer)
+            _check_serializable(optimizer)
         if self._restored is None or self._restored.lacks(number):
             return self._resume.restored_steps(number)
         group_checkpoint.restore(self._restored, number, model, optimizer, signature, others)
@@ -107,32 +107,36 @@ class RingCheckpointing:
         """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""
         filled = self._filled
         self._filled = {}
-        if self._restored is not None and any(group.watcher.has_changed() for group in filled.values()):
-            for number, group in filled.items():
+        if self._restored is not None and any(
+            restored_group.watcher.has_changed() for restored_group in filled.values()
+        ):
+            for number, restored_group in filled.items():
                 signature = self._signatures[number]
                 others = self._others[number]
-                group_checkpoint.restore(self._restored, number, group.model, group.optimizer, signature, others)
-                self._pairs[number].were_set_alike()
+                group_checkpoint.restore(
+                    self._restored, number, restored_group.model, restored_group.optimizer, signature, others
+                )
+                self._groups[number].mark_synchronized()
 
     def added(self) -> None:
         """Take the newest group's weights, after worker 0's broadcast, as the restored state."""
-        if (group := self._filled.get(len(self._signatures) - 1)) is not None:
-            group.watcher.reset()
+        if (restored_group := self._filled.get(len(self._signatures) - 1)) is not None:
+            restored_group.watcher.reset()
 
-    def step_begins(self, pair: RingOptimizer) -> None:
+    def step_begins(self, group: RingOptimizer) -> None:
         """Handle the start of an update."""
-        number = self._pairs.index(pair)
+        number = self._groups.index(group)
         if not self._copies or (number in self._stepped and not self._steps_again(number)):
             self._resume.step_started(number)
 
     def _steps_again(self, number: int) -> bool:
         """Return True if a step reuses the previous step's batch, so that the checkpoint must wait for it."""
-        return 0 < self._loop.steps_with_batch(number) < MOST_COPIES
+        return 0 < self._loop.steps_with_batch(number) < MAX_COPIES
 
-    def step_ended(self, pair: RingOptimizer) -> None:
+    def step_ended(self, group: RingOptimizer) -> None:
         """Copy this worker's share after an update, if a checkpoint is due."""
-        number = self._pairs.index(pair)
-        step = sum(each.number for each in self._pairs)
+        number = self._groups.index(group)
+        step = sum(each.number for each in self._groups)
         if self._writer is not None and (self._copies or step >= self.ask_after):
             self._clock.enter("checkpoint")
             if self._copies or self._is_due(step):
@@ -156,7 +160,7 @@ class RingCheckpointing:
         found.warns = self._launch.ordinal == 0
         return found
 
-    def _demand_common(self, restored: Restored, numbers: Sequence[int]) -> None:
+    def _check_lockstep(self, restored: Restored, numbers: Sequence[int]) -> None:
         """Raise UsageError unless this worker took part in every update of the checkpoint, as a ring requires."""
         versions = restored.manifest.versions
         if tuple(numbers) != versions:
@@ -171,21 +175,21 @@ class RingCheckpointing:
         self.ask_after = decision.ask_after
         self._last = decision.last
         if decision.meet:
-            self._recovery.another_has_come()
+            self._recovery.worker_is_waiting()
         return decision.save
 
     def _copy(self) -> None:
         self._copies.clear()
-        for number in range(len(self._pairs)):
-            copied = partial(group_checkpoint.share, self._launch, self._pairs, self._signatures, number)
+        for number in range(len(self._groups)):
+            copied = partial(group_checkpoint.share, self._launch, self._groups, self._signatures, number)
             self._copies.append(part_writer.attempt(copied))
-        self._states = [TensorWatcher(partial(_state_tensors, pair.optimizer)) for pair in self._pairs]
+        self._states = [TensorWatcher(partial(_state_tensors, group.optimizer)) for group in self._groups]
         if self._launch.ordinal == 0 and not any(isinstance(part, str) for part in self._copies):
-            self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._pairs))]
+            self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._groups))]
 
     def untrained(self, number: int) -> list[torch.Tensor]:
         """Return one group's frozen parameters and buffers."""
-        return [*group_checkpoint.untrained(self._pairs[number].model, self._signatures[number]).values()]
+        return [*group_checkpoint.untrained(self._groups[number].model, self._signatures[number]).values()]
 
     def write(self, checkpoint: int) -> None:
         """Write the copies for a checkpoint, now that the snapshot is complete."""
@@ -201,9 +205,9 @@ class RingCheckpointing:
         """Update the copy if the script loaded or cleared the optimizer state after the step."""
         if isinstance(copied, str) or not self._states[number].has_changed():
             return copied
-        pair = self._pairs[number]
+        group = self._groups[number]
         signature = self._signatures[number]
-        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, pair, signature))
+        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, group, signature))
 
     def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
         if isinstance(copied, str) or not self._late:
@@ -232,8 +236,8 @@ def _state_tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [value for value in values if isinstance(value, torch.Tensor)]
 
 
-def _demand_plain(optimizer: torch.optim.Optimizer) -> None:
-    groups = [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
+def _check_serializable(optimizer: torch.optim.Optimizer) -> None:
+    groups = [{k: v for k, v in settings.items() if k != "params"} for settings in optimizer.param_groups]
     try:
         state_values.encode(groups)
     except TypeError as error:

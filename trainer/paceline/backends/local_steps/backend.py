@@ -46,19 +46,19 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         assert self.launch.spec.knobs.local is not None
         return merging_optimizer(self.launch.spec.knobs.local, model, optimizer)
 
-    def _connect(self, pair: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> LocalExchange:
+    def _connect(self, group: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> LocalExchange:
         if self.learner_size > 1:
-            self._learner = Learner(self.launch, pair.model, trained_parameters(pair.optimizer))
-        if self._learner is None or self._learner.is_voice:
+            self._learner = Learner(self.launch, group.model, trained_parameters(group.optimizer))
+        if self._learner is None or self._learner.is_leader:
             self._listen_for_calls()
         return LocalExchange(
             self.launch,
-            pair,
+            group,
             self.telemetry,
             self._observer,
             others,
             total_steps,
-            called=lambda: self._called[pair.number],
+            called=lambda: self._called[group.number],
             samples=lambda: self.script.loop.batch_size,
             learner=self._learner,
         )
@@ -67,11 +67,11 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         on_step(exchange.optimizer, partial(self._before_step, exchange), partial(self._after_step, exchange))
 
     def _before_step(self, exchange: LocalExchange, *_: Any) -> None:
-        exchange.begins()
+        exchange.before_step()
         self.start_step(exchange, "apply")
 
     def _after_step(self, exchange: LocalExchange, *_: Any) -> None:
-        counts = not exchange.leaves_out
+        counts = not exchange.skips_step
         self.finish_step(exchange)
         if counts and not exchange.is_between:
             self.resume.request_snapshot()
@@ -86,7 +86,7 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         if self._learner is None:
             return state, is_replacement
         # All processes of a learner resume from the snapshot of its first one.
-        return self._learner.tell(state), bool(self._learner.decide(lambda: is_replacement))
+        return self._learner.broadcast_bytes(state), bool(self._learner.decide(lambda: is_replacement))
 
     def _resume_exchange(self, exchange: LocalExchange) -> None:
         exchange.steps = self.resume.snapshot.local_steps if self.resume.snapshot else 0

@@ -21,9 +21,9 @@ from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.backends.local_steps import change_codec
 from paceline.backends.local_steps.learner import Learner, LearnerExchange, LearnerGradients
-from paceline.backends.parameter_server.client.exchange import BegunPush, Exchange, ModelAndOptimizer
+from paceline.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer, PendingPush
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
-from paceline.backends.parameter_server.client.untrained_changes import Place, UntrainedChanges, place_of
+from paceline.backends.parameter_server.client.untrained_changes import TensorSlot, UntrainedChanges, slot_of
 from paceline.control.own_process import OwnProcess
 from paceline.model.description import ADDED_LATE, trained_parameters
 from paceline.model.signature import TRAINABLE
@@ -44,10 +44,10 @@ log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
-class UnderWay:
+class PendingMerge:
     """A push whose answer is installed `steps` steps later, and the parameters from when it was sent."""
 
-    push: BegunPush
+    push: PendingPush
     parameters: Sequence[torch.Tensor] = ()
     steps: int = 0
 
@@ -60,12 +60,12 @@ class LocalExchange:
     """
 
     shared = 0, 0  # The servers merge parameters and buffers.
-    repeats = 0  # Steps that a lost worker had not sent are trained again, not replayed.
+    steps_to_replay = 0  # Steps that a lost worker had not sent are trained again, not replayed.
 
     def __init__(
         self,
         launch: Launch,
-        pair: ModelAndOptimizer,
+        group: ModelAndOptimizer,
         telemetry: WorkerTelemetry,
         observer: Observer,
         others: Collection[torch.Tensor],
@@ -76,13 +76,13 @@ class LocalExchange:
     ) -> None:
         assert launch.spec.knobs.local is not None, "made where workers make steps of their own"
         self._local = launch.spec.knobs.local
-        self.pair = pair
+        self.group = group
         self._clock = telemetry.clock
         self._total = total_steps
         self._called = called
         self._samples = samples
-        self.parameters = trained_parameters(pair.optimizer)
-        self._buffers = averaged_buffers(pair)
+        self.parameters = trained_parameters(group.optimizer)
+        self._buffers = averaged_buffers(group)
         here = [tensor for tensor in self._tensors() if tensor is not None]
         self._anchor = [torch.empty(t.shape, dtype=t.dtype, device="cpu").copy_(t.detach()) for t in here]
         outer = outer_optimizer(self._local, self._anchor[: len(self.parameters)], self._anchor[len(self.parameters) :])
@@ -92,7 +92,7 @@ class LocalExchange:
         exchange = partial(
             Exchange,
             launch,
-            replace(pair, optimizer=outer),
+            replace(group, optimizer=outer),
             telemetry,
             observer,
             others,
@@ -106,13 +106,13 @@ class LocalExchange:
         self.untrained = self._exchange.untrained
         self._own = OwnProcess()
         # The steps since the last exchange began, and their total weight.
-        self._made = 0
+        self._round_steps = 0
         self._weight = 0
-        self._under_way: UnderWay | None = None
+        self._pending_merge: PendingMerge | None = None
         self._is_owed = False  # The last change missed its update, and will be part of the next one, if there is one.
         self.steps = 0  # All steps of the script's optimizer.
         self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
-        self.save_asked = 0
+        self.save_requested = 0
         self.save_last = False
         self._owed = 0, False  # A checkpoint request that arrived before a step.
         self._watcher = TensorWatcher(lambda: self.parameters)
@@ -132,8 +132,8 @@ class LocalExchange:
     def _join_with(
         self, learner: Learner, exchange: Callable[[], Exchange], observer: Observer
     ) -> tuple[Exchange | LearnerExchange, GradientBuckets | LearnerGradients]:
-        model = self.pair.model
-        signature = self.pair.signature
+        model = self.group.model
+        signature = self.group.signature
         joined = LearnerExchange(learner, self._anchor, exchange, UntrainedChanges(model, signature))
         learner.spread([*model.parameters(), *model.buffers()])
         names = [info.name for info in signature.parameters[: len(self.parameters)]]
@@ -142,12 +142,12 @@ class LocalExchange:
     @property
     def optimizer(self) -> torch.optim.Optimizer:
         """Return the script's optimizer."""
-        return self.pair.optimizer
+        return self.group.optimizer
 
     @property
     def number(self) -> int:
         """Return the number of the last exchange that has started."""
-        return self._exchange.number + (self._under_way is not None)
+        return self._exchange.number + (self._pending_merge is not None)
 
     @number.setter
     def number(self, number: int) -> None:
@@ -161,7 +161,7 @@ class LocalExchange:
     @property
     def is_between(self) -> bool:
         """Return True if there are steps that the servers do not have."""
-        return self._made > 0
+        return self._round_steps > 0
 
     @property
     def is_over(self) -> bool:
@@ -169,95 +169,99 @@ class LocalExchange:
         return self._local.updates is not None and self._exchange.version >= self._local.updates
 
     @property
-    def leaves_out(self) -> bool:
+    def skips_step(self) -> bool:
         """Return True if the next step does not count."""
         return self._is_early
 
-    def begins(self) -> None:
+    def before_step(self) -> None:
         """Handle the script's own changes to the parameters before a step.
 
         Parameters that it has set since the last exchange, for example with load_state_dict(), are sent separately and
         apply to all workers, unless this is a restarted replacement. A change that it makes after every step, such as
         clamping, counts as part of the steps.
         """
-        self._own.demand("step() of a distributed optimizer")
+        self._own.check("step() of a distributed optimizer")
         if isinstance(self.gradients, LearnerGradients):
             self.gradients.settle()
         constrained = self._constrains
         has_written = self._since_step.was_overwritten()
         self._constrains = has_written and self.steps > 0
-        if self._under_way is not None and not self._made and self._decides(lambda: has_written and not constrained):
-            self._take_over(self._under_way, installs=False)
-        if self._made or self._under_way or self._is_early:
+        if (
+            self._pending_merge is not None
+            and not self._round_steps
+            and self._decides(lambda: has_written and not constrained)
+        ):
+            self._take_over(self._pending_merge, installs=False)
+        if self._round_steps or self._pending_merge or self._is_early:
             return
         if not self._decides(lambda: not (constrained and has_written) and self._is_set()):
             return
-        if self._exchange.begins_anew and not self.steps:
+        if self._exchange.is_restarted_replacement and not self.steps:
             log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
             self._install()
             return
-        for anchor, tensor in self._held():
+        for anchor, tensor in self._anchored():
             anchor.copy_(tensor.detach())
             anchor.grad = None
         self._exchange.step({"weight": 1.0}, changed=self._all)
-        self._owed = self._exchange.save_asked, self._exchange.save_last
+        self._owed = self._exchange.save_requested, self._exchange.save_last
         self._install()
 
     def step(self) -> LastStep:
         """Count a step of the script's optimizer, and exchange with the servers if the round is over."""
         if self._is_early:
             return LastStep(self._exchange.version, 0, True, "")
-        self._made = self._made + 1
+        self._round_steps = self._round_steps + 1
         self.steps = self.steps + 1
         self._weight += max(1, self._samples()) if self._local.by_samples else 1
         self._since_step.reset()
-        (self.save_asked, self.save_last) = self._owed
+        (self.save_requested, self.save_last) = self._owed
         self._owed = (0, False)
         is_last = self.steps == self._total
         last = LastStep(self._exchange.version, 0, True, "")
-        if self._under_way is not None:
-            push = self._under_way.push
-            continues = self._made < self._under_way.steps and not is_last
+        if self._pending_merge is not None:
+            push = self._pending_merge.push
+            continues = self._round_steps < self._pending_merge.steps and not is_last
             if continues and not self._decides(lambda: self._is_called(push)):
                 return last
-            last = self._take_over(self._under_way)
+            last = self._take_over(self._pending_merge)
             if self.is_over:
                 return last
         wanted = self._exchange.local_steps  # Set only when replaying a recorded run.
-        is_whole = self._made >= (wanted or self._local.steps) or is_last
+        is_whole = self._round_steps >= (wanted or self._local.steps) or is_last
         if is_whole or (not wanted and self._decides(lambda: self._called() >= self._exchange.version)):
             merged = self._merge(partial=not is_whole, waits=is_last)
-            return last if self._under_way else merged
+            return last if self._pending_merge else merged
         return last
 
-    def takes_place(self, number: int, reached: int = 0, is_early: bool = False) -> None:
+    def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
         """Replace a lost worker after its exchange `number`. The steps that it had not sent are trained again."""
         reached = max(number, reached, self._exchange.reached)
-        self._exchange.takes_place(reached, reached)
+        self._exchange.replace_lost_worker(reached, reached)
         self._is_early = is_early and number > 0
 
-    def take_anew(self) -> None:
+    def refetch(self) -> None:
         """Fetch parameters and buffers from the servers, discarding the script's local changes."""
         self._is_early = False
-        self._made = 0
-        self._exchange.take_anew()
+        self._round_steps = 0
+        self._exchange.refetch()
         self._install()
 
-    def given_state(self) -> None:
+    def loaded_state(self) -> None:
         """Return None, because the script's optimizer holds its own state."""
 
     def leave(self) -> None:
         """Send the steps since the last exchange, or weights that the script loaded after them, and disconnect."""
-        is_between = self._made > 0 or self._under_way is not None
+        is_between = self._round_steps > 0 or self._pending_merge is not None
         is_set = self._decides(lambda: not (self._constrains and is_between) and self._since_step.was_overwritten())
-        if self._under_way is not None:
-            self._take_over(self._under_way, installs=not is_set)
-        if is_set and (self._made or self._decides(self._is_set)):
-            for anchor, tensor in self._held():
+        if self._pending_merge is not None:
+            self._take_over(self._pending_merge, installs=not is_set)
+        if is_set and (self._round_steps or self._decides(self._is_set)):
+            for anchor, tensor in self._anchored():
                 anchor.copy_(tensor.detach())
             self._exchange.leave(self._all)
             return
-        if (self._made or self._is_owed) and not self.is_over:
+        if (self._round_steps or self._is_owed) and not self.is_over:
             self._merge(partial=False, waits=True)
         self._exchange.leave()
 
@@ -290,45 +294,45 @@ class LocalExchange:
     def _merge(self, partial: bool, waits: bool) -> LastStep:
         """Push the round's change. Unless it `waits`, the worker may continue before the answer is installed."""
         self._clock.enter("encode")
-        now = trained_parameters(self.pair.optimizer)
+        now = trained_parameters(self.group.optimizer)
         if len(now) != len(self.parameters) or any(map(is_not, now, self.parameters)):
             raise UsageError(ADDED_LATE)
-        for number, (anchor, tensor) in enumerate(self._held()):
+        for number, (anchor, tensor) in enumerate(self._anchored()):
             anchor.sub_(tensor.detach().to("cpu"))
             # For example, a frozen parameter.
             is_kept = not anchor.any() and not (self._rounded and self._rounded[number].any())
             anchor.grad = None if is_kept else anchor.detach()  # It shares the anchor's memory.
         weight = float(max(1, self._weight)) if self._local.by_samples else 1.0
-        weight = weight if self._made else LEAST_WEIGHT
-        push = self._exchange.push({"weight": weight, "local": self._made, "partial": partial, "last": waits})
-        self._made = self._weight = 0
+        weight = weight if self._round_steps else LEAST_WEIGHT
+        push = self._exchange.push({"weight": weight, "local": self._round_steps, "partial": partial, "last": waits})
+        self._round_steps = self._weight = 0
         steps = self._local.overlap
         follows = self._exchange.local_steps > 0
         if waits or not steps:
-            return self._take_over(UnderWay(push))
+            return self._take_over(PendingMerge(push))
         parameters = [parameter.detach().clone() for parameter in self.parameters]
-        self._under_way = UnderWay(
+        self._pending_merge = PendingMerge(
             push, parameters, min(steps, self._decides(push.wanted) or steps) if follows else steps
         )
         return LastStep(self._exchange.version, 0, True, "")
 
-    def _is_called(self, push: BegunPush) -> bool:
+    def _is_called(self, push: PendingPush) -> bool:
         """Return True if a push's answer has arrived and is urgent, because the next round or the training ends."""
         answer = push.answer
         if answer is None or self._exchange.local_steps:
             return False
         return answer.last or self._called() >= answer.version
 
-    def _take_over(self, pending: UnderWay, installs: bool = True) -> LastStep:
+    def _take_over(self, pending: PendingMerge, installs: bool = True) -> LastStep:
         """Wait for the merged parameters, and keep the steps made in the meantime unless the training is over."""
-        self._under_way = None
+        self._pending_merge = None
         if pending.parameters:
             self._clock.enter("wait")
         before = self._exchange.version
         last = self._exchange.take(pending.push)
         self._is_owed = last.accepted and last.version == before + last.staleness  # An applied change adds a version.
-        if self._exchange.save_asked:
-            self.save_asked = self._exchange.save_asked
+        if self._exchange.save_requested:
+            self.save_requested = self._exchange.save_requested
             self.save_last = self._exchange.save_last
         is_not_finite = last.reason == NONFINITE
         if installs:
@@ -343,7 +347,7 @@ class LocalExchange:
             )
         if is_not_finite:
             self._weight = 0  # The steps made in the meantime are discarded too.
-            self._mend()
+            self._clear_non_finite_state()
         if not last.accepted:  # Whatever the reason for the rejection, the quantization error may be NaN.
             for rest in self._rounded:
                 rest.zero_()
@@ -376,7 +380,7 @@ class LocalExchange:
         """Return the tensors that are merged: the parameters, then the current buffers."""
         return [*self.parameters, *(table.get(key) for table, key in self._buffers)]
 
-    def _held(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def _anchored(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield each anchor with its tensor. A tensor that the script has removed counts as unchanged."""
         for anchor, tensor in zip(self._anchor, self._tensors(), strict=True):
             yield anchor, anchor if tensor is None else tensor
@@ -388,7 +392,7 @@ class LocalExchange:
         """
         with torch.no_grad():
             if since is None:
-                for anchor, tensor in self._held():
+                for anchor, tensor in self._anchored():
                     tensor.copy_(anchor)
             else:
                 for anchor, parameter, change in zip(self._anchor, self.parameters, since, strict=False):
@@ -396,10 +400,10 @@ class LocalExchange:
         self._watcher.reset()
         self._since_step.reset()
 
-    def _mend(self) -> None:
+    def _clear_non_finite_state(self) -> None:
         """Zero the non-finite values in the optimizer state, after this worker's parameters were not finite."""
         log.warning("this worker's parameters were not finite, so it continues from those of the other workers")
-        for state in self.pair.optimizer.state.values():
+        for state in self.group.optimizer.state.values():
             for value in state.values():
                 if isinstance(value, torch.Tensor) and value.is_floating_point():
                     torch.nan_to_num_(value, nan=0.0, posinf=0.0, neginf=0.0)
@@ -422,10 +426,10 @@ def merging_optimizer(
     return outer_optimizer(local, trained_parameters(optimizer), [buffer for _, buffer in _averaged(model)])
 
 
-def averaged_buffers(pair: ModelAndOptimizer) -> list[Place]:
+def averaged_buffers(group: ModelAndOptimizer) -> list[TensorSlot]:
     """Return where the buffers are that this group merges."""
-    model = uncompiled(pair.model)
-    return [place_of(model, name) for name, _ in _averaged(model)]
+    model = uncompiled(group.model)
+    return [slot_of(model, name) for name, _ in _averaged(model)]
 
 
 def _averaged(model: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:

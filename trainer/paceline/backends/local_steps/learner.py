@@ -21,7 +21,7 @@ from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.direct_sum import connect
 from paceline.backends.all_reduce.reducer import Reducer, Waits
 from paceline.backends.all_reduce.ring_optimizer import spread, with_sparse_gradients
-from paceline.backends.parameter_server.client.exchange import BegunPush, Exchange
+from paceline.backends.parameter_server.client.exchange import Exchange, PendingPush
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.recovery.ring.process_group import RingGroup
@@ -32,7 +32,15 @@ HERE = "127.0.0.1"  # The processes of a pod share its network.
 LONG = timedelta(days=365)  # For waits on the leader. If it is lost, its connections close.
 CPU = torch.device("cpu")
 # The attributes of an Exchange that the leader broadcasts.
-TOLD = ("number", "version", "reached", "local_steps", "save_asked", "save_last", "begins_anew")
+BROADCAST_ATTRIBUTES = (
+    "number",
+    "version",
+    "reached",
+    "local_steps",
+    "save_requested",
+    "save_last",
+    "is_restarted_replacement",
+)
 
 
 class Learner:
@@ -41,7 +49,7 @@ class Learner:
     def __init__(self, launch: Launch, model: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> None:
         number, self._rank = divmod(launch.ordinal, launch.spec.knobs.learner)
         self._launch = launch
-        self.is_voice = self._rank == 0
+        self.is_leader = self._rank == 0
         self._limit = timedelta(seconds=launch.step_limit)
         self._keys = RendezvousStore(launch)  # torch does not keep a Python store alive.
         self._store = PrefixStore(f"learner-{number}/{launch.incarnation}", self._keys)
@@ -72,13 +80,13 @@ class Learner:
 
     def decide(self, ask: Callable[[], int]) -> int:
         """Return, in every process, the number that the leader computes."""
-        tensor = torch.tensor([ask() if self.is_voice else 0], dtype=torch.int64, device=CPU)
+        tensor = torch.tensor([ask() if self.is_leader else 0], dtype=torch.int64, device=CPU)
         self._group.broadcast(tensor, 0).wait()
         return int(tensor.item())
 
-    def tell(self, data: bytes) -> bytes:
+    def broadcast_bytes(self, data: bytes) -> bytes:
         """Return the leader's bytes in every process."""
-        tensor = torch.frombuffer(bytearray(data), dtype=torch.uint8) if self.is_voice and data else None
+        tensor = torch.frombuffer(bytearray(data), dtype=torch.uint8) if self.is_leader and data else None
         length = self.decide(lambda: len(data))
         if not length:
             return b""
@@ -106,7 +114,7 @@ class _Gradients(RingGroup):
 
 
 class LearnerGradients:
-    """One model's gradients, averaged over a learner's processes unless `paused` or `repeats` is set.
+    """One model's gradients, averaged over a learner's processes unless `paused` or `is_replaying` is set.
 
     The leader's buffers are broadcast along with them.
     """
@@ -128,16 +136,16 @@ class LearnerGradients:
         self._reducer.paused = paused or self._repeats
 
     @property
-    def repeats(self) -> bool:
+    def is_replaying(self) -> bool:
         """Return True while steps do not count."""
         return self._repeats
 
-    @repeats.setter
-    def repeats(self, repeats: bool) -> None:
-        if self._repeats and not repeats:
+    @is_replaying.setter
+    def is_replaying(self, is_replaying: bool) -> None:
+        if self._repeats and not is_replaying:
             self._reducer.forget()
-        self._repeats = repeats
-        self._reducer.paused = repeats or self._paused
+        self._repeats = is_replaying
+        self._reducer.paused = is_replaying or self._paused
 
     def expect(self) -> None:
         """Handle the start of a backward pass."""
@@ -162,9 +170,9 @@ class LearnerExchange:
     version: int
     reached: int
     local_steps: int
-    save_asked: int
+    save_requested: int
     save_last: bool
-    begins_anew: bool
+    is_restarted_replacement: bool
 
     def __init__(
         self,
@@ -175,9 +183,9 @@ class LearnerExchange:
     ) -> None:
         self._learner = learner
         self._merged = merged
-        self._own = make() if learner.is_voice else None
+        self._own = make() if learner.is_leader else None
         self.untrained = untrained if self._own is None else self._own.untrained
-        self._take_what_came()
+        self._broadcast_result()
 
     @property
     def number(self) -> int:
@@ -197,43 +205,43 @@ class LearnerExchange:
 
     def step(self, fields: Mapping[str, Any], changed: Changed) -> LastStep:
         """Exchange, and install the result."""
-        return self._take_what_came(None if self._own is None else self._own.step(fields, changed))
+        return self._broadcast_result(None if self._own is None else self._own.step(fields, changed))
 
-    def push(self, fields: Mapping[str, Any]) -> BegunPush:
+    def push(self, fields: Mapping[str, Any]) -> PendingPush:
         """Start an exchange that is weighted by the samples of all processes."""
         weight = self._learner.total(fields["weight"])
         if self._own is None:
-            return BegunPush((), Changed([], []), time.perf_counter())
+            return PendingPush((), Changed([], []), time.perf_counter())
         return self._own.push({**fields, "weight": weight})
 
-    def take(self, push: BegunPush) -> LastStep:
+    def take(self, push: PendingPush) -> LastStep:
         """Wait for the result and install it."""
-        return self._take_what_came(None if self._own is None else self._own.take(push))
+        return self._broadcast_result(None if self._own is None else self._own.take(push))
 
-    def takes_place(self, number: int, reached: int) -> None:
+    def replace_lost_worker(self, number: int, reached: int) -> None:
         """Replace a lost learner."""
         if self._own is not None:
-            self._own.takes_place(number, reached)
-        self._take_what_came()
+            self._own.replace_lost_worker(number, reached)
+        self._broadcast_result()
 
-    def take_anew(self) -> None:
+    def refetch(self) -> None:
         """Fetch parameters and buffers from the servers."""
         if self._own is not None:
-            self._own.take_anew()
-        self._take_what_came()
+            self._own.refetch()
+        self._broadcast_result()
 
     def leave(self, changed: Changed | None = None) -> None:
         """Disconnect from the servers."""
         if self._own is not None:
             self._own.leave(changed)
 
-    def _take_what_came(self, last: LastStep | None = None) -> LastStep:
+    def _broadcast_result(self, last: LastStep | None = None) -> LastStep:
         own = self._own
         message = b""
         if own is not None:
-            state = {name: getattr(own, name) for name in TOLD}
+            state = {name: getattr(own, name) for name in BROADCAST_ATTRIBUTES}
             message = json.dumps([state, last or LastStep(own.version, 0, True, "")]).encode()
-        state, outcome = json.loads(self._learner.tell(message))
+        state, outcome = json.loads(self._learner.broadcast_bytes(message))
         for name, value in state.items():
             setattr(self, name, value)
         self._learner.spread(self._merged)

@@ -76,7 +76,7 @@ class NativeBackend(Backend):
     def abort(self) -> None:
         """Send the remaining step reports."""
         if self._member is not None:
-            self._member.reporter.tell_rest()
+            self._member.reporter.abort()
 
     def leave(self) -> None:
         """Write the weights on worker 0, and disconnect."""
@@ -85,7 +85,7 @@ class NativeBackend(Backend):
             if self.launch.ordinal == 0:
                 member.save([self._model])
             if self._weights_should_agree and member.ends_uncompared() and not self._since_step.has_changed():
-                member.tell_weights(0, list(self._named), self._parameters)
+                member.report_checksums(0, list(self._named), self._parameters)
         member.leave()
 
     def _joined(self) -> RingMember:
@@ -129,7 +129,7 @@ class NativeBackend(Backend):
             self._since_step.reset()
             member.step_ended(self._gradient_bytes)
             if self._weights_should_agree and member.weights_due():
-                member.tell_weights(0, list(self._named), self._parameters)
+                member.report_checksums(0, list(self._named), self._parameters)
 
     def _is_model_step(self, optimizer: torch.optim.Optimizer) -> bool:
         if id(optimizer) not in self._trains_model:

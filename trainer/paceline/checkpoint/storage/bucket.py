@@ -26,7 +26,7 @@ URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
 
 @dataclass(frozen=True)
 class ObjectFolder:
-    """A key prefix in an object store that implements `CheckpointPlace`.
+    """A key prefix in an object store that implements `CheckpointLocation`.
 
     Failed operations raise StoreRefused, or StoreUnreachable after retrying for `timeout` seconds.
     """

@@ -26,7 +26,7 @@ NAME = re.compile(r"step-(\d{9,})")
 
 @dataclass(frozen=True)
 class Folder:
-    """A folder that implements `CheckpointPlace`. Failed operations raise OSError."""
+    """A folder that implements `CheckpointLocation`. Failed operations raise OSError."""
 
     path: Path
 
@@ -150,7 +150,7 @@ def reason(error: Exception) -> str:
 
 
 def prune(root: Path, keep: int, newest: float = math.inf) -> None:
-    """Prune as `CheckpointPlace.prune` describes. Raises OSError if a checkpoint could not be removed."""
+    """Prune as `CheckpointLocation.prune` describes. Raises OSError if a checkpoint could not be removed."""
     checkpoints = [path for path in complete(root) if step_of(path.name) <= newest]
     failure = None
     for path in _in(root):

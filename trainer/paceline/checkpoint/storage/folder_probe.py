@@ -16,7 +16,7 @@ from pathlib import Path
 
 from paceline.checkpoint.storage import lookup, visibility
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import private_writing
 from paceline_core.errors import UsageError
 from paceline_core.launch import Launch
@@ -35,7 +35,7 @@ FIX_REMOVE = "Choose a volume that allows removing files, so that old checkpoint
 log = logging.getLogger("paceline")
 
 
-def check_writable(location: CheckpointPlace | None, writer: str) -> None:
+def check_writable(location: CheckpointLocation | None, writer: str) -> None:
     """Write, rename and remove a file in the folder. Raises UsageError with the cause and the fix."""
     if isinstance(location, Folder) and (probe := _create(location.path, writer)) is not None:
         shutil.rmtree(probe, ignore_errors=True)
@@ -79,7 +79,7 @@ def check_shared(launch: Launch, name: str) -> None:
         _try_file_operations(probe, launch.name)
 
 
-def remove_probes(location: CheckpointPlace) -> None:
+def remove_probes(location: CheckpointLocation) -> None:
     """Remove all probes from the folder, including those that killed processes left."""
     if isinstance(location, Folder):
         with suppress(OSError):

@@ -9,7 +9,7 @@ from typing import Protocol
 from paceline.checkpoint.manifest import Manifest, StoredFile
 
 
-class CheckpointPlace(Protocol):
+class CheckpointLocation(Protocol):
     """The storage location of one checkpoint, or of all checkpoints of a training. `str()` returns its path or URL.
 
     Failed operations raise OSError for a folder, and StoreUnreachable or StoreRefused for an object store.
@@ -23,19 +23,19 @@ class CheckpointPlace(Protocol):
     def absolute(self) -> str:
         """Return the absolute path or URL, by which another process can find this location."""
 
-    def inside(self, name: str) -> "CheckpointPlace":
+    def inside(self, name: str) -> "CheckpointLocation":
         """Return the child location with this name."""
 
-    def at_once(self) -> "CheckpointPlace":
+    def at_once(self) -> "CheckpointLocation":
         """Return the same location, set to fail instead of waiting for an unreachable store."""
 
     def check_usable(self) -> None:
         """Check read and write access, for storage whose permissions can be found only by trying."""
 
-    def complete(self) -> Sequence["CheckpointPlace"]:
+    def complete(self) -> Sequence["CheckpointLocation"]:
         """Return the complete checkpoints, newest first, without verifying them."""
 
-    def unfinished(self) -> Sequence["CheckpointPlace"]:
+    def unfinished(self) -> Sequence["CheckpointLocation"]:
         """Return the step folders without a manifest, which are being written or were abandoned."""
 
     def prune(self, keep: int, newest: float = math.inf) -> None:

@@ -5,13 +5,13 @@ from pathlib import Path
 
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import CheckpointDamaged
 from paceline_core.launch import Launch
 
 
-def place_of(text: str) -> CheckpointPlace:
+def place_of(text: str) -> CheckpointLocation:
     """Return the storage location for a folder path or an object store URL."""
     if not is_in_object_store(text):
         return Folder(Path(text))
@@ -21,7 +21,7 @@ def place_of(text: str) -> CheckpointPlace:
     return ObjectFolder(text.rstrip("/"))
 
 
-def root(launch: Launch) -> CheckpointPlace | None:
+def root(launch: Launch) -> CheckpointLocation | None:
     """Return the storage location of a training's checkpoints, or None if it saves none."""
     policy = launch.spec.checkpoint
     if policy is None or (policy.to is None and launch.output is None):
@@ -29,19 +29,19 @@ def root(launch: Launch) -> CheckpointPlace | None:
     return place_of(policy.to).inside(launch.training) if policy.to else Folder(Path(str(launch.output), FOLDER))
 
 
-def of_step(root: CheckpointPlace, step: int) -> CheckpointPlace:
+def of_step(root: CheckpointLocation, step: int) -> CheckpointLocation:
     """Return the location of a step's checkpoint, which may not exist yet."""
     return root.inside(f"step-{step:09d}")
 
 
-def discard_unfinished(root: CheckpointPlace, before: float = math.inf) -> None:
+def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> None:
     """Remove what killed or abandoned saves left behind, for steps earlier than `before`."""
     for location in root.unfinished():
         if step_of(location.name) < before:
             location.discard()
 
 
-def newest(root: CheckpointPlace, reads: bool = True) -> tuple[CheckpointPlace, Manifest, list[str]] | None:
+def newest(root: CheckpointLocation, reads: bool = True) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
     """Return the newest intact checkpoint, its manifest and the problems of newer ones; None without checkpoints.
 
     Without `reads`, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.

@@ -94,14 +94,14 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
             self._connection.channel.patience(MARGIN_SECONDS)
         self._ask({"op": "broken", "step": step, "too_late": too_late})
 
-    def gradients(self, pair: int, step: int, name: str | None) -> None:
+    def gradients(self, group: int, step: int, name: str | None) -> None:
         """Report this worker's gradient in a step whose mean is not finite, and wait for all workers' reports.
 
         `name` is the first parameter with a non-finite local gradient, if any. Raises WorkerQuarantined or NotFinite.
         """
-        self._ask({"op": "gradients", "pair": pair, "step": step, "name": name})
+        self._ask({"op": "gradients", "pair": group, "step": step, "name": name})
 
-    def takes_place(self) -> bool:
+    def is_replacement(self) -> bool:
         """Return True if this process replaces a lost worker."""
         return bool(self._ask({"op": "takes_place"}))
 

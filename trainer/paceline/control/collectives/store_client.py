@@ -15,7 +15,7 @@ from paceline_core.launch import Launch
 log = logging.getLogger("paceline")
 
 
-class ScriptPlace(NamedTuple):
+class CallSite(NamedTuple):
     """Where the script calls a collective, so that a replacement's call can be matched to it."""
 
     data: str = ""  # The label of its data position.
@@ -28,7 +28,7 @@ class StoreClient:
     """A client whose requests are all safe to retry. The methods raise PeerLost or UsageError, as the store does."""
 
     def __init__(
-        self, launch: Launch, patience: float | None = None, call_site: Callable[[], ScriptPlace] = ScriptPlace
+        self, launch: Launch, patience: float | None = None, call_site: Callable[[], CallSite] = CallSite
     ) -> None:
         self._launch = launch
         self._call_site = call_site

@@ -39,7 +39,7 @@ class StoreConnection:
     def request(self, message: Mapping[str, Any], number: int = 0) -> Any:
         """Send a request and return the answer. The server executes a retried request with a `number` only once."""
         with self._lock:
-            self.journal.asks(message)
+            self.journal.requested(message)
             retry = self._launch.timeouts.retry
             answer = persist(lambda: self._attempt(message, number), retry, since=lambda: self._opened_at)
             self.journal.answered(message, answer)
@@ -83,7 +83,7 @@ class StoreConnection:
             launch.tls,
             self._connect_timeout or (launch.return_limit if self.was_opened else launch.start_limit),
             self._timeout,
-            launch.spec.coordinator_returns,
+            launch.spec.replaces_coordinator,
         )
         channel.introduce(self.header(FrameKind.HELLO), {"role": "worker", "channel": "store"}, self.journal.parts)
         self.channel = channel

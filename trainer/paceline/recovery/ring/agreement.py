@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any, Self
 
 
-class What(StrEnum):
+class Content(StrEnum):
     """The data of one optimizer group that a worker can send to another."""
 
     MODEL = "model"  # With the optimizer's state.
@@ -32,7 +32,7 @@ class Shares:
 
 
 @dataclass(frozen=True)
-class Redivision:
+class Resharding:
     """A resharding of the data, which takes effect `after` this many reductions."""
 
     after: int
@@ -67,10 +67,10 @@ class Position:
 
 
 @dataclass(frozen=True)
-class Gift:
+class Handover:
     """One transfer between two workers."""
 
-    what: What
+    what: Content
     source: int
     receiver: int
 
@@ -80,7 +80,7 @@ class Agreement:
 
     def __init__(self, members: Mapping[int, Position | None]) -> None:
         self._known = {worker: position for worker, position in sorted(members.items()) if position is not None}
-        self._newcomers = [worker for worker, position in sorted(members.items()) if position is None]
+        self._replacements = [worker for worker, position in sorted(members.items()) if position is None]
 
     def obstacle(self) -> str | None:
         """Return the reason why the workers cannot continue together, or None."""
@@ -88,36 +88,36 @@ class Agreement:
         if not known:
             return "no worker is left that has the weights"
         found = next((position.obstacle for position in self._farthest() if position.obstacle), None)
-        if self._newcomers and found:
+        if self._replacements and found:
             return found
-        if self.redivision() is None and any(
-            not self._divided_alike(position.shares) for position in known if position.shares
+        if self.resharding() is None and any(
+            not self._is_sharded_among_present(position.shares) for position in known if position.shares
         ):
             return "the data cannot be resharded at this point of the script"
         if len({len(position.updates) for position in known}) > 1:
             return "the workers have made different numbers of calls to paceline.distribute()"
-        return next((why for pair in range(len(known[0].updates)) if (why := self._obstacle_of(pair))), None)
+        return next((why for group in range(len(known[0].updates)) if (why := self._obstacle_of(group))), None)
 
-    def has_come(self, worker: int) -> bool:
+    def is_replacement(self, worker: int) -> bool:
         """Return True if this worker is a replacement."""
-        return worker in self._newcomers
+        return worker in self._replacements
 
     @property
-    def pairs(self) -> int:
+    def groups(self) -> int:
         """Return the number of optimizer groups that the surviving workers train."""
         return len(next(iter(self._known.values())).updates)
 
-    def updates(self, pair: int) -> int:
+    def updates(self, group: int) -> int:
         """Return the number of updates that the weights will have when training continues."""
-        return max(position.updates[pair] for position in self._known.values())
+        return max(position.updates[group] for position in self._known.values())
 
-    def passes(self, pair: int) -> int:
+    def passes(self, group: int) -> int:
         """Return the number of reductions that count as completed."""
-        return max(position.passes[pair] for position in self._known.values())
+        return max(position.passes[group] for position in self._known.values())
 
-    def exchanges(self, pair: int) -> int:
+    def exchanges(self, group: int) -> int:
         """Return the number of buffer broadcasts that count as completed."""
-        return max(position.exchanges[pair] for position in self._known.values())
+        return max(position.exchanges[group] for position in self._known.values())
 
     def ask_after(self) -> int:
         """Return the step after which the most advanced workers next ask whether to save."""
@@ -132,7 +132,7 @@ class Agreement:
             if all(position.digests.get(name) == digest for position in farthest)
         }
 
-    def redivision(self) -> Redivision | None:
+    def resharding(self) -> Resharding | None:
         """Return how the data is resharded, or None if it is not and a replacement takes the lost worker's share."""
         newest = self._newest_shares()
         if newest is None:
@@ -140,10 +140,10 @@ class Agreement:
         passes, shares = newest
         lost = {worker: shares.counted for worker in shares.members if worker not in self._known}
         lost |= dict(shares.lost)
-        members = sorted([*self._known, *self._newcomers])
+        members = sorted([*self._known, *self._replacements])
         if not lost and members == shares.members:
             return None
-        return Redivision(passes + shares.under_way, members, shares.members, lost)
+        return Resharding(passes + shares.under_way, members, shares.members, lost)
 
     def divided_between(self) -> list[int]:
         """Return the workers that shared the data when the ring broke, or nothing if it cannot be resharded."""
@@ -161,46 +161,46 @@ class Agreement:
             return None
         return max(candidates, key=lambda position: (position[0], position[1].under_way, len(position[1].lost)))
 
-    def _divided_alike(self, shares: Shares) -> bool:
+    def _is_sharded_among_present(self, shares: Shares) -> bool:
         """Return True if the data is shared by the present workers, or will be once this worker has caught up."""
-        here = sorted([*self._known, *self._newcomers])
+        here = sorted([*self._known, *self._replacements])
         return (not shares.lost and shares.members == here) or shares.perhaps == self.divided_between() == here
 
-    def gifts(self, pair: int) -> list[Gift]:
+    def handovers(self, group: int) -> list[Handover]:
         """Return the transfers in order: everything for a replacement, and for others what they did not complete."""
-        model = self._first(lambda position: position.updates[pair] == self.updates(pair))
-        buffers = self._first(lambda position: position.exchanges[pair] == self.exchanges(pair))
-        means = self._holder(pair)
+        model = self._first(lambda position: position.updates[group] == self.updates(group))
+        buffers = self._first(lambda position: position.exchanges[group] == self.exchanges(group))
+        means = self._holder(group)
         out = []
-        for worker in sorted([*self._known, *self._newcomers]):
+        for worker in sorted([*self._known, *self._replacements]):
             position = self._known.get(worker)
             if position is None:
-                out.append(Gift(What.MODEL, model, worker))
-            if position is None or position.exchanges[pair] < self.exchanges(pair):
-                out.append(Gift(What.BUFFERS, buffers, worker))
-            if means is not None and (position is None or position.passes[pair] < self.passes(pair)):
-                out.append(Gift(What.MEANS, means, worker))
+                out.append(Handover(Content.MODEL, model, worker))
+            if position is None or position.exchanges[group] < self.exchanges(group):
+                out.append(Handover(Content.BUFFERS, buffers, worker))
+            if means is not None and (position is None or position.passes[group] < self.passes(group)):
+                out.append(Handover(Content.MEANS, means, worker))
         return out
 
     def _farthest(self) -> list[Position]:
         updates = max(sum(position.updates) for position in self._known.values())
         return [position for position in self._known.values() if sum(position.updates) == updates]
 
-    def _obstacle_of(self, pair: int) -> str | None:
+    def _obstacle_of(self, group: int) -> str | None:
         known = self._known.values()
-        if self.passes(pair) and self._holder(pair) is None:
+        if self.passes(group) and self._holder(group) is None:
             return "no worker still has the mean gradients of the last reduction"
         behind = min(
-            min(position.passes[pair] - self.passes(pair), position.updates[pair] - self.updates(pair))
+            min(position.passes[group] - self.passes(group), position.updates[group] - self.updates(group))
             for position in known
         )
         return "some workers are more than a step behind" if behind < -1 else None
 
-    def _holder(self, pair: int) -> int | None:
+    def _holder(self, group: int) -> int | None:
         """Return a worker that has the means of the last reduction, or None."""
-        reached = self.passes(pair)
+        reached = self.passes(group)
         return next(
-            (w for w, position in self._known.items() if position.passes[pair] == reached and position.holds[pair]),
+            (w for w, position in self._known.items() if position.passes[group] == reached and position.holds[group]),
             None,
         )
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from paceline.data.datasets import DataSets
 from paceline.data.remainder import Division, Remainder
-from paceline.recovery.ring.agreement import Redivision, Shares
+from paceline.recovery.ring.agreement import Resharding, Shares
 from paceline_core.errors import PeerLost
 
 
@@ -23,22 +23,22 @@ class DataShares:
         self._own = own
         self._members = list(range(world_size))
         self._lost = dict[int, int]()
-        self._next: Redivision | None = None
-        self._unsure: Redivision | None = None  # A resharding that other workers may already have applied.
+        self._next: Resharding | None = None
+        self._unsure: Resharding | None = None  # A resharding that other workers may already have applied.
         self._iteration: object = None  # The iteration that was open at the last batch request.
         # The script computes with a batch before it requests the next; None if not known yet.
         self._uses: bool | None = None
         # At the last request: the reductions, and the open iteration's batches in them.
         self._passes = self._counted = 0
-        self._at_ask: dict[str, Any] | None = None  # The open iteration's position at that request.
-        self._given: Mapping[str, Any] | None = None  # Another worker's position.
+        self._at_request: dict[str, Any] | None = None  # The open iteration's position at that request.
+        self._received: Mapping[str, Any] | None = None  # Another worker's position.
 
     @property
     def contributors(self) -> list[int]:
         """Return the workers whose gradients count in the mean."""
         return [worker for worker in self._members if worker not in self._lost]
 
-    def asks(self, passes: int, has_gradients: bool) -> bool:
+    def batch_requested(self, passes: int, has_gradients: bool) -> bool:
         """Handle a batch request after `passes` reductions, and return True if the data is resharded now."""
         iteration = self._data_sets.open()
         used = passes != self._passes or has_gradients
@@ -54,15 +54,15 @@ class DataShares:
         iteration = self._data_sets.open()
         due = self._next is not None and passes >= self._next.after
         if self._next is not None and due:
-            places = {self._members.index(worker): count for worker, count in self._lost.items()}
+            counts = {self._members.index(worker): count for worker, count in self._lost.items()}
             self._members = self._next.members
             self._lost = {}
-            self._data_sets.divide(Division(self._members.index(self._own), len(self._members)), places)
+            self._data_sets.divide(Division(self._members.index(self._own), len(self._members)), counts)
             self._next = None
         if iteration is None or passes != self._passes or due:
             self._counted = 0 if iteration is None else iteration.given
         self._passes = passes
-        self._at_ask = (
+        self._at_request = (
             None
             if iteration is None
             else {
@@ -74,24 +74,24 @@ class DataShares:
         )
         return due
 
-    def told(self, passes: int) -> Shares:
+    def own_shares(self, passes: int) -> Shares:
         """Return what the other workers need to know to reshard in the same way."""
         iteration = self._data_sets.open()
         lost = list(self._lost.items())
         # With prefetching, it is unknown which step a batch belongs to.
-        ahead = self._uses is False or self._data_sets.fetches_ahead()
-        if iteration is None or iteration.size is None or not iteration.begins_anew or ahead:
+        ahead = self._uses is False or self._data_sets.prefetches()
+        if iteration is None or iteration.size is None or not iteration.is_rereadable or ahead:
             return Shares(False, self._members, 0, False, lost)
         counted = self._counted if passes == self._passes else iteration.given
         return Shares(True, self._members, counted, iteration.given > counted, lost)
 
-    def agreed(self, found: Redivision) -> None:
+    def agreed(self, found: Resharding) -> None:
         """Record the resharding that all workers have agreed on."""
         self._members = found.between
         self._lost = found.lost
         self._next = found
 
-    def perhaps(self, shares: Shares, found: Redivision) -> Shares:
+    def perhaps(self, shares: Shares, found: Resharding) -> Shares:
         """Return the shares to report if the ring broke again before this resharding was confirmed.
 
         If it takes effect at once, between two steps, other workers may already have applied it.
@@ -110,24 +110,24 @@ class DataShares:
         self.agreed(unsure)
         return self.take_effect(unsure.after)
 
-    def joins(self, found: Redivision) -> None:
+    def joins(self, found: Resharding) -> None:
         """Start as a joining worker, which reads another worker's share until the resharding."""
         self.agreed(found)
         self._data_sets.division = Division(0, len(self._members))
 
-    def at_ask(self) -> dict[str, Any] | None:
+    def position_at_request(self) -> dict[str, Any] | None:
         """Return the open iteration's position at the newest batch request."""
-        return self._at_ask
+        return self._at_request
 
-    def give(self, given: Mapping[str, Any] | None) -> None:
+    def receive_state(self, given: Mapping[str, Any] | None) -> None:
         """Keep another worker's position."""
-        self._given = given
+        self._received = given
 
     def take(self) -> None:
         """Move to the other worker's position. Raises PeerLost if the script is in another epoch."""
-        given = self._given
-        self._given = None
-        if given is not None and not self._data_sets.go_to(
+        given = self._received
+        self._received = None
+        if given is not None and not self._data_sets.move_to(
             given["epoch"], given["given"], Remainder(given["base"], tuple(given["missed"]))
         ):
             raise PeerLost(f"worker-{self._own} cannot join: its script is not in epoch {given['epoch']} of the data")

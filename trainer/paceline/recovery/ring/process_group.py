@@ -65,14 +65,14 @@ class RingGroup:
 
     def allreduce(self, tensors: list[torch.Tensor], *how: Any) -> Any:
         """Start reducing tensors over all workers."""
-        self._demand_ready()
+        self._check_ready()
         return self._guarded(self.made.allreduce(tensors, *how))
 
     def sum(self, tensor: torch.Tensor) -> Any:
         """Start summing a tensor. It may complete only within `wait`, which all workers must call at the same point."""
         if self.star is None or not is_small(tensor, self.star.workers):
             return self.allreduce([tensor])
-        self._demand_ready()
+        self._check_ready()
         return self.star.sum(tensor)
 
     def end(self) -> None:
@@ -84,7 +84,7 @@ class RingGroup:
 
     def broadcast(self, tensor: torch.Tensor, root: int) -> Any:
         """Start broadcasting a tensor from `root`."""
-        self._demand_ready()
+        self._check_ready()
         return self._guarded(self.made.broadcast(tensor, root))
 
     def send(self, data: bytes, rank: int) -> None:
@@ -110,7 +110,7 @@ class RingGroup:
     def _transferred(self, work: Any) -> None:
         self._guarded(work if self._has_ended is None else Transfer(work, self.limit)).wait()
 
-    def _demand_ready(self) -> None:
+    def _check_ready(self) -> None:
         if self.refuses is not None:
             raise self.refuses
 

@@ -20,9 +20,9 @@ class RegisteredModules:
     def __init__(self, find: Callable[[], Mapping[str, torch.nn.Module]]) -> None:
         self._find = find
         self._noted: dict[str, TensorWatcher] = {}
-        self._given: Mapping[str, Any] = {}
+        self._received: Mapping[str, Any] = {}
 
-    def asks(self) -> None:
+    def batch_requested(self) -> None:
         """Take the modules' state at a batch request as the baseline."""
         for name, module in self._find().items():
             watcher = self._noted.get(name)
@@ -44,14 +44,14 @@ class RegisteredModules:
         """Return the states of the named modules."""
         return {name: module.state_dict() for name, module in self._find().items() if name in names}
 
-    def give(self, states: Mapping[str, Any]) -> None:
+    def receive_state(self, states: Mapping[str, Any]) -> None:
         """Keep the states that another worker sent."""
-        self._given = states
+        self._received = states
 
     def take(self) -> None:
         """Load those states into the modules that this script has."""
-        given = self._given
-        self._given = {}
+        received = self._received
+        self._received = {}
         for name, module in self._find().items():
-            if name in given:
-                module.load_state_dict(given[name])
+            if name in received:
+                module.load_state_dict(received[name])

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from paceline.telemetry.report.status_answer import GoodputAnswer, OddLossAnswer, Status, VerdictAnswer, WorkerAnswer
 from paceline_core import finiteness, modes
 from paceline_core.advice import Advice
-from paceline_core.attribution import FEWEST_ROUNDS
+from paceline_core.attribution import MIN_ROUNDS
 from paceline_core.spec import TrainingSpec
 
 ESTIMATE_CAVEAT = (
@@ -131,7 +131,7 @@ def has_no_straggler(strategy: str, workers: int, rounds: int) -> bool:
     `rounds` is the number of rounds observed.
     """
     knobs = modes.mode(strategy).knobs
-    return workers == 1 or (rounds >= FEWEST_ROUNDS if knobs.waits_for_all else not knobs.waits_for_some)
+    return workers == 1 or (rounds >= MIN_ROUNDS if knobs.waits_for_all else not knobs.waits_for_some)
 
 
 def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
@@ -145,7 +145,7 @@ def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
         return f"stragglers are not identified in {strategy}; the wait phase shows how long workers wait"
     if has_no_straggler(strategy, workers, rounds):
         return f"nobody {verb} the others wait"
-    return f"at least {FEWEST_ROUNDS} updates are needed to identify a straggler"
+    return f"at least {MIN_ROUNDS} updates are needed to identify a straggler"
 
 
 def goodput(spent: GoodputAnswer) -> str:

@@ -16,7 +16,7 @@ MAX_NAMES = 1000
 QUARANTINE_CHARACTERS = 2000
 # Larger than any real clock or counter value in a training.
 GREATEST = 1e12
-GREATEST_COUNT = 2**53
+MAX_COUNT = 2**53
 
 
 def _known(value: Any) -> Any:
@@ -27,7 +27,7 @@ def _known(value: Any) -> Any:
 Clean = Annotated[str, AfterValidator(printable)]
 Number = Annotated[float, Field(ge=-GREATEST, le=GREATEST, allow_inf_nan=False)]
 NumberOrNone = Annotated[Number | None, BeforeValidator(_known)]
-Count = Annotated[int, Field(ge=0, le=GREATEST_COUNT)]
+Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Names: Any = Field(default_factory=dict, max_length=MAX_NAMES)
 
 

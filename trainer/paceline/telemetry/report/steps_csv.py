@@ -22,7 +22,7 @@ MAX_UNKNOWN = 1000  # The same limit if the world size is unknown.
 MAX_REASONS = 20  # Maximum number of distinct rejection reasons.
 LATEST = 1e11  # Maximum Unix time.
 LONGEST = 1e9  # Maximum duration, in seconds.
-GREATEST_COUNT = 10**9
+MAX_COUNT = 10**9
 LAST_STEPS = 1000  # Recent steps to keep per worker.
 MAX_LOSS = 1e100  # Larger values do not fit on an axis.
 Row = Mapping[str, str]
@@ -83,7 +83,7 @@ class StepCurves:
         totals.wall = totals.wall + wall
         totals.latency = totals.latency + latency
         totals.phases.update(phases)
-        if worker <= advice.MOST_WORKERS:
+        if worker <= advice.MAX_WORKERS:
             self.latest[worker].append(advice.split(wall, phases))
         totals.staleness[staleness, not reason] += 1
         if reason:
@@ -163,7 +163,7 @@ def number(text: str, most: float = LONGEST) -> float:
     return value
 
 
-def _count(text: str, most: int = GREATEST_COUNT) -> int:
+def _count(text: str, most: int = MAX_COUNT) -> int:
     value = int(text)
     if not 0 <= value <= most:
         raise ValueError(f"{value} is beyond {most}")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from paceline_core import finiteness
 from paceline_core.errors import NotFinite
-from paceline_core.finiteness import MOST_IN_A_ROW, QUARANTINED_IN_A_ROW
+from paceline_core.finiteness import MAX_CONSECUTIVE, QUARANTINE_THRESHOLD
 
 NO_STEP = -1  # Lower than every real step.
 log = logging.getLogger("paceline")
@@ -82,7 +82,7 @@ class GradientRecord:
         if self._fails or any(streak.of_predecessor for streak in self._of(worker).values()):
             return None
         for group, streak in self._of(worker).items():
-            if streak.last_arrival != self._moment or streak.in_a_row < QUARANTINED_IN_A_ROW:
+            if streak.last_arrival != self._moment or streak.in_a_row < QUARANTINE_THRESHOLD:
                 continue
             others_finite = (moment for (w, p), moment in self._finite.items() if w != worker and p == group)
             others_non_finite = (other.last_arrival for (w, _), other in self.non_finite.items() if w != worker)
@@ -108,8 +108,8 @@ class GradientRecord:
     def check(self) -> None:
         """Raise NotFinite if non-finite gradients must end the training."""
         for (worker, _), streak in self.non_finite.items():
-            if streak.in_a_row < (1 if self._fails else MOST_IN_A_ROW):
+            if streak.in_a_row < (1 if self._fails else MAX_CONSECUTIVE):
                 continue
             if streak.of_predecessor:
-                raise NotFinite(finiteness.of_successor(worker, streak.in_a_row, streak.of_predecessor, streak.began))
+                raise NotFinite(finiteness.of_replacement(worker, streak.in_a_row, streak.of_predecessor, streak.began))
             raise NotFinite(streak.began if self._fails else finiteness.of_many(worker, streak.in_a_row, streak.began))

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from paceline.terminal.text import printable
-from paceline.transport.connections import MOST_PAIRS
+from paceline.transport.connections import MAX_OPTIMIZER_GROUPS
 from paceline.transport.frames import number
 from paceline_core.attribution import PHASES
 
@@ -31,7 +31,7 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
 
 def group(value: Any) -> int:
     """Validate and return an optimizer group's index. Raises ValueError."""
-    if whole(value) >= MOST_PAIRS:
+    if whole(value) >= MAX_OPTIMIZER_GROUPS:
         raise ValueError(f"{str(value)[:20]} is not an optimizer group")
     return whole(value)
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from paceline.files.patient_log import PatientLog
+from paceline.files.patient_log import BufferingLog
 from paceline_core.attribution import PHASES
 
 COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "staleness", "accepted", "reason")
@@ -22,7 +22,7 @@ class StepLog:
     def __init__(self, folder: str | None, append: bool = False, workers: int = 0) -> None:
         path = Path(folder, FILE) if folder else None
         self.reached = _keep_whole_rows(path, workers) if path and append and path.exists() else {}
-        self._file = PatientLog(path, appends=bool(self.reached)) if path else None
+        self._file = BufferingLog(path, appends=bool(self.reached)) if path else None
         if self._file and not self.reached:
             self._file.write_rows([[*COLUMNS, *PHASES]])
 

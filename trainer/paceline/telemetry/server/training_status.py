@@ -175,7 +175,7 @@ class TrainingStatus:
         That is never so in a ring, where not all work is reported here, or if the others continue at once, because they
         need the worker's snapshot.
         """
-        may_begin = self._replaces and not (self._knobs.held_by_workers or self._knobs.goes_on_at_once)
+        may_begin = self._replaces and not (self._knobs.held_by_workers or self._knobs.continues_immediately)
         return may_begin and worker not in self._kept_at and worker not in self._pushed
 
     def _replaceable(self, worker: int) -> bool:

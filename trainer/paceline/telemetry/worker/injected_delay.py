@@ -12,7 +12,7 @@ class InjectedDelay:
     """The delay that `--slow` requests, if any."""
 
     def __init__(self, slowdown: str | None) -> None:
-        self._asked = Slowdown.parse(slowdown) if slowdown else None
+        self._slowdown = Slowdown.parse(slowdown) if slowdown else None
         self._own = 0.0
         self._slept = 0.0
         self.used = False
@@ -20,11 +20,11 @@ class InjectedDelay:
     @property
     def part(self) -> Slowed | None:
         """Return the part of the step that is slowed down."""
-        return self._asked.part if self._asked else None
+        return self._slowdown.part if self._slowdown else None
 
     def seconds(self) -> float:
         """Return the delay per step."""
-        return self._asked.seconds + (self._asked.factor - 1) * self._own if self._asked else 0.0
+        return self._slowdown.seconds + (self._slowdown.factor - 1) * self._own if self._slowdown else 0.0
 
     def pause(self, part: Slowed) -> None:
         """Sleep, if this is the part that is slowed down."""
@@ -36,7 +36,7 @@ class InjectedDelay:
 
     def step_ended(self, step: Step) -> None:
         """Record how long the step's own work took, for a delay that is given as a factor."""
-        if self._asked:
+        if self._slowdown:
             phases = step.phases()
             self._own = max(0.0, sum(phases.get(p, 0.0) for p in OWN) - self._slept)
             self._slept = 0.0

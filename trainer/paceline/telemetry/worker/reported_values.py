@@ -8,12 +8,12 @@ from typing import Any
 import torch
 
 # The number of distinct names in a run, and the length of each.
-MOST_NAMES = 100
+MAX_NAMES = 100
 NAME_LENGTH = 100
 SHOWN = 3  # Names per warning.
-MOST_WARNINGS = 10
+MAX_WARNINGS = 10
 PLAIN = {torch.float32, torch.float64, torch.int64}  # The dtypes that nearly every script reports.
-TOO_MANY = f"exceeds the limit of {MOST_NAMES} names"
+TOO_MANY = f"exceeds the limit of {MAX_NAMES} names"
 log = logging.getLogger("paceline")
 
 
@@ -45,7 +45,7 @@ class ReportedValues:
         return found
 
     def _warn_once(self, wrong: Mapping[str, str]) -> None:
-        more = self._warnings < MOST_WARNINGS
+        more = self._warnings < MAX_WARNINGS
         new = {name: problem for name, problem in wrong.items() if more and not {name, problem} & self._wrong}
         self._wrong.update(TOO_MANY if problem == TOO_MANY else name for name, problem in new.items())
         if new:
@@ -55,7 +55,7 @@ class ReportedValues:
     def _name_problem(self, name: str) -> str:
         if not name or not name.isprintable() or len(name) > NAME_LENGTH:
             return f"has a name that is not 1 to {NAME_LENGTH} printable characters"
-        if len(self._known) >= MOST_NAMES:
+        if len(self._known) >= MAX_NAMES:
             return TOO_MANY
         return ""
 

@@ -16,7 +16,7 @@ from paceline.telemetry.worker.reported_values import ReportedValues
 from paceline.telemetry.worker.step_metrics import StepMetrics, StepRow
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
-from paceline.transport.frames import PLACE_LIMIT, REFUSED, SUPERSEDES, FrameKind, Header
+from paceline.transport.frames import REFUSED, SNAPSHOT_LIMIT, SUPERSEDES, FrameKind, Header
 from paceline.transport.process_port import ProcessPort
 from paceline.transport.retries import persist
 from paceline_core import metric_series
@@ -30,9 +30,9 @@ PERIOD_SECONDS = {Level.DETAILED: 0.5, Level.STANDARD: 2.0, Level.AGGREGATED: 5.
 CLOCK_SECONDS = 30.0
 CLOCK_TRIES = 5
 CONNECTED_SECONDS = 1.0  # The interval between checks of the connection.
-MOST_ROWS = 5000  # Per frame.
-MOST_UNTOLD = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
-REST_SECONDS = 2.0  # The time for a failing worker to send its last rows.
+MAX_ROWS = 5000  # Per frame.
+MAX_UNSENT = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
+ABORT_SECONDS = 2.0  # The time for a failing worker to send its last rows.
 MORE_STEPS = (
     "the resumed script makes more than the %d steps that were passed to paceline.distribute(); if it counts its own "
     "steps, start the count at paceline.completed_steps()"
@@ -68,22 +68,22 @@ class Reporter:
         self._values: dict[str, Any] = {}
         self._checked = ReportedValues()
         self._not_finite: list[str] = []  # Tensor names.
-        self._odd_gradients: list[tuple[int, int, str]] = []  # Group, step and parameter name.
+        self._non_finite_gradients: list[tuple[int, int, str]] = []  # Group, step and parameter name.
         self._weights: list[Callable[[], Mapping[str, Any]]] = []
-        self._untold = deque[tuple[int, dict[str, Any]]]()  # Unsent reports, with their numbers.
+        self._unsent = deque[tuple[int, dict[str, Any]]]()  # Unsent reports, with their numbers.
         self._states: list[tuple[Header, bytes]] = []  # Snapshots for checkpoints.
-        self._place: tuple[Header, bytes] | None = None  # The newest unsent snapshot for a replacement.
-        self._placing = threading.Lock()  # Held while that is sent.
-        self._went_on = 0  # The restored step, until it is reported.
-        self._has_gone_on = False
-        self.repeats = False  # During a replay, reported values are dropped.
+        self._published: tuple[Header, bytes] | None = None  # The newest unsent snapshot for a replacement.
+        self._publish_lock = threading.Lock()  # Held while that is sent.
+        self._resumed_step = 0  # The restored step, until it is reported.
+        self._has_resumed = False
+        self.is_replaying = False  # During a replay, reported values are dropped.
         self._wake = threading.Event()
-        self._talking = threading.Lock()
+        self._channel_lock = threading.Lock()
         self._loss: Any = None  # A loss that was reported before its step ended.
         self._fails = False
         self._knows_loss = False  # The script reports its loss.
         self._compare_at = 0.0
-        self._said = ""
+        self._last_warning = ""
         self._number = 0
         self._port: ProcessPort | None = None
         connect_timeout = launch.start_limit
@@ -93,7 +93,7 @@ class Reporter:
 
     def row(self, row: StepRow) -> None:
         """Queue a finished step."""
-        if self._has_gone_on and self._total and row.number == self._total + 1:
+        if self._has_resumed and self._total and row.number == self._total + 1:
             log.warning(MORE_STEPS, self._total)
         with self._lock:
             row.loss = self._loss
@@ -103,7 +103,7 @@ class Reporter:
     def report(self, values: dict[str, Any]) -> None:
         """Queue the valid reported values. `loss` belongs to the step that just ended, or else to the next."""
         values = self._checked.checked(values)
-        if self.repeats:
+        if self.is_replaying:
             return
         with self._lock:
             if "loss" in values:
@@ -124,19 +124,19 @@ class Reporter:
         with self._lock:
             self._not_finite.append(name)
 
-    def gradient_not_finite(self, pair: int, step: int, name: str) -> None:
+    def gradient_not_finite(self, group: int, step: int, name: str) -> None:
         """Report a local gradient that is not finite."""
         with self._lock:
-            self._odd_gradients.append((pair, step, name))
+            self._non_finite_gradients.append((group, step, name))
 
-    def went_on(self, step: int) -> None:
+    def resumed_at(self, step: int) -> None:
         """Report the step from which this worker resumes."""
-        self._has_gone_on = True
+        self._has_resumed = True
         with self._lock:
-            self._went_on = step
+            self._resumed_step = step
         self._wake.set()
 
-    def send_state(self, checkpoint: int, state: bytes | str) -> None:
+    def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Queue the snapshot for a checkpoint, or the reason why there is none.
 
         It replaces any unsent one, because a checkpoint starts only after the previous one is over.
@@ -147,61 +147,61 @@ class Reporter:
             self._states = [*(() if checkpoint else self._states), (header, data)]
         self._wake.set()
 
-    def keep_place(self, step: int, optimizers: int, state: bytes, supersedes: bool = False) -> None:
+    def publish_snapshot(self, step: int, optimizers: int, state: bytes, supersedes: bool = False) -> None:
         """Queue a snapshot for a replacement, taken after `step` updates of `optimizers` optimizers.
 
         With `supersedes`, older snapshots become unusable.
         """
         with self._lock:
-            supersedes = supersedes or (self._place is not None and self._place[0].flags == SUPERSEDES)
+            supersedes = supersedes or (self._published is not None and self._published[0].flags == SUPERSEDES)
             flags = SUPERSEDES if supersedes else 0
             header = replace(self._header(FrameKind.KEPT), step=step, bucket=optimizers, flags=flags)
-            self._place = header, state if len(state) <= PLACE_LIMIT else b""
+            self._published = header, state if len(state) <= SNAPSHOT_LIMIT else b""
         self._wake.set()
 
-    def tell_place(self) -> None:
+    def flush_snapshot(self) -> None:
         """Send that snapshot now, and wait for the acknowledgement."""
-        self._try(self._send_place)
+        self._try(self._send_published)
 
-    def fetch_state(self) -> tuple[bytes, bool]:
+    def fetch_snapshot(self) -> tuple[bytes, bool]:
         """Return the snapshot to resume from (empty if there is none), and whether it is a lost worker's.
 
         Raises PeerLost.
         """
         return persist(self._try_to_fetch, self._launch.timeouts.retry)
 
-    def tell_rest(self) -> None:
+    def abort(self) -> None:
         """Send what is queued, within a short time, and stop, because this worker is failing."""
         self._fails = True
         self._stop.set()
         self._wake.set()
-        self._thread.join(timeout=REST_SECONDS)
+        self._thread.join(timeout=ABORT_SECONDS)
 
     def leave(self) -> None:
         """Send what is queued, and report that this worker is done."""
         self._stop.set()
         self._wake.set()
         self._thread.join()  # All its waits have timeouts.
-        self._tell_everything()
-        self._try(lambda: self._tell(FrameKind.LEAVE, self._number + 1, {"done": is_whole_replica()}))
+        self._send_everything()
+        self._try(lambda: self._report(FrameKind.LEAVE, self._number + 1, {"done": is_whole_replica()}))
         if self._channel:
             self._channel.close()
 
-    def _tell(self, kind: FrameKind, number: int, value: dict[str, Any]) -> None:
+    def _report(self, kind: FrameKind, number: int, value: dict[str, Any]) -> None:
         """Send a frame and wait for the acknowledgement, reconnecting if necessary."""
         header = replace(self._header(kind), step=number)
-        persist(lambda: self._try_to_tell(header, value), self._launch.timeouts.retry)
+        persist(lambda: self._try_to_report(header, value), self._launch.timeouts.retry)
 
-    def _try_to_tell(self, header: Header, value: dict[str, Any]) -> None:
-        def tell(channel: Channel) -> None:
+    def _try_to_report(self, header: Header, value: dict[str, Any]) -> None:
+        def send(channel: Channel) -> None:
             channel.send_json(header, value)
             channel.control(FrameKind.READY)
 
-        self._over_channel(tell)
+        self._over_channel(send)
 
     def _over_channel(self, exchange: Callable[[Channel], T]) -> T:
         """Run an exchange on the connection, and reconnect first if it is broken."""
-        with self._talking:
+        with self._channel_lock:
             try:
                 if self._channel is None:
                     self._channel = self._connect(self._launch.return_limit)
@@ -220,10 +220,10 @@ class Reporter:
             self._launch.tls,
             connect_timeout,
             self._launch.start_limit,
-            self._launch.spec.coordinator_returns,
+            self._launch.spec.replaces_coordinator,
         )
         introduction: dict[str, Any] = {"role": "worker", "channel": "report", "signature": self._signature.to_json()}
-        if self._launch.spec.knobs.notices_ends:
+        if self._launch.spec.knobs.detects_exits:
             with suppress(OSError):  # Without the port, others only take longer to notice that this worker is lost.
                 self._port = self._port or ProcessPort(channel.connection.getsockname()[0])
                 introduction["port"] = self._port.number
@@ -243,36 +243,36 @@ class Reporter:
             if self._stop.is_set():
                 break
             if time.monotonic() < due and not self._is_urgent():
-                self._try(self._send_place, self._stay_connected)
+                self._try(self._send_published, self._stay_connected)
             else:
                 self._try(self._flush)
-                self._try(self._send_states, self._send_place, self._compare_clocks, self._stay_connected)
+                self._try(self._send_states, self._send_published, self._compare_clocks, self._stay_connected)
                 due = time.monotonic() + self._period
         if self._fails:
-            self._tell_everything()
+            self._send_everything()
 
     def _is_urgent(self) -> bool:
         with self._lock:
-            return bool(self._states or self._went_on)
+            return bool(self._states or self._resumed_step)
 
-    def _try(self, *telling: Callable[[], None]) -> None:
+    def _try(self, *actions: Callable[[], None]) -> None:
         """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
         try:
-            for each in telling:
+            for each in actions:
                 each()
         except Exception as error:
-            if str(error) != self._said:
-                self._said = str(error)
+            if str(error) != self._last_warning:
+                self._last_warning = str(error)
                 log.warning("some steps could not be reported to %s: %r", self._launch.first_server, error)
 
-    def _tell_everything(self) -> None:
+    def _send_everything(self) -> None:
         self._try(lambda: self._flush(everything=True))
         self._try(self._send_states)
 
     def _flush(self, everything: bool = False) -> None:
         """Record and send the rows, except one that awaits its loss and those that the device has not finished."""
         with self._lock:
-            count = len(self._rows) - (not everything and self._loss_will_come())
+            count = len(self._rows) - (not everything and self._awaits_loss())
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle(everything)), count)
             rows = self._rows[:ready]
             self._rows = self._rows[ready:]
@@ -282,46 +282,44 @@ class Reporter:
             self._weights = []
             not_finite = self._not_finite
             self._not_finite = []
-            gradients = self._odd_gradients
-            self._odd_gradients = []
-            went_on = self._went_on
-            self._went_on = 0
+            gradients = self._non_finite_gradients
+            self._non_finite_gradients = []
+            resumed_at = self._resumed_step
+            self._resumed_step = 0
         encoded = self._step_metrics.steps(rows)
         reported = self._step_metrics.reported(values)
-        if went_on:
-            self._add_report({"rows": [], "reported": {}, "went_on": went_on})
+        if resumed_at:
+            self._add_report({"rows": [], "reported": {}, "went_on": resumed_at})
         if encoded or reported or weights or not_finite or gradients:
-            while len(encoded) > MOST_ROWS:
-                self._add_report({"rows": encoded[:MOST_ROWS], "reported": {}})
-                encoded = encoded[MOST_ROWS:]
+            while len(encoded) > MAX_ROWS:
+                self._add_report({"rows": encoded[:MAX_ROWS], "reported": {}})
+                encoded = encoded[MAX_ROWS:]
             report = {"rows": encoded, "reported": reported, "not_finite": not_finite, "gradients": gradients}
             sums = [read() for read in weights]
             self._journal.reported(reported)
             for each in sums:
                 self._journal.weights(each)
             self._add_report(report | {"weights": sums})
-        self._tell_reports()
+        self._send_reports()
 
     def _add_report(self, value: dict[str, Any]) -> None:
         """Number a report, so that it counts once even if it is sent again."""
         self._number += 1
-        self._untold.append((self._number, value))
+        self._unsent.append((self._number, value))
 
-    def _tell_reports(self) -> None:
+    def _send_reports(self) -> None:
         """Send the reports. While the server is unreachable, keep the newest ones.
 
         A report that the server refuses is dropped, so that it does not block the others.
         """
-        while self._untold:
-            number, value = self._untold.popleft()
+        while self._unsent:
+            number, value = self._unsent.popleft()
             try:
-                self._tell(FrameKind.REPORT, number, value)
+                self._report(FrameKind.REPORT, number, value)
             except Unreachable:
-                self._untold.appendleft((number, value))
-                while (
-                    len(self._untold) > 1 and sum(1 + len(report["rows"]) for _, report in self._untold) > MOST_UNTOLD
-                ):
-                    self._untold.popleft()
+                self._unsent.appendleft((number, value))
+                while len(self._unsent) > 1 and sum(1 + len(report["rows"]) for _, report in self._unsent) > MAX_UNSENT:
+                    self._unsent.popleft()
                 raise
 
     def _send_states(self) -> None:
@@ -330,13 +328,13 @@ class Reporter:
             with self._lock:
                 self._states = [entry for entry in self._states if entry is not states[0]]
 
-    def _send_place(self) -> None:
-        with self._placing:
+    def _send_published(self) -> None:
+        with self._publish_lock:
             with self._lock:
-                place = self._place
-                self._place = None
-            if place is not None:
-                self._send(*place)
+                published = self._published
+                self._published = None
+            if published is not None:
+                self._send(*published)
 
     def _send(self, header: Header, state: bytes) -> None:
         persist(lambda: self._try_to_send(header, state), self._launch.timeouts.retry)
@@ -356,7 +354,7 @@ class Reporter:
 
         return self._over_channel(fetch)
 
-    def _loss_will_come(self) -> bool:
+    def _awaits_loss(self) -> bool:
         """Return True if the last row may still get its loss. Other rows are sent promptly, in case this worker is
         killed.
         """
@@ -377,7 +375,7 @@ class Reporter:
 
     def _stay_connected(self) -> None:
         """Reconnect even during a long step, because a worker without connections counts as lost."""
-        with self._talking, suppress(PacelineError):  # The next report warns about a failure.
+        with self._channel_lock, suppress(PacelineError):  # The next report warns about a failure.
             if self._channel is not None and self._channel.is_broken():
                 self._channel.close()
                 self._channel = None

@@ -72,7 +72,7 @@ class StepMetrics:
         """Record settled steps, and return their report rows."""
         if rows:
             self._count(rows)
-        return [_told(row) for row in rows]
+        return [_report_row(row) for row in rows]
 
     def _count(self, rows: Sequence[StepRow]) -> None:
         instruments = self._metrics
@@ -110,7 +110,7 @@ class StepMetrics:
             self._metrics.add(metrics.NONFINITE, 1, where)
 
 
-def _told(row: StepRow) -> dict[str, Any]:
+def _report_row(row: StepRow) -> dict[str, Any]:
     """Return a step's report row."""
     return {
         "step": row.number,

@@ -23,11 +23,11 @@ class ParameterServerBackend(ServerSession[Exchange]):
         refuse_modules(model, self.launch.world_size)
         return optimizer
 
-    def _connect(self, pair: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> Exchange:
+    def _connect(self, group: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> Exchange:
         del total_steps
         self._listen_for_calls()
         return Exchange(
-            self.launch, pair, self.telemetry, self._observer, others, called=lambda: self._called[pair.number]
+            self.launch, group, self.telemetry, self._observer, others, called=lambda: self._called[group.number]
         )
 
     def _hook_steps(self, exchange: Exchange) -> None:

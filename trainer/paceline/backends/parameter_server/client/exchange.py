@@ -46,7 +46,7 @@ class ModelAndOptimizer:
 
 
 @dataclass(frozen=True)
-class BegunPush:
+class PendingPush:
     """A push in flight: its commits, the script's changes that it carries, and when sending began."""
 
     commits: Sequence[Commit]
@@ -74,7 +74,7 @@ class Exchange:
     def __init__(
         self,
         launch: Launch,
-        pair: ModelAndOptimizer,
+        group: ModelAndOptimizer,
         telemetry: WorkerTelemetry,
         observer: Observer,
         others: Collection[torch.Tensor] = (),
@@ -83,7 +83,7 @@ class Exchange:
         called: Callable[[], int] = lambda: 0,
     ) -> None:
         self.launch = launch
-        self.pair = pair
+        self.group = group
         self._observer = observer
         self._encode = encode
         self._called = called
@@ -92,11 +92,11 @@ class Exchange:
         self._clock = telemetry.clock
         self._injected_delay = telemetry.injected_delay
         gradients = launch.spec.gradients
-        self._plan = pair.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
-        self.parameters = trained_parameters(pair.optimizer)
+        self._plan = group.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
+        self.parameters = trained_parameters(group.optimizer)
         self._targets = Targets(self.parameters)
         self._connections = self._connect()
-        self.untrained = UntrainedChanges(pair.model, pair.signature)
+        self.untrained = UntrainedChanges(group.model, group.signature)
         self.untrained.leave_out(others)
         self.version = 0
         self._lowest = 0
@@ -104,16 +104,16 @@ class Exchange:
         self.reached = 0  # The lost worker's last applied step.
         self.number = 0  # The number of the optimizer's last step.
         self.shared = 0, 0  # The servers reduce gradients and distribute buffers.
-        self._is_in_place = False  # This process continues from a lost worker's snapshot.
+        self._has_snapshot = False  # This process continues from a lost worker's snapshot.
         self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
-        self.repeats = 0  # The steps that remain to be replayed.
+        self.steps_to_replay = 0  # The steps that remain to be replayed.
         self._first = True  # This process has not sent a step yet.
-        self.save_asked = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
+        self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
         self.save_last = False  # The training ends with that checkpoint.
         self._ignored = False
         self.gradients = GradientBuckets(
             self.parameters,
-            pair.signature,
+            group.signature,
             self._plan,
             self._send_bucket,
             observer.gradient_ready,
@@ -122,9 +122,9 @@ class Exchange:
             self._is_late,
             is_merged=launch.world_size > 1 and launch.spec.knobs.quorum != 1,
         )
-        self._held = RemoteState(dict)
-        if not optimizers.has_state(pair.optimizer):
-            pair.optimizer.state = self._held
+        self._placeholder = RemoteState(dict)
+        if not optimizers.has_state(group.optimizer):
+            group.optimizer.state = self._placeholder
         self._join()
         self._is_watched = is_watched
         self._watcher = TensorWatcher(lambda: self.parameters if is_watched else ())
@@ -132,20 +132,20 @@ class Exchange:
     @property
     def optimizer(self) -> torch.optim.Optimizer:
         """Return the script's optimizer."""
-        return self.pair.optimizer
+        return self.group.optimizer
 
     def step(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> LastStep:
         """Push this step's gradients, and return when the model holds the parameters for the next forward pass.
 
         `fields` are added to the commit. `changed` are the script's changes to parameters, if the caller knows them.
         """
-        return self._repeat() if self.leaves_out else self.take(self.push(fields, changed))
+        return self._replay() if self.skips_step else self.take(self.push(fields, changed))
 
-    def push(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> BegunPush:
+    def push(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> PendingPush:
         """Start a push. The gradients' memory must stay untouched until `take` returns."""
         changed = self._watcher.changes() if changed is None else changed
         untrained = self.untrained.changed()
-        scaled = scaling(self.pair.optimizer)
+        scaled = scaling(self.group.optimizer)
         unscaled = "found_inf" in scaled and "unscale" not in scaled  # The script called GradScaler.unscale_.
         absent, not_finite, late = self.gradients.finish(unscaled)
         payload = self._payload(absent) | scaled | dict(fields or {})
@@ -154,53 +154,53 @@ class Exchange:
         if not_finite is not None and not scaled.get("found_inf"):
             payload["not_finite"] = not_finite
         is_lowest = self._lowest == self.launch.ordinal
-        if self.begins_anew and self._first:
+        if self.is_restarted_replacement and self._first:
             is_lowest = False
             if changed.all or self._state_loaded:
-                payload["absent"] = self._begun_anew(payload["absent"], changed)
+                payload["absent"] = self._discard_loaded(payload["absent"], changed)
                 changed = Changed([], [])
         payload |= self._push_changed(changed) | ({} if is_lowest or not untrained else {"touched": untrained})
         began = time.perf_counter()
         packed = self.untrained.pack(untrained) if is_lowest else {}
         if not self._is_watched:  # Copy them, because the script may continue before they are sent.
             packed = {number: memoryview(bytes(data)) for number, data in packed.items()}
-            self.untrained.told()
-        return BegunPush(self._send_commits(self._header(FrameKind.COMMIT), payload, packed), changed, began)
+            self.untrained.mark_sent()
+        return PendingPush(self._send_commits(self._header(FrameKind.COMMIT), payload, packed), changed, began)
 
-    def take(self, push: BegunPush) -> LastStep:
+    def take(self, push: PendingPush) -> LastStep:
         """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
         if found[0].reason == NONFINITE:
-            report_overflow(self.pair.optimizer)
-        self._say_if_ignored(found[0], push.changed)
+            report_overflow(self.group.optimizer)
+        self._warn_if_ignored(found[0], push.changed)
         self._install(found)
         self.number = self.number + 1
         self._first = False
-        self.save_asked, self.save_last = max((answer.save, answer.last) for answer in found)
+        self.save_requested, self.save_last = max((answer.save, answer.last) for answer in found)
         return LastStep(found[0].version, found[0].delay, found[0].accepted, found[0].reason)
 
     @property
-    def leaves_out(self) -> bool:
+    def skips_step(self) -> bool:
         """Return True if the next step was already made by the lost worker."""
-        return self._is_early or self.repeats > 0
+        return self._is_early or self.steps_to_replay > 0
 
-    def takes_place(self, number: int, reached: int = 0, is_early: bool = False) -> None:
+    def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
         """Replace a lost worker from its snapshot after step `number`, and replay the steps since.
 
         `reached` is the last step to replay if a checkpoint gives it; otherwise the servers do. With `is_early`, the
-        steps before `take_anew` are skipped too, and not counted.
+        steps before `refetch` are skipped too, and not counted.
         """
         self.number = number
-        self.repeats = max(0, (reached or self.reached) - number)
-        self._is_in_place = number > 0
+        self.steps_to_replay = max(0, (reached or self.reached) - number)
+        self._has_snapshot = number > 0
         self._is_early = is_early and number > 0
-        self.gradients.repeats = self.leaves_out
+        self.gradients.is_replaying = self.skips_step
 
-    def take_anew(self) -> None:
+    def refetch(self) -> None:
         """Fetch parameters and buffers from the servers, discarding the script's local changes."""
         self._is_early = False
-        self.gradients.repeats = self.leaves_out
+        self.gradients.is_replaying = self.skips_step
         self._drop_state()
         found = self._commit(self._header(FrameKind.JOIN, step=self.number), {}, {})
         self._install(found, joining=True)
@@ -221,16 +221,16 @@ class Exchange:
                 slices.setdefault(index, []).append((start, state))
         return {self.parameters[i]: optimizer_state.joined(self.parameters[i], parts) for i, parts in slices.items()}
 
-    def given_state(self) -> dict[int, dict[str, Any]] | None:
+    def loaded_state(self) -> dict[int, dict[str, Any]] | None:
         """Return the optimizer state that the script has loaded since the last step, by parameter, or None."""
         if not self._state_loaded:
             return None
-        state = self.pair.optimizer.state
+        state = self.group.optimizer.state
         return {number: state[parameter] for number, parameter in enumerate(self.parameters) if state.get(parameter)}
 
     def leave(self, changed: Changed | None = None) -> None:
         """Send what the script changed after its last step, such as reloading the best weights, and disconnect."""
-        if self.leaves_out:  # The script ended during the replay, so it has nothing newer than the servers.
+        if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
             self._close()
             return
         changed = self._still_fitting(changed or self._watcher.changes())
@@ -238,7 +238,7 @@ class Exchange:
         if not self.launch.spec.knobs.waits_for_all:  # This worker's parameters may be stale.
             changed = Changed(changed.certain, [])
         if self._lowest != self.launch.ordinal:
-            self._say_what_is_not_saved(changed)
+            self._warn_of_unsaved_changes(changed)
         elif changed.all or untrained:
             payload = self._payload([]) | self._push_changed(changed) | {"final": True}
             self._commit(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained))
@@ -259,10 +259,10 @@ class Exchange:
         def retried() -> None:
             self._metrics.add(metrics.RETRIES, 1, "reset")
 
-        pair = self.pair
+        group = self.group
         delay = self._injected_delay
         return [
-            ShardConnection(self.launch, pair.number, pair.signature, shard, number, self._targets, retried, delay)
+            ShardConnection(self.launch, group.number, group.signature, shard, number, self._targets, retried, delay)
             for shard in self._plan
             for number in range(count)
         ]
@@ -273,26 +273,26 @@ class Exchange:
         self._install(self._commit(self._header(FrameKind.JOIN, step=0), {}, untrained), joining=True)
 
     @property
-    def begins_anew(self) -> bool:
+    def is_restarted_replacement(self) -> bool:
         """Return True in a replacement whose script starts from the beginning."""
-        return self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all and not self._is_in_place
+        return self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all and not self._has_snapshot
 
     def _is_late(self) -> bool:
         """Return True if the next gradient would certainly be rejected as stale."""
         return self._greatest_delay is not None and self._called() > self.version + self._greatest_delay
 
-    def _repeat(self) -> LastStep:
+    def _replay(self) -> LastStep:
         """Skip the update of a replayed step. The step runs only for its effects on the script's own objects."""
         if not self._is_early:
             self.number += 1
-            self.repeats -= 1
-            if not self.repeats:
-                self.take_anew()
-        return LastStep(self.version - self.repeats, 0, True, "")
+            self.steps_to_replay -= 1
+            if not self.steps_to_replay:
+                self.refetch()
+        return LastStep(self.version - self.steps_to_replay, 0, True, "")
 
     def _payload(self, absent: list[int]) -> dict[str, Any]:
-        optimizer = self.pair.optimizer
-        settings = self.pair.signature.settings
+        optimizer = self.group.optimizer
+        settings = self.group.signature.settings
         now = trained_parameters(optimizer)
         if len(now) != len(self.parameters) or any(map(is_not, now, self.parameters)):
             raise UsageError(ADDED_LATE)
@@ -306,7 +306,7 @@ class Exchange:
         if not changed.all:
             return fields
         if converted := sorted({*changed.all} - {*self._still_fitting(changed).all}):
-            info = self.pair.signature.parameters[converted[0]]
+            info = self.group.signature.parameters[converted[0]]
             now = self.parameters[converted[0]]
             raise UsageError(
                 f"{info.name} was {info.dtype} in paceline.distribute() and is {now.dtype} now; convert the model "
@@ -322,10 +322,10 @@ class Exchange:
 
     def _still_fitting(self, changed: Changed) -> Changed:
         """Leave out the parameters that the script has converted, for example with half() before an export."""
-        infos = self.pair.signature.parameters
+        infos = self.group.signature.parameters
         return Changed(*([n for n in each if fits(self.parameters[n], infos[n])] for each in changed))
 
-    def _begun_anew(self, absent: list[int], changed: Changed) -> list[int]:
+    def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
         """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
         log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
         self._drop_state()
@@ -334,15 +334,15 @@ class Exchange:
     @property
     def _state_loaded(self) -> bool:
         """Return True if the script has loaded an optimizer state. Raises UsageError if it edited the placeholder."""
-        state = self.pair.optimizer.state
-        if state is self._held and any(state.values()):  # Reading a defaultdict adds empty entries.
+        state = self.group.optimizer.state
+        if state is self._placeholder and any(state.values()):  # Reading a defaultdict adds empty entries.
             raise UsageError(
                 "the script wrote into optimizer.state, which the servers hold; change the result of "
                 "optimizer.state_dict() and pass it to optimizer.load_state_dict()"
             )
-        return state is not self._held or self._held.cleared
+        return state is not self._placeholder or self._placeholder.cleared
 
-    def _say_what_is_not_saved(self, changed: Changed) -> None:
+    def _warn_of_unsaved_changes(self, changed: Changed) -> None:
         if changed.certain:
             log.warning("this worker's changes after its last step are not saved; only worker-%d's are", self._lowest)
 
@@ -373,7 +373,7 @@ class Exchange:
 
     def _state(self, connection: ShardConnection) -> bytes:
         """Return one shard's part of the optimizer state that the script has loaded."""
-        state = self.pair.optimizer.state
+        state = self.group.optimizer.state
 
         def cut(piece: Slice) -> tuple[Slice, dict[str, Any]]:
             parameter = self.parameters[piece.parameter]
@@ -389,10 +389,10 @@ class Exchange:
         self._clock.enter("receive", at=max(a.begun for a in found))
         self._clock.enter("apply", at=max(a.done for a in found))
 
-    def _say_if_ignored(self, answer: PushAnswer, changed: Changed) -> None:
+    def _warn_if_ignored(self, answer: PushAnswer, changed: Changed) -> None:
         if answer.ignored and not self._ignored:
             self._ignored = True
-            names = ", ".join(self.pair.signature.parameters[i].name for i in changed.certain[:SHOWN])
+            names = ", ".join(self.group.signature.parameters[i].name for i in changed.certain[:SHOWN])
             log.warning(
                 "this worker changed %s between two steps, but when updates do not wait for all workers, only "
                 "worker-%d's changes are applied",
@@ -415,7 +415,7 @@ class Exchange:
 
     def _drop_state(self) -> None:
         if self._state_loaded:
-            self._held = self.pair.optimizer.state = RemoteState(dict)  # The servers hold it now.
+            self._placeholder = self.group.optimizer.state = RemoteState(dict)  # The servers hold it now.
 
     def _header(self, kind: FrameKind, bucket: int = 0, step: int | None = None) -> Header:
         number = self.number + 1 if step is None else step

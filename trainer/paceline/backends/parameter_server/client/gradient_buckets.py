@@ -23,7 +23,7 @@ from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
-Place = tuple[int, int]  # Shard and bucket.
+BucketKey = tuple[int, int]  # Shard and bucket.
 Send = Callable[[int, int, list[memoryview]], None]
 Flat = Any  # A flat gradient on the CPU: a tensor, or a NumPy array, which is faster to slice.
 ARRAYS = {torch.float32, torch.float64}
@@ -92,18 +92,18 @@ class GradientBuckets:
         self._on_ready = on_ready
         self._buckets = {(s.ordinal, b.index): b for s in plan for b in s.buckets}
         self._members = {key: sorted({c.parameter for c in b.slices}) for key, b in self._buckets.items()}
-        self._places: list[list[Place]] = [[] for _ in parameters]
+        self._keys: list[list[BucketKey]] = [[] for _ in parameters]
         for key, members in self._members.items():
             for index in members:
-                self._places[index].append(key)
+                self._keys[index].append(key)
         largest = max((b.nbytes for b in self._buckets.values()), default=0)
         self._zeros = memoryview(bytes(largest))
         self.overlap = overlap
         self.paused = False
-        self.repeats = False  # The step is replayed, so nothing is sent.
+        self.is_replaying = False  # The step is replayed, so nothing is sent.
         # Clipping needs a warning only if gradients are averaged with those of other workers.
         self._steps = 0
-        self._said = not is_merged
+        self._warned = not is_merged
         self._reset()
         for index, parameter in enumerate(parameters):
             if parameter.requires_grad:
@@ -114,7 +114,7 @@ class GradientBuckets:
         self._flat.clear()  # Early copies may be outdated.
         changed = any(not stamp.same(self._of(key)) for key, stamp in self._stamps.items())
         if changed and any(not stamp.same(self._of(key)) for key, stamp in {**self._stamps, **self._later}.items()):
-            self._say_what_clipping_means()
+            self._warn_of_clipping()
         if changed := changed or rewritten:
             self.overlap = False
         missing = [key for key in self._buckets if changed or key not in self._sent]
@@ -130,29 +130,31 @@ class GradientBuckets:
         return Finished([i for i, parameter in enumerate(self._parameters) if parameter.grad is None], not_finite, late)
 
     def _reset(self) -> None:
-        self._stamps: dict[Place, Stamp] = {}
-        self._later: dict[Place, Stamp] = {}  # Taken after another backward pass has changed a bucket.
-        self._sent: set[Place] = set()
-        self._not_finite: dict[Place, int | None] = {}  # Per bucket, the first parameter with a non-finite gradient.
-        self._left = {key: len(members) for key, members in self._members.items()}
+        self._stamps: dict[BucketKey, Stamp] = {}
+        self._later: dict[BucketKey, Stamp] = {}  # Taken after another backward pass has changed a bucket.
+        self._sent: set[BucketKey] = set()
+        self._not_finite: dict[
+            BucketKey, int | None
+        ] = {}  # Per bucket, the first parameter with a non-finite gradient.
+        self._missing = {key: len(members) for key, members in self._members.items()}
         self._flat: dict[int, torch.Tensor] = {}
 
     def _hook(self, index: int) -> Callable[[torch.Tensor], None]:
         def ready(gradient_of: torch.Tensor) -> None:
             self._on_ready(gradient_of)
-            if self.paused or self.repeats or not (self.overlap or self._steps < WATCHED_STEPS):
+            if self.paused or self.is_replaying or not (self.overlap or self._steps < WATCHED_STEPS):
                 return
             self._flat.pop(index, None)
-            for key in self._places[index]:
-                self._left[key] -= 1
-                if self._left[key] == 0:
+            for key in self._keys[index]:
+                self._missing[key] -= 1
+                if self._missing[key] == 0:
                     self._complete(key)
-                elif self._left[key] < 0:
+                elif self._missing[key] < 0:
                     self._later[key] = Stamp(self._of(key), None)
 
         return ready
 
-    def _complete(self, key: Place) -> None:
+    def _complete(self, key: BucketKey) -> None:
         if self._is_late():
             return
         gradients = self._of(key)
@@ -166,19 +168,19 @@ class GradientBuckets:
             self._examine(key, slices)
             self._send(*key, pieces)
 
-    def _examine(self, key: Place, slices: list[Flat | None]) -> None:
+    def _examine(self, key: BucketKey, slices: list[Flat | None]) -> None:
         """Check that a bucket is finite. This is done before sending, which would compete for the GIL."""
         if self._checks:
             not_finite = first_not_finite(slices)
             self._not_finite[key] = None if not_finite is None else self._buckets[key].slices[not_finite].parameter
 
-    def _of(self, key: Place) -> list[torch.Tensor | None]:
+    def _of(self, key: BucketKey) -> list[torch.Tensor | None]:
         return [self._parameters[index].grad for index in self._members[key]]
 
-    def _say_what_clipping_means(self) -> None:
-        if self._said:
+    def _warn_of_clipping(self) -> None:
+        if self._warned:
             return
-        self._said = True
+        self._warned = True
         log.warning(
             "gradients were changed between backward() and step(): with parameter servers, each worker clips its own "
             "gradient before averaging; to clip the mean, as a single process would, set gradients.maxNorm in the "

@@ -45,7 +45,7 @@ class ServerSession(Backend, ABC, Generic[E]):
         self.groups = self.exchanges
         self.is_exact = spec.knobs.waits_for_all
         self.learner_size = spec.knobs.learner
-        self.publishes_snapshots = self.launch.replaced and spec.keeps_places
+        self.publishes_snapshots = self.launch.replaced and spec.keeps_snapshots
         self.number = 0  # The steps of all optimizers together.
         self.last: LastStep | None = None
         self._called = defaultdict[int, int](lambda: -1)  # Per group, the newest version that the servers asked for.
@@ -60,7 +60,7 @@ class ServerSession(Backend, ABC, Generic[E]):
         """Return the optimizer that the servers run. Raises UsageError for an unsupported model or optimizer."""
 
     @abstractmethod
-    def _connect(self, pair: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> E:
+    def _connect(self, group: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> E:
         """Join the servers with one optimizer. `others` are the parameters that earlier optimizers train."""
 
     @abstractmethod
@@ -74,8 +74,8 @@ class ServerSession(Backend, ABC, Generic[E]):
         self._check_not_trained_twice(model, optimizer)
         self.resume.check_group(number)
         warn_of_frozen(trained_parameters(optimizer))
-        models = list(dict.fromkeys([*(other.pair.model for other in self.exchanges), model]))
-        is_known = any(other.pair.model is model for other in self.exchanges)
+        models = list(dict.fromkeys([*(other.group.model for other in self.exchanges), model]))
+        is_known = any(other.group.model is model for other in self.exchanges)
         signature = describe(model, server_optimizer, models.index(model), is_known)
         if number == 0:
             clock, delay = self.telemetry.clock, self.telemetry.injected_delay
@@ -98,32 +98,32 @@ class ServerSession(Backend, ABC, Generic[E]):
 
     def start_step(self, exchange: E, phase: str) -> None:
         """Start an optimizer step, in this phase of the clock."""
-        if exchange.leaves_out:
+        if exchange.skips_step:
             return
         self._gradients_ready = self.telemetry.clock.last_gradient or time.perf_counter()
-        self.reporter.repeats = False
+        self.reporter.is_replaying = False
         if self.is_exact and 0 < self._replayed_batch == self.script.loop.training_requests:
             # The script has computed this step's gradients with other weights than the remaining workers.
             raise PeerLost(
                 f"worker-{self.launch.ordinal} cannot be replaced alone: it was lost between two steps with one batch"
             )
-        self.resume.step_started(exchange.pair.number)
+        self.resume.step_started(exchange.group.number)
         self._observer.backward_ended()
         self.telemetry.clock.enter(phase)
-        self._records[exchange.pair.number].sample_norm(exchange.parameters, exchange.optimizer)
+        self._records[exchange.group.number].sample_norm(exchange.parameters, exchange.optimizer)
 
     def finish_step(self, exchange: E) -> None:
         """Exchange with the servers if that is due, and record the step."""
-        if exchange.leaves_out:
+        if exchange.skips_step:
             self._replay_step(exchange)
             return
         self.last = exchange.step()
         self.accepted_steps += self.last.accepted
         self.number += 1
-        self.resume.step_ended(exchange.pair.number, exchange.save_asked, exchange.save_last)
+        self.resume.step_ended(exchange.group.number, exchange.save_requested, exchange.save_last)
         sent, received = map(sum, zip(*(each.traffic for each in self.exchanges), strict=True))
         latency = time.perf_counter() - self._gradients_ready
-        self._records[exchange.pair.number].finish(self.number, self.last, latency, (sent, received))
+        self._records[exchange.group.number].finish(self.number, self.last, latency, (sent, received))
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -139,16 +139,18 @@ class ServerSession(Backend, ABC, Generic[E]):
     @contextmanager
     def dry_run(self) -> Iterator[DryRun]:
         """Send no gradients and make no steps."""
-        previous = [exchange.gradients.repeats for exchange in self.exchanges]
+        previous = [exchange.gradients.is_replaying for exchange in self.exchanges]
         for exchange in self.exchanges:
-            exchange.gradients.repeats = True
-        pairs = [exchange.pair for exchange in self.exchanges]
+            exchange.gradients.is_replaying = True
+        groups = [exchange.group for exchange in self.exchanges]
         try:
-            with dry_run([pair.model for pair in pairs], [pair.optimizer for pair in pairs], self._observer) as run:
+            with dry_run(
+                [group.model for group in groups], [group.optimizer for group in groups], self._observer
+            ) as run:
                 yield run
         finally:
-            for exchange, repeats in zip(self.exchanges, previous, strict=True):
-                exchange.gradients.repeats = repeats
+            for exchange, was_replaying in zip(self.exchanges, previous, strict=True):
+                exchange.gradients.is_replaying = was_replaying
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to shard 0."""
@@ -160,7 +162,7 @@ class ServerSession(Backend, ABC, Generic[E]):
 
     def abort(self) -> None:
         """Send the remaining step reports."""
-        self.reporter.tell_rest()
+        self.reporter.abort()
 
     def leave(self) -> None:
         """Send the final snapshot and any changes after the last step, and disconnect."""
@@ -178,22 +180,22 @@ class ServerSession(Backend, ABC, Generic[E]):
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint to shard 0."""
-        self.reporter.send_state(checkpoint, state)
+        self.reporter.send_snapshot(checkpoint, state)
 
     def reload_model(self) -> None:
         """Fetch the servers' parameters again, if they have been updated."""
         for exchange in self.exchanges:
             if exchange.number:
-                exchange.take_anew()
+                exchange.refetch()
 
     def _publish(self, step: int, replayed_groups: int, state: bytes) -> None:
         snapshot = self.resume.snapshot
         if snapshot is not None and snapshot.replay_until and self.resume.phase is Phase.REPLAYING:
             return  # Servers that resumed from a checkpoint do not know where this worker's replay ends.
         # A weight average would differ after a replay, which runs with the servers' newest weights.
-        trained = [part for exchange in self.exchanges for part in (exchange.pair.model, exchange.pair.optimizer)]
+        trained = [part for exchange in self.exchanges for part in (exchange.group.model, exchange.group.optimizer)]
         would_differ = self.is_exact and self.script.depends_on_weights(trained)
-        self.reporter.keep_place(step, replayed_groups, b"" if would_differ else state)
+        self.reporter.publish_snapshot(step, replayed_groups, b"" if would_differ else state)
 
     def _backward_started(self) -> None:
         """Handle the start of a backward pass through the first model."""
@@ -210,11 +212,11 @@ class ServerSession(Backend, ABC, Generic[E]):
         telemetry.describe(exchange.parameters[0].device, "paceline", self.launch.node)
         nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
         metrics = StepMetrics(telemetry.metrics, self._observer.device, nbytes)
-        self.reporter = Reporter(self.launch, exchange.pair.signature, total_steps, metrics, telemetry.clocks_compared)
+        self.reporter = Reporter(self.launch, exchange.group.signature, total_steps, metrics, telemetry.clocks_compared)
 
     def _fetch_snapshot(self) -> tuple[bytes, bool]:
         """Return this worker's snapshot, and whether it is a lost worker's rather than a checkpoint's."""
-        return self.reporter.fetch_state()
+        return self.reporter.fetch_snapshot()
 
     def _start_resume(self) -> None:
         if self.launch.resume is None and self.launch.incarnation == 0:
@@ -224,41 +226,41 @@ class ServerSession(Backend, ABC, Generic[E]):
         if (snapshot := self.resume.snapshot) is not None:
             self.number = snapshot.local_steps or sum(snapshot.steps)
         if self.number:
-            self.reporter.went_on(self.number)
+            self.reporter.resumed_at(self.number)
 
     def _resume_exchange(self, exchange: E) -> None:
-        group, snapshot = exchange.pair.number, self.resume.snapshot
-        step = exchange.number = self.resume.restored_steps(group)
-        replay_until = (snapshot.replay_until or [])[group : group + 1] if snapshot else []
+        index, snapshot = exchange.group.number, self.resume.snapshot
+        step = exchange.number = self.resume.restored_steps(index)
+        replay_until = (snapshot.replay_until or [])[index : index + 1] if snapshot else []
         self._is_replacement = self._is_replacement or bool(replay_until)
         if self._is_replacement:
-            exchange.takes_place(step, sum(replay_until), not self.is_exact and self.resume.is_before_position)
-            self.reporter.repeats = self.reporter.repeats or exchange.repeats > 0
-            log.warning(REJOINED, self.launch.ordinal, step, exchange.repeats)
+            exchange.replace_lost_worker(step, sum(replay_until), not self.is_exact and self.resume.is_before_position)
+            self.reporter.is_replaying = self.reporter.is_replaying or exchange.steps_to_replay > 0
+            log.warning(REJOINED, self.launch.ordinal, step, exchange.steps_to_replay)
 
     def _replay_step(self, exchange: E) -> None:
         """Pass over a step that the lost worker had already made and reported."""
         if self.is_exact:
             self.resume.check_replay(self.launch.ordinal)
         self._replayed_batch = self.script.loop.training_requests
-        self.resume.step_started(exchange.pair.number)
+        self.resume.step_started(exchange.group.number)
         before = exchange.number
         self.last = exchange.step()
         self.number += exchange.number - before
-        self.resume.step_ended(exchange.pair.number)
+        self.resume.step_ended(exchange.group.number)
         self._observer.discard_step()
 
     def _check_not_trained_twice(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        if any(exchange.pair.optimizer is optimizer for exchange in self.exchanges):
+        if any(exchange.group.optimizer is optimizer for exchange in self.exchanges):
             raise UsageError(ALREADY_DISTRIBUTED)
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        of_others = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
+        for_resharding = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
         seen = set()
         for parameter in trained_parameters(optimizer):
             name = names.get(parameter, "a parameter")
             if parameter in seen:
                 raise UsageError(f"{name} is given to the optimizer twice, so it would be updated twice; list it once")
-            if parameter in of_others:
+            if parameter in for_resharding:
                 raise UsageError(
                     f"{name} is trained by two optimizers, but parameter servers allow only one; remove it from one of "
                     f"them, or use topology {WITHOUT_SERVERS}"

@@ -73,7 +73,7 @@ class ShardConnection:
     def __init__(
         self,
         launch: Launch,
-        pair: int,
+        group: int,
         signature: Signature,
         shard: ShardPlan,
         number: int,
@@ -87,7 +87,7 @@ class ShardConnection:
         self.buckets = range(number, len(shard.buckets), launch.spec.gradients.connections)
         self.carries_untrained = shard.ordinal == 0 and number == 0
         self.carries_state = number == 0
-        self._pair = pair
+        self._group = group
         self._signature = signature
         self._targets = targets
         self._retried = retried
@@ -109,12 +109,12 @@ class ShardConnection:
 
     def push(self, header: Header, pieces: list[memoryview]) -> None:
         """Queue one bucket of gradients, or of parameters that the script has changed."""
-        self._own.demand("backward() of a distributed model")
+        self._own.check("backward() of a distributed model")
         self._jobs.put((header, pieces))
 
     def commit(self, commit: Commit) -> None:
         """Queue the end of a push. Its `answer` receives the result or the error."""
-        self._own.demand("step() of a distributed optimizer")
+        self._own.check("step() of a distributed optimizer")
         self._jobs.put(commit)
 
     def close(self) -> None:
@@ -165,8 +165,8 @@ class ShardConnection:
                 self._since = math.inf
                 self._channel = self._connect(commit)
                 self._since = time.monotonic()
-                self._repeat()
-            return self._ask(self._channel, commit)
+                self._resend()
+            return self._commit(self._channel, commit)
         except PacelineError:
             self._drop()
             raise
@@ -180,17 +180,17 @@ class ShardConnection:
             address, self._training, self._peer, self.launch.tls, connect_timeout, limit.plus(MARGIN_SECONDS)
         )
         hello = replace(commit.header, kind=FrameKind.HELLO)
-        introduction = {"role": "worker", "channel": "lane", "lane": self.number, "pair": self._pair}
+        introduction = {"role": "worker", "channel": "lane", "lane": self.number, "pair": self._group}
         ready = channel.introduce(hello, introduction | {"signature": self._signature.to_json()})
         self._initialised = bool(ready.get("initialised"))
         return channel
 
-    def _repeat(self) -> None:
+    def _resend(self) -> None:
         assert self._channel is not None, "connected just now"
         for header, pieces in self._pushed.values():
             self._channel.send(header, pieces)
 
-    def _ask(self, channel: Channel, commit: Commit) -> PushAnswer:
+    def _commit(self, channel: Channel, commit: Commit) -> PushAnswer:
         joining = commit.header.kind is FrameKind.JOIN
         if joining and self.launch.ordinal == 0 and not self._initialised:
             for index in self.buckets:

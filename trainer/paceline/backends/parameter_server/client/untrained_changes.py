@@ -15,7 +15,7 @@ from paceline.model.tensor_bytes import memory
 from paceline_core.errors import UsageError
 
 SMALL_BYTES = 64 * 1024  # A buffer up to this size is cheaper to send than to watch.
-Place = tuple[dict[str, Any], str]  # The module's dict, and the key in it.
+TensorSlot = tuple[dict[str, Any], str]  # The module's dict, and the key in it.
 
 
 class UntrainedChanges:
@@ -24,7 +24,7 @@ class UntrainedChanges:
     def __init__(self, model: torch.nn.Module, signature: Signature) -> None:
         self._infos = signature.untrained
         self._frozen = len(signature.frozen)
-        self._places = [place_of(uncompiled(model), info.name) for info in self._infos]
+        self._slots = [slot_of(uncompiled(model), info.name) for info in self._infos]
         self._moving: set[int] = set()  # Small buffers that have changed once, and are sent in each step from then on.
         self._left_out: set[int] = set()
         # Changes made during an overlapped exchange; None if exchanges do not overlap.
@@ -33,7 +33,7 @@ class UntrainedChanges:
 
     def current(self) -> list[torch.Tensor | None]:
         """Return the current tensors."""
-        return [table.get(key) for table, key in self._places]
+        return [table.get(key) for table, key in self._slots]
 
     def leave_out(self, trained: Collection[torch.Tensor]) -> None:
         """Stop tracking the parameters that another optimizer trains."""
@@ -43,11 +43,11 @@ class UntrainedChanges:
 
     def everything(self) -> dict[int, memoryview]:
         """Return the bytes of all tensors."""
-        return self.pack(range(len(self._places)))
+        return self.pack(range(len(self._slots)))
 
     def changed(self) -> list[int]:
         """Return the indices of the tensors that have changed since the last exchange."""
-        if not self._places:
+        if not self._slots:
             return []
         found = self._watcher.changes().all
         self._moving |= {n for n in found if n >= self._frozen and self._infos[n].nbytes <= SMALL_BYTES}
@@ -58,14 +58,14 @@ class UntrainedChanges:
         tensors = self.current()
         return [n for n in self.changed() if (tensor := tensors[n]) is None or fits(tensor, self._infos[n])]
 
-    def told(self) -> None:
+    def mark_sent(self) -> None:
         """Record that the changes so far were sent, while the script continues."""
         self._unsent = set()
         self._watcher.reset()
 
     def install(self, given: Mapping[int, bytes]) -> None:
         """Set tensors to another worker's values, and make the result the baseline."""
-        if not self._places:
+        if not self._slots:
             return
         if self._unsent is not None:
             self._unsent = set(self.changed()) - self._moving
@@ -109,7 +109,7 @@ def fits(tensor: torch.Tensor, info: TensorInfo) -> bool:
     return tuple(tensor.shape) == info.shape and str(tensor.dtype) == f"torch.{info.dtype}"
 
 
-def place_of(model: torch.nn.Module, name: str) -> Place:
+def slot_of(model: torch.nn.Module, name: str) -> TensorSlot:
     """Return where the named parameter or buffer is stored."""
     path, _, key = name.rpartition(".")
     module = model.get_submodule(path)

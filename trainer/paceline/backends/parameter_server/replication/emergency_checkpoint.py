@@ -12,7 +12,7 @@ from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import WorkerSnapshot, with_replay
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.recovery.snapshot_store import SnapshotStore
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
@@ -63,14 +63,14 @@ def _snapshot(kept: WorkerStates, worker: int, updates: int) -> bytes:
     return snapshot
 
 
-def write_parts(where: CheckpointPlace, parts: Sequence[tuple[int, Part]]) -> list[StoredFile]:
+def write_parts(where: CheckpointLocation, parts: Sequence[tuple[int, Part]]) -> list[StoredFile]:
     """Write (ordinal, part) pairs. Raises ValueError for non-finite weights, or a storage error."""
     return [file for ordinal, part in parts for file in part_writer.write_part(part, where, ordinal)]
 
 
 def commit(
     launch: Launch,
-    root: CheckpointPlace,
+    root: CheckpointLocation,
     versions: Sequence[int],
     kept: WorkerStates,
     workers: Mapping[int, bytes],

@@ -18,7 +18,7 @@ from paceline.model import optimizers
 from paceline.model.tensor_bytes import Bytes
 from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.transport.channel import Channel
-from paceline.transport.frames import PLACE_LIMIT, UNREADABLE, FrameKind, Header
+from paceline.transport.frames import SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline_core.errors import ProtocolError
 
 # Builds the shard for an optimizer group and a server ordinal. Returns None while the group is unknown.
@@ -186,7 +186,7 @@ class ReplicaHolder:
                 int(value["step"]),
                 bucket=int(value["optimizers"]),
             )
-            self.snapshots.record(header, replica_frames.receive_payload(channel, FrameKind.KEPT, PLACE_LIMIT))
+            self.snapshots.record(header, replica_frames.receive_payload(channel, FrameKind.KEPT, SNAPSHOT_LIMIT))
         self._ready(channel)
 
 

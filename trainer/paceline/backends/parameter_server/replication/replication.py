@@ -24,7 +24,7 @@ from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.location import CheckpointPlace
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.control.acceptor import Handler
 from paceline.transport.frames import UNREADABLE
 from paceline_core.errors import PeerLost
@@ -180,7 +180,7 @@ class Replication:
                     parts.append((lost, copied(replica.shard, replica.untrained, version, group, save)))
         return emergency_checkpoint.write_parts(lookup.of_step(self._root(), sum(versions)), parts)
 
-    def _root(self) -> CheckpointPlace:
+    def _root(self) -> CheckpointLocation:
         root = lookup.root(self._launch)
         if root is None:
             raise PeerLost("the training saves no checkpoints")
@@ -220,7 +220,7 @@ def _check_version(version: int, wanted: int) -> None:
         raise PeerLost(f"a shard is at version {version}, but the servers agreed on {wanted}")
 
 
-def _is_complete(root: CheckpointPlace, step: int) -> bool:
+def _is_complete(root: CheckpointLocation, step: int) -> bool:
     return lookup.of_step(root, step).manifest() is not None
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Protocol, get_args
 
 from paceline.files import bounded_reading
-from paceline.files.patient_log import PatientLog
+from paceline.files.patient_log import BufferingLog
 from paceline.recovery.legacy_replay import LEGACY_COLUMNS
 from paceline.terminal.text import printable
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
@@ -61,7 +61,7 @@ class ArrivalLog:
 
     def __init__(self, folder: str | None, ordinal: int, group: int = 0, legacy: bool = False) -> None:
         self._columns = LEGACY_COLUMNS if legacy else COLUMNS
-        self._file = PatientLog(Path(folder, arrivals_file(ordinal, group))) if folder else None
+        self._file = BufferingLog(Path(folder, arrivals_file(ordinal, group))) if folder else None
         if self._file:
             self._file.write_rows([self._columns])
 

@@ -55,7 +55,7 @@ class ParameterService(ServerShell):
         knobs = launch.spec.knobs
         timeouts = launch.timeouts
         shards = launch.spec.server.replicas
-        grace = timeouts.short_worker_grace if knobs.goes_on_at_once else timeouts.worker_grace
+        grace = timeouts.short_worker_grace if knobs.continues_immediately else timeouts.worker_grace
         super().__init__(launch, grace=grace, in_ring=False)
         membership = self.membership
         status = self.training_status
@@ -177,7 +177,7 @@ class ParameterService(ServerShell):
         local = self.knobs.local
         rules = UpdateRules(
             reads_parameters=self.knobs.waits_for_all,
-            all_change_alike=not self.knobs.goes_on_without,
+            all_change_alike=not self.knobs.continues_without_worker,
             max_norm=gradients.max_norm,
             checks_gradients=gradients.on_non_finite.checks_gradients,
             total_norm=lambda version, part: self._sum((group, version, NORM), part),
@@ -290,7 +290,7 @@ class ParameterService(ServerShell):
             seconds = 0.0 if self.training_status.servers_end else self.knobs.lost_seconds
             for worker, incarnation in self.membership.drop_lost(self.knobs.minimum, seconds):
                 self._drop(worker, incarnation)
-        for worker in self.membership.not_replaced() if self.knobs.replaced_where_it_was else ():
+        for worker in self.membership.not_replaced() if self.knobs.replacement_resumes_step else ():
             self.fail(lost(worker))
 
     def _on_lost(self, worker: int) -> None:

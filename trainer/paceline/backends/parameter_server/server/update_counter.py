@@ -58,7 +58,7 @@ class UpdateCounter:
             for worker, delay in delays.items():
                 self._status.rejected(worker, NONFINITE, delay)
             return
-        times = {worker: arrivals[worker] for worker in delays} if self._knobs.names_lag else None
+        times = {worker: arrivals[worker] for worker in delays} if self._knobs.measures_lag else None
         self._status.applied(action.version + self._versions_beside(group), delays, times)
 
     def _count_merged(self, group: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:

@@ -23,7 +23,7 @@ from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport.channel import Channel
-from paceline.transport.connections import MOST_PAIRS
+from paceline.transport.connections import MAX_OPTIMIZER_GROUPS
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
 from paceline_core.buckets import Bucket
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
@@ -81,8 +81,10 @@ class WorkerConnections:
             raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
         if not 0 <= number < self.count:
             raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
-        if not 0 <= group < MOST_PAIRS:
-            raise ProtocolError("bad_channel", f"optimizer group {group} is out of range: the limit is {MOST_PAIRS}")
+        if not 0 <= group < MAX_OPTIMIZER_GROUPS:
+            raise ProtocolError(
+                "bad_channel", f"optimizer group {group} is out of range: the limit is {MAX_OPTIMIZER_GROUPS}"
+            )
         self.check_not_refused(hello.worker, hello.incarnation)
         self.membership.connected(hello.worker, hello.incarnation)
         try:
@@ -342,7 +344,7 @@ class WorkerConnection:
         leave the timeout to shard 0 too, because only it knows of every loss.
         """
         knobs = self.connections.launch.spec.knobs
-        waits = knobs.replaced_where_it_was or knobs.local is not None
+        waits = knobs.replacement_resumes_step or knobs.local is not None
         follows = self.connections.launch.ordinal > 0
         timeout_here = timeout + (5 if follows else 0)
         limit = time.monotonic() + timeout_here
