@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.hostile import folders, manifests
-from tests.hostile.test_folders import ROWS, arguments
+from tests.support.hostile_folders import ROWS, arguments
 
 TARGET_SECONDS = 2.0
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life
 from tests.control_plane.operated import Nodes, nodes
-from tests.control_plane.test_hostile_trainings import DEPTH, hostile_trainings, live
-from tests.control_plane.test_leaders import two
-from tests.control_plane.test_silent_watch import Silence
+from tests.support.control_plane_hostile_trainings import DEPTH, hostile_trainings, live
+from tests.support.control_plane_leaders import two
+from tests.support.control_plane_silent_watch import Silence
 
 LIVES = 7
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.support.runs import manifest
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 ROOT = Path(__file__).parents[1]
 RECIPE = (ROOT / "CONTRIBUTING.md").read_text().partition("## A new update strategy")[2]

@@ -7,7 +7,7 @@ from string import Template
 from paceline_core import modes
 
 ALL = frozenset(modes.MODES)
-WAITING = frozenset(modes.names(lambda mode: mode.knobs.names_lag))
+WAITING = frozenset(modes.names(lambda mode: mode.knobs.measures_lag))
 LATE = frozenset(modes.names(lambda mode: mode.knobs.rejects_late))
 MERGING = frozenset(modes.names(lambda mode: mode.knobs.local is not None))
 WITH_SERVERS = frozenset(modes.names(lambda mode: not mode.ring))

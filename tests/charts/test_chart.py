@@ -1,8 +1,6 @@
 """The chart, rendered by Helm itself: valid for old and new Kubernetes, as the snapshot says, and strict about values."""
 
-import json
 import re
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,58 +8,15 @@ import helm_python
 import kubernetes_validate
 import pytest
 import yaml
-from helm_python import Chart, _native
+from helm_python import Chart
 
 from paceline_operator import helm_test
 from paceline_operator.definition import crd
+from tests.support.charts_chart import CHART, EVERYTHING, files, of_kind, render
 
-CHART = Path(__file__).parents[2] / "charts/paceline"
 SNAPSHOT = Path(__file__).with_name("defaults.yaml")
 OLDEST, NEWEST = "1.30", "1.36"
 BUILT_IN = re.compile(r"^(v1|apps/v1|policy/v1|(rbac\.authorization|networking|admissionregistration)\.k8s\.io/v1)$")
-
-
-MONITORING = ("PodMonitor", "ServiceMonitor", "PrometheusRule")
-
-
-def files(
-    values: dict[str, Any] | None = None, kinds: Sequence[str] = MONITORING, name: str = "paceline"
-) -> dict[str, str]:
-    """What `helm template --api-versions` says for a cluster with these kinds of the Prometheus Operator."""
-    known = [f"monitoring.coreos.com/v1/{kind}" for kind in kinds]
-    options = {"name": name, "namespace": "paceline-system", "api_versions": known}
-    chart = Chart.load(str(CHART))  # whose own render() does not pass on `api_versions`, which Helm's library knows
-    text = _native.call_string("helm_render", chart._raw(), json.dumps(values or {}), json.dumps(options))
-    rendered: dict[str, str] = json.loads(text)
-    return rendered
-
-
-def render(values: dict[str, Any] | None = None, kinds: Sequence[str] = MONITORING) -> list[dict[str, Any]]:
-    texts = [text for name, text in sorted(files(values, kinds).items()) if name.endswith(".yaml")]
-    return [d for text in texts for d in yaml.safe_load_all(text) if d]
-
-
-def of_kind(objects: list[dict[str, Any]], kind: str) -> list[dict[str, Any]]:
-    return [o for o in objects if o["kind"] == kind]
-
-
-EVERYTHING = {
-    "replicas": 2,
-    "imagePullSecrets": [{"name": "registry"}],
-    "nodeSelector": {"a": "b"},
-    "tolerations": [{"operator": "Exists"}],
-    "priorityClassName": "high",
-    "metrics": {"from": [{"namespaceSelector": {"matchLabels": {"a": "b"}}}]},
-    "serviceAccount": {"annotations": {"a": "b"}},
-    "podLabels": {"a": "b"},
-    "podAnnotations": {"a": "b"},
-    "monitoring": {
-        "podMonitor": {"enabled": True, "labels": {"a": "b"}, "interval": "30s"},
-        "serviceMonitor": {"enabled": True, "labels": {"a": "b"}, "interval": "30s"},
-        "prometheusRule": {"enabled": True, "labels": {"a": "b"}},
-        "dashboards": {"enabled": True, "labels": {"a": "b"}, "annotations": {"a": "b"}},
-    },
-}
 
 
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paceline import __version__
-from tests.charts.test_chart import CHART, files, of_kind, render
+from tests.support.charts_chart import CHART, files, of_kind, render
 
 ROOT = CHART.parents[1]
 FOREIGN_ACCOUNT = r"(ghcr\.io|github\.com|githubusercontent\.com)/paceline"

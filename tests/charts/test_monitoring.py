@@ -3,7 +3,6 @@
 import base64
 import gzip
 import json
-import re
 from pathlib import Path
 from typing import Any
 
@@ -11,28 +10,11 @@ import helm_python
 import pytest
 import yaml
 
-from tests.charts.test_chart import CHART, EVERYTHING, MONITORING, files, of_kind, render
+from tests.support.charts_chart import CHART, EVERYTHING, MONITORING, files, of_kind, render
+from tests.support.charts_monitoring import RULES, on, only, snippet
 
-PAGE = (CHART.parents[1] / "docs/monitoring.md").read_text()
-RULES = CHART / "rules/paceline.yaml"
 DASHBOARDS = sorted((CHART / "dashboards").glob("*.json"))
 VALUES = {"PodMonitor": "podMonitor", "ServiceMonitor": "serviceMonitor", "PrometheusRule": "prometheusRule"}
-
-
-def on(*values: str, **more: Any) -> dict[str, Any]:
-    return {"monitoring": {value: {"enabled": True, **more} for value in values}}
-
-
-def only(values: dict[str, Any], kind: str) -> dict[str, Any]:
-    (found,) = of_kind(render(values), kind)
-    return found
-
-
-def snippet(kind: str, name: str) -> dict[str, Any]:
-    """What stands in the page's fence after the comment `kind: name`."""
-    (text,) = re.findall(rf"<!-- {kind}: {name} -->\n```yaml\n(.*?)```", PAGE, re.DOTALL)
-    found: dict[str, Any] = yaml.safe_load(text)
-    return found
 
 
 def dashboards(values: dict[str, Any]) -> list[dict[str, Any]]:

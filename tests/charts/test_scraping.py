@@ -11,9 +11,9 @@ import yaml
 
 from paceline_core.launch import Role
 from paceline_operator.objects.pods import METRICS_PORT, Object
-from tests.charts.test_chart import CHART, of_kind, render
-from tests.charts.test_monitoring import on, only, snippet
 from tests.operator.builders import a_spec, a_subject, built_pod
+from tests.support.charts_chart import CHART, of_kind, render
+from tests.support.charts_monitoring import on, only, snippet
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="needs promtool, from Debian's package prometheus"

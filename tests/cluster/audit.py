@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.charts.test_chart import of_kind
 from tests.cluster.conftest import HOME
+from tests.support.charts_chart import of_kind
 
 NEVER = "9999"  # sorts after every timestamp
 Object = dict[str, Any]

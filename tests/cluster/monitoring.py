@@ -9,9 +9,9 @@ from typing import Any
 
 import yaml
 
-from tests.charts.test_monitoring import snippet
 from tests.cluster.conftest import API, HOME, WAIT_SECONDS, images, kubectl
 from tests.observability.prometheus import Api, hurried
+from tests.support.charts_monitoring import snippet
 
 NAMESPACE, NAME, IMAGE = "monitoring", "prometheus", "localhost/prometheus:1"
 DOCKERFILE = Path(__file__).parent / "prometheus/Dockerfile"

@@ -19,15 +19,25 @@ from tests.cluster.conftest import (
     example,
     inside,
     kubectl,
-    once,
     paced,
     wait_for,
 )
-from tests.cluster.test_training import evict, local_sha
-from tests.cluster.test_trouble import explained, suspend
+from tests.support.cluster_checkpoints import (
+    NAME,
+    a_training,
+    as_ring,
+    killed,
+    out_of_memory,
+    saved,
+    sha,
+    stopped,
+    taken_by_a_user,
+    undisturbed,
+)
+from tests.support.cluster_training import evict
+from tests.support.cluster_trouble import explained, suspend
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-NAME = "digits-checkpoint"
 EPOCHS = 6  # Tests share it, so that each undisturbed reference runs once.
 
 
@@ -35,48 +45,6 @@ EPOCHS = 6  # Tests share it, so that each undisturbed reference runs once.
 def volume(trainings: Trainings) -> Iterator[None]:
     with checkpoint_volume(trainings):
         yield
-
-
-def a_training(epochs: int, steps: int, servers: int = 1, **checkpoint: Any) -> dict[str, Any]:
-    """Return the example with two workers. An epoch takes at least 3 s, and worker 0 logs the weights' SHA-256."""
-    manifest = example(NAME)
-    manifest["spec"]["workers"]["replicas"] = 2
-    manifest["spec"]["parameterServer"]["replicas"] = servers
-    container = container_of(manifest)
-    container["command"] = ["python", "-c", paced(0.07), "--epochs", str(epochs), "--save", "weights.safetensors"]
-    manifest["spec"]["checkpoint"] |= {"everySteps": steps} | checkpoint
-    return manifest
-
-
-def as_ring(manifest: dict[str, Any]) -> dict[str, Any]:
-    """The same without servers: the coordinator and each worker write to the volume."""
-    servers = manifest["spec"].pop("parameterServer")
-    pod, mounted = servers["template"]["spec"], manifest["spec"]["workers"]["template"]["spec"]
-    mounted |= {"volumes": pod["volumes"], "securityContext": pod["securityContext"]}
-    container_of(manifest)["volumeMounts"] = pod["containers"][0]["volumeMounts"]
-    manifest["spec"] |= {"topology": "AllReduce", "allReduce": {"template": servers["template"]}}
-    return manifest
-
-
-def undisturbed(manifest: dict[str, Any], folder: Path) -> str:
-    """The SHA-256 of the weights of a run on this machine that nothing happens to; run once for each training."""
-    plain = deepcopy(manifest | {"spec": {k: v for k, v in manifest["spec"].items() if k != "checkpoint"}})
-    command = container_of(plain)["command"]
-    container_of(plain)["command"] = ["python", "-m", "paceline.examples.digits", *command[command.index("--epochs") :]]
-    spec = plain["spec"]
-    key = [spec.get("parameterServer", {}).get("strategy"), spec["workers"]["replicas"], container_of(plain)["command"]]
-    return once(folder, json.dumps(key), lambda: local_sha(plain, folder))
-
-
-def sha(trainings: Trainings) -> str:
-    log = trainings.kubectl("logs", f"{NAME}-worker-0")
-    found = re.search(r"SHA-256 ([0-9a-f]{64})", log)
-    assert found is not None, log
-    return found[1]
-
-
-def saved(trainings: Trainings) -> int:
-    return int(trainings.status(NAME).get("checkpoint", {}).get("step", 0))
 
 
 def restarts(trainings: Trainings) -> list[str]:
@@ -137,38 +105,6 @@ def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
     assert (status["attempt"], status["restarts"]) == (1, 1)
     assert before <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
     assert sha(trainings) == undisturbed(plain, tmp_path)
-
-
-def killed(trainings: Trainings, replica: str = "worker-1", by: str = "SIGKILL") -> None:
-    """As when its memory is exhausted: its script, by a signal, and not its first process."""
-    script = f"import os, signal; os.kill(int(open('/proc/1/task/1/children').read().split()[0]), signal.{by})"
-    trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script)
-
-
-def stopped(trainings: Trainings, replica: str = "worker-1") -> None:
-    killed(trainings, replica, by="SIGSTOP")
-
-
-def taken_by_a_user(trainings: Trainings, replica: str = "worker-1") -> None:
-    trainings.kubectl("delete", "pod", f"{NAME}-{replica}", "--wait=false")
-
-
-def out_of_memory(trainings: Trainings, replica: str = "worker-1") -> None:
-    """The kernel kills the script: it is offered first, and the container's memory is used up by smaller processes."""
-    script = """
-import os, time
-pid = int(open("/proc/1/task/1/children").read().split()[0])
-open(f"/proc/{pid}/oom_score_adj", "w").write("1000")
-for _ in range(256):
-    held, holds = os.pipe()
-    if not os.fork():
-        memory = b"x" * (16 << 20)
-        os.write(holds, b"x")
-        time.sleep(600)
-    os.close(holds)
-    os.read(held, 1)
-"""
-    trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script, check=False)
 
 
 def unplugged(trainings: Trainings) -> None:

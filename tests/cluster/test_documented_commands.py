@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.charts.test_monitoring import snippet
 from tests.cluster.conftest import (
     HOME,
     OWN_ONLY,
@@ -26,6 +25,7 @@ from tests.cluster.conftest import (
     temporary_namespace,
     wait_for,
 )
+from tests.support.charts_monitoring import snippet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("documented-commands"), OWN_ONLY]
 RUNBOOKS = sorted((ROOT / "docs/runbooks").glob("Paceline*.md"))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import Trainings, checkpoint_volume, container_of, wait_for
-from tests.cluster.test_checkpoints import (
+from tests.support.cluster_checkpoints import (
     NAME,
     a_training,
     as_ring,

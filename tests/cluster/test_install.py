@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.charts.test_chart import render
 from tests.cluster import audit
 from tests.cluster.conftest import (
     OWN,
@@ -25,6 +24,7 @@ from tests.cluster.conftest import (
     training,
     wait_for,
 )
+from tests.support.charts_chart import render
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 OWN_IMAGE = "registry.example.com/team/mine:1"

@@ -15,8 +15,6 @@ import pytest
 import yaml
 
 from charts.dashboards.queries import Presence
-from tests.charts.test_chart import CHART
-from tests.charts.test_monitoring import snippet
 from tests.cluster import monitoring
 from tests.cluster.conftest import (
     OWN_ONLY,
@@ -36,6 +34,8 @@ from tests.observability import browser, grafana
 from tests.observability.drawing import PICTURES, Page
 from tests.observability.prometheus import Api
 from tests.observability.runs import SLOW, SLOW_BY_ITSELF, WORKERS, script
+from tests.support.charts_chart import CHART
+from tests.support.charts_monitoring import snippet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.exclusive, OWN_ONLY]
 MODES = {"waits": "Synchronous", "goes-on": "Asynchronous", "ring": "AllReduce"}

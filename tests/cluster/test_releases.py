@@ -24,7 +24,7 @@ from tests.cluster.conftest import (
     temporary_namespace,
     wait_for,
 )
-from tests.cluster.test_checkpoints import NAME, as_ring, saved
+from tests.support.cluster_checkpoints import NAME, as_ring, saved
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY, pytest.mark.usefixtures("released_images")]
 RELEASE = "a51ea20"

@@ -1,11 +1,8 @@
 """Real trainings in real pods: the same results as on one machine, and nothing left behind."""
 
-import json
 import os
 import random
 import re
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -16,21 +13,13 @@ import pytest
 import yaml
 
 from tests.cluster.conftest import IMAGE, SYSTEM, Trainings, container_of, example, kubectl, paced, training, wait_for
-from tests.cluster.test_trouble import documented
+from tests.support.cluster_training import evict, local_sha
+from tests.support.cluster_trouble import documented
 from tests.support.seeds import chosen_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 STORM_SECONDS = int(os.environ.get("PACELINE_STORM_SECONDS", "60"))  # `make sweep` has more
 DIGITS = ["python", "-m", "paceline.examples.digits"]
-
-
-def local_sha(manifest: dict[str, Any], folder: Path) -> str:
-    file = folder / "local.yaml"
-    file.write_text(yaml.safe_dump(manifest))
-    command = [sys.executable, "-m", "paceline.cli", "run", str(file), "--run-dir", str(folder / "run")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=folder)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return json.loads((folder / "run/result.json").read_text())["weights_sha256"]
 
 
 def test_synchronous_pods_give_the_weights_of_a_local_run(trainings: Trainings, tmp_path: Path) -> None:
@@ -117,13 +106,6 @@ def run_in_a_pod(trainings: Trainings, manifest: dict[str, Any]) -> str:
 
 def delete(trainings: Trainings, pod: str) -> None:
     trainings.kubectl("delete", "pod", pod, "--wait=false")
-
-
-def evict(trainings: Trainings, pod: str) -> None:
-    """As `kubectl drain` does it."""
-    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
-    path = f"/api/v1/namespaces/{trainings.namespace}/pods/{pod}/eviction"
-    trainings.kubectl("create", "--raw", path, "-f", "-", text=json.dumps(eviction))
 
 
 @pytest.mark.parametrize(("take", "reason"), [(delete, "PodDeleted"), (evict, "Evicted")])

@@ -6,7 +6,6 @@ Each message is in docs/troubleshooting.md, word for word but for names and numb
 import json
 import re
 import subprocess
-from typing import Any
 
 import pytest
 
@@ -21,43 +20,11 @@ from tests.cluster.conftest import (
     training,
     wait_for,
 )
+from tests.support.cluster_trouble import documented, suspend
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 DIGITS = ["python", "-m", "paceline.examples.digits"]
 SLEEP = ["sleep", "3600"]
-
-
-def documented(trainings: Trainings, name: str) -> None:
-    """What a person sees of it is in the guide, and `kubectl describe` says it too, with an event."""
-    status = trainings.status(name)
-    explained(status)
-    page = {shown(each) for each in (ROOT / "docs/troubleshooting.md").read_text().splitlines()}
-    line = lambda: shown(trainings.kubectl("get", "dt", name, "--no-headers"))  # noqa: E731
-    wait_for(lambda: line() in page, "a line of docs/troubleshooting.md when every pod has ended")
-    describe = lambda: " ".join(trainings.kubectl("describe", "dt", name).split())  # noqa: E731
-    assert " ".join(status["message"].split()) in describe()
-    wait_for(lambda: re.search(rf"Events: .*(Normal|Warning) {status['reason']} ", describe()), "the event")
-
-
-def explained(status: dict[str, Any]) -> None:
-    """The reason has a section of the guide, and what is said stands there."""
-    page = (ROOT / "docs/troubleshooting.md").read_text()
-    text = " ".join(re.sub("^> ", "", page, flags=re.MULTILINE).split())
-    assert f"`{status['reason']}`" in text, status["reason"]
-    wanted = pattern(status["message"])
-    assert re.search(wanted, text), f"docs/troubleshooting.md does not show: {status['message']}"
-
-
-def shown(line: str) -> str:
-    """A line of `kubectl get dt`, without its age, and without a step 0, which is there if somebody asked in time."""
-    return re.sub(r"(?<=\d/\d) 0(?= )| (\d+m)?\d+s$", "", " ".join(line.split()))
-
-
-def pattern(message: str) -> str:
-    """The message with its numbers, names of namespaces and identifiers left open."""
-    message = re.sub(r"-n \S+", "-n NAMESPACE", " ".join(message.split()))
-    parts = re.split(r"(\d+|NAMESPACE)", re.escape(message))
-    return "".join(r"\S+?" if p == "NAMESPACE" else r"\d+" if p.isdigit() else p for p in parts)
 
 
 def test_a_script_that_fails_at_once(trainings: Trainings) -> None:
@@ -209,11 +176,6 @@ def test_a_training_that_is_suspended_and_resumed(trainings: Trainings) -> None:
     wait_for(lambda: not trainings.pods("pause"), "the pods to go")
     suspend(trainings, "pause", False)
     assert trainings.wait("pause")["phase"] == "Succeeded"
-
-
-def suspend(trainings: Trainings, name: str, value: bool) -> None:
-    patch = json.dumps({"spec": {"runPolicy": {"suspend": value}}})
-    trainings.kubectl("patch", "dt", name, "--type=merge", "-p", patch)
 
 
 def test_a_finished_training_is_deleted_after_its_time(trainings: Trainings) -> None:

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from tests.charts.test_chart import render
 from tests.cluster import audit
 from tests.cluster.conftest import OWN_ONLY
+from tests.support.charts_chart import render
 
 pytestmark = [pytest.mark.slow, pytest.mark.exclusive, OWN_ONLY]
 ACCOUNT = "system:serviceaccount:paceline-system:paceline"

@@ -4,11 +4,8 @@ import asyncio
 import itertools
 import json
 import os
-import secrets
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -17,55 +14,12 @@ import pytest
 from tests.control_plane import faults
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life, until
-from tests.control_plane.operated import Nodes, Operated, nodes
+from tests.control_plane.operated import nodes
 from tests.control_plane.operator_process import OperatorProcess
 from tests.control_plane.proxy import Answer, Ask, Call, Proxy
+from tests.support.control_plane_leaders import two
 
 pytestmark = pytest.mark.slow
-
-
-class Recorder:
-    """Who wrote, and when; leases are left out."""
-
-    def __init__(self) -> None:
-        self.writes: list[tuple[str, float, str]] = []
-
-    def of(self, name: str) -> Callable[[Call, Ask], Awaitable[Answer]]:
-        """A fault that changes nothing."""
-
-        async def seen(call: Call, ask: Ask) -> Answer:
-            answer = await ask()
-            if call.is_write and answer.ok and "/leases" not in call.path:
-                self.writes.append((name, time.monotonic(), call.about))
-            return answer
-
-        return seen
-
-
-@asynccontextmanager
-async def two(plane: ControlPlane, it: Nodes, folder: Path) -> AsyncIterator[tuple[Operated, Proxy, Recorder]]:
-    """The one that works, and the proxy of the one that waits."""
-    recorder, second = Recorder(), Proxy(plane)
-    async with second.serving():
-        plane.write_kubeconfig(folder / "second.kubeconfig", second.url)
-        # A lease of its own: one that an earlier test left behind would have to expire first.
-        election = {"LEADER_ELECTION": "true", "LEASE": f"lease-{secrets.token_hex(3)}"}
-        async with it.operated("leaders", IDENTITY="first", **election) as first:
-            first.proxy.faults.append(recorder.of("first"))
-            second.faults.append(recorder.of("second"))
-            settings = {"WATCH": first.namespace, "IDENTITY": "second", **election}
-            other = OperatorProcess(folder / "second.kubeconfig", folder / "second.log", **settings)
-            await Life(first, "Asynchronous").start()
-            other.start()
-            await until(lambda: _asks(second), "the second operator to wait")
-            try:
-                yield first, second, recorder
-            finally:
-                other.end()
-
-
-async def _asks(proxy: Proxy) -> bool:
-    return any("leases" in about for about in proxy.asked)
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])

@@ -5,29 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.control_plane.admin import Object
 from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import Life
 from tests.control_plane.operated import nodes
-from tests.control_plane.proxy import Call
+from tests.support.control_plane_silent_watch import Silence
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-class Silence:
-    """From `begins` on nothing comes through the watches that had told something by then."""
-
-    def __init__(self) -> None:
-        self._open, self.begins = list[Call](), False
-        self.delivered: list[Object] = []  # By watches that were opened later.
-
-    async def __call__(self, call: Call, event: Object) -> Object | None:
-        is_open = any(call is other for other in self._open)
-        if not is_open and not self.begins:
-            self._open.append(call)
-        elif not is_open:
-            self.delivered.append(event)
-        return None if self.begins and is_open else event
 
 
 def test_a_silent_watch_is_noticed_and_begins_anew(plane: ControlPlane, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 import io
 import os
-import shutil
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 
@@ -13,26 +12,17 @@ from hypothesis import strategies as st
 from paceline import cli
 from paceline.backends.parameter_server.server.sequencer import read_arrivals
 from paceline_core.errors import ReplayError
+from tests.support.hostile_folders import ROWS, arguments
 from tests.support.seeds import examples
 
 from . import folders
 from .checks import check_output, limited
 from .folders import FOLDERS, SECRET
 
-ROWS = [(name, command) for name, it in FOLDERS.items() for command in it.commands]
 REAL = [
     ("time=inf", "report"), ("a line of 10 MB", "report"), ("100,000 workers", "report"), ("deep JSON", "top"),
     ("JSON of 10 million lists", "report"), ("150,000 workers", "top"), ("a trace of 10 million lists", "trace"), ("a log of 1 GB", "report"),
 ]  # fmt: skip
-
-
-def arguments(command: str, run: Path) -> list[str]:
-    if command == "replay":
-        good = run.parent / "good.yaml"
-        folders.a_good_run(run.parent / "good")
-        shutil.copy(run.parent / "good/manifest.yaml", good)
-        return ["run", str(good), "--replay", str(run), "--run-dir", str(run.parent / "new")]
-    return [command, str(run)]
 
 
 def seen(folder: Path) -> dict[str, str]:

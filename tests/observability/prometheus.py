@@ -13,9 +13,9 @@ from typing import Any
 
 import yaml
 
-from tests.charts.test_monitoring import RULES, snippet
 from tests.cluster.conftest import wait_for
 from tests.control_plane.control_plane import free_ports
+from tests.support.charts_monitoring import RULES, snippet
 
 STEP_SECONDS = 5  # between the points of a graph
 Sample = tuple[dict[str, str], float]

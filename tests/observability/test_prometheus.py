@@ -7,11 +7,11 @@ import pytest
 import yaml
 
 from charts.dashboards.queries import NO_MODE, Presence
-from tests.charts.test_chart import CHART
 from tests.cluster.conftest import wait_for
 from tests.observability import grafana
 from tests.observability.conftest import RUNS, Watched
 from tests.observability.runs import LATE, PAUSE, SLOW, WORKERS
+from tests.support.charts_chart import CHART
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 MODES = {asked.name: asked.mode for asked in RUNS}

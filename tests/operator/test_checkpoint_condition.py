@@ -10,7 +10,7 @@ from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.observability.news import news
 from tests.operator.api import Api, Operator, answer, run, running
 from tests.operator.builders import NOW, Scene, a_spec
-from tests.operator.test_status import condition, status_of
+from tests.support.operator_status import condition, status_of
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
 FAILING = "CheckpointFailing"

@@ -15,7 +15,7 @@ from paceline_operator.objects.labels import INCARNATION
 from paceline_operator.watches.training_cache import TrainingCache
 from tests.operator.api import KEY, Api, Operator, run, running
 from tests.operator.builders import NOW, UID, Scene, a_spec
-from tests.operator.test_decide import settle
+from tests.support.operator_decide import settle
 
 HOUR = 3600.0
 Object = dict[str, Any]

@@ -12,8 +12,8 @@ from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import End, Trouble
 from paceline_operator.decisions.persisted_state import TRAINING, PersistedState
 from tests.operator.builders import Scene, a_spec
-from tests.operator.test_decide import VICTIM, names, settle
-from tests.operator.test_status import condition, status_of
+from tests.support.operator_decide import VICTIM, names, settle
+from tests.support.operator_status import condition, status_of
 
 FULL = {"kind": "OSError", "message": "[Errno 28] No space left on device", "victim": False}
 VOLUME = {"name": "weights", "mountPath": "/var/run/paceline/output/"}

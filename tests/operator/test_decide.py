@@ -14,30 +14,13 @@ from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.completion import SAVING_SECONDS
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.decision import Decision
 from paceline_operator.decisions.observe import End, Trouble
 from paceline_operator.decisions.persisted_state import LONGEST_DELAY_SECONDS, TRAINING, PersistedState
 from tests.operator.builders import NOW, Scene, a_spec
+from tests.support.operator_decide import VICTIM, names, settle
 from tests.support.seeds import examples
 
-VICTIM = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True}
 NAN = {"kind": "RuntimeError", "message": "loss is nan", "victim": False}
-
-
-def settle(scene: Scene) -> Decision:
-    """Decide until the state changes no more."""
-    for _ in range(20):
-        decision = decide(scene.observed)
-        if decision.state == scene.state:
-            return decision
-        acts = (*decision.create, *decision.delete, *decision.kill)
-        assert not acts, "first persist, then act"
-        scene.state = decision.state
-    raise AssertionError("it never settles")
-
-
-def names(decision: Decision) -> list[str]:
-    return sorted(p.replica for p in decision.delete)
 
 
 def test_at_first_the_time_is_persisted_and_then_all_pods_are_made() -> None:

@@ -12,7 +12,7 @@ from paceline_operator.decisions.persisted_state import Delay, Failure
 from paceline_operator.decisions.training_answer import CheckpointReport
 from paceline_operator.definition import crd, status_schema
 from tests.operator.builders import NOW, Scene, a_spec
-from tests.operator.test_status import SLOW, status_of
+from tests.support.operator_status import SLOW, status_of
 
 
 def walk(node: dict[str, Any], path: str = "") -> Any:

@@ -12,7 +12,7 @@ from paceline_operator.decisions.decision import UNNEEDED_SECONDS
 from paceline_operator.decisions.observe import End
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import Scene, a_spec
-from tests.operator.test_decide import names, settle
+from tests.support.operator_decide import names, settle
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
 DELETED: dict[str, Any] = {"terminating": 5_000_000_000.0, "taken": 0.0}

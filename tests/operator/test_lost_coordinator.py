@@ -6,7 +6,7 @@ from paceline_core.launch import Launch, Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import Trouble
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
-from tests.operator.test_decide import names, settle
+from tests.support.operator_decide import names, settle
 
 EVERYTHING = ["coordinator-0", "worker-0", "worker-1"]
 SAID = {"message": "of its own", "victim": False}

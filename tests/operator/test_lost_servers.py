@@ -6,7 +6,7 @@ from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.persisted_state import TRAINING
 from tests.operator.builders import Scene, a_spec
-from tests.operator.test_decide import VICTIM, names, settle
+from tests.support.operator_decide import VICTIM, names, settle
 
 POLL_SECONDS, NOTICED_SECONDS = 5, 40  # between two answers of server 0; for Kubernetes to notice that a node is lost
 LOST = VICTIM | {"message": "ps-1 was lost"}

@@ -17,7 +17,7 @@ from paceline_operator.observability import http_pages, metrics
 from paceline_operator.observability.training_series import TrainingSeries, series
 from tests.operator.api import KEY, Api, Operator, finished, run, running
 from tests.operator.builders import NOW, Scene, value
-from tests.operator.test_status import status_of
+from tests.support.operator_status import status_of
 
 OF = {"namespace": "team", "training": "digits"}
 TRAINING = "paceline_training_"

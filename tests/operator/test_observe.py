@@ -8,12 +8,7 @@ from paceline_core.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.observe import End, Trouble, seconds
 from paceline_operator.kubernetes_api.kubelet import newest_warning
-
-
-def pod(**more: Any) -> dict[str, Any]:
-    labels = {"paceline.dev/role": "worker", "paceline.dev/ordinal": "3", "paceline.dev/attempt": "1"}
-    metadata = {"name": "digits-worker-3", "uid": "u", "creationTimestamp": "2026-11-24T10:00:00Z", "labels": labels}
-    return {"metadata": metadata | more.pop("metadata", {}), "status": more}
+from tests.support.operator_observe import DISRUPTED, RAN, ended, pod
 
 
 def waiting(reason: str, message: str = "") -> list[dict[str, Any]]:
@@ -32,14 +27,8 @@ FETCH = [
     {"name": "fetch", "state": {"terminated": {"exitCode": 3, "reason": "Error", "message": "no such bucket"}}},
 ]
 SCHEDULED = {"type": "PodScheduled", "status": "True", "lastTransitionTime": "2026-11-24T10:00:30Z"}
-DISRUPTED = {"type": "DisruptionTarget", "status": "True", "lastTransitionTime": "2026-11-24T10:04:00Z"}
 READY, CONTAINERS_READY = ({"type": name, "status": "True"} for name in ("Ready", "ContainersReady"))
-RAN = [{"name": "trainer", "state": {"running": {}}}]
 DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeconds": 30}
-
-
-def ended(**state: Any) -> list[dict[str, Any]]:
-    return [{"name": "trainer", "state": {"terminated": {"finishedAt": "2026-11-24T10:01:00Z", **state}}}]
 
 
 @pytest.mark.parametrize(

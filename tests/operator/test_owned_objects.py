@@ -13,18 +13,12 @@ from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
 from paceline_operator.objects import labels
 from paceline_operator.objects.pods import Subject
 from paceline_operator.settings import Settings
-from tests.cluster.test_trouble import explained
 from tests.operator.api import KEY, Api, Object, Operator, run, running
+from tests.support.cluster_trouble import explained
+from tests.support.operator_owned_objects import foreign
 
 MONITORING = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
 NAMES = {"Service": ("services", "digits"), "NetworkPolicy": ("networkpolicies", "digits")}
-
-
-def foreign(kind: str, name: str, owner: Object | None = None) -> Object:
-    metadata: Object = {"name": name, "namespace": "team", "uid": "foreign", "resourceVersion": "1"}
-    if owner:
-        metadata["ownerReferences"] = [owner]
-    return {"kind": kind, "metadata": metadata, "spec": {"mine": True}}
 
 
 @pytest.mark.parametrize("kind", NAMES)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from paceline_operator.decisions import observe, pod_failures
-from tests.operator.test_observe import DISRUPTED, RAN, ended, pod
+from tests.support.operator_observe import DISRUPTED, RAN, ended, pod
 
 FULL = "Pod ephemeral local storage usage exceeds the total limit of containers 1Gi. "
 REFUSED = "Pod was rejected: Allocate failed due to no healthy devices present"

@@ -12,13 +12,9 @@ from paceline_core.launch import Launch, Role, local_environments
 from paceline_core.modes import MODES
 from paceline_operator.objects import owned, pods
 from tests.operator.builders import UID, a_spec, a_subject, built_pod
+from tests.support.operator_pods import environment
 
 OPERATOR = "paceline-system"
-
-
-def environment(pod: dict[str, Any], name: str = "trainer") -> dict[str, str]:
-    container = next(c for c in pod["spec"]["containers"] if c["name"] == name)
-    return {e["name"]: e["value"] for e in container["env"] if "value" in e}
 
 
 @pytest.mark.parametrize("strategy", MODES)

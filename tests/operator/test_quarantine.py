@@ -9,8 +9,8 @@ from paceline_operator.decisions.persisted_state import text
 from paceline_operator.decisions.status import status
 from tests.operator.api import Api, Object, Operator, run, running
 from tests.operator.builders import NOW, Scene, a_spec
-from tests.operator.test_decide import settle
-from tests.operator.test_status import condition
+from tests.support.operator_decide import settle
+from tests.support.operator_status import condition
 
 WORDS = (
     "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite"

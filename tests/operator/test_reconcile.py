@@ -13,8 +13,8 @@ from paceline_operator.decisions.persisted_state import text
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.objects import pods
 from tests.operator.api import KEY, TIME, Api, Operator, answer, finished, run, running
-from tests.operator.test_owned_objects import foreign
-from tests.operator.test_training_answer import FOUND
+from tests.support.operator_owned_objects import foreign
+from tests.support.operator_training_answer import FOUND
 
 
 @pytest.mark.parametrize(

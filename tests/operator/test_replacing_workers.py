@@ -12,7 +12,7 @@ from paceline_operator.decisions.failure_policy import SETTLE_SECONDS
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.decisions.persisted_state import BACKOFF_RESET_SECONDS, PersistedState
 from tests.operator.builders import Scene, a_spec
-from tests.operator.test_decide import VICTIM, names, settle
+from tests.support.operator_decide import VICTIM, names, settle
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
 

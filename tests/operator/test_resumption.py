@@ -16,9 +16,9 @@ from paceline_operator.decisions.training_answer import CheckpointReport, Traini
 from paceline_operator.objects import pods
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
-from tests.operator.test_decide import settle
-from tests.operator.test_pods import environment
-from tests.operator.test_status import SLOW, status_of
+from tests.support.operator_decide import settle
+from tests.support.operator_pods import environment
+from tests.support.operator_status import SLOW, status_of
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
 SAVED = CheckpointReport(150, NOW, 12)

@@ -13,7 +13,7 @@ from paceline_operator.decisions.persisted_state import PersistedState
 from tests.operator.api import Api, Operator, run
 from tests.operator.api import running as all_run
 from tests.operator.builders import Scene, a_spec
-from tests.operator.test_decide import names, settle
+from tests.support.operator_decide import names, settle
 
 SAVES = {"checkpoint": {"everySteps": 10, "to": "/checkpoints"}}
 

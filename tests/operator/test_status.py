@@ -1,7 +1,6 @@
 """The status that people read."""
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -14,20 +13,9 @@ from paceline_operator.decisions.observe import End, Trouble, seconds
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
 from tests.operator.builders import NOW, Scene, a_spec
+from tests.support.operator_status import SLOW, STRAGGLER, condition, status_of
 
-STRAGGLER = Straggler("worker-1", share=0.9, lag=0.03)
 WHOLE = Straggler("worker-2", 0.97, 0.028, 0.042, 0.4, Cause.COMPUTE, since=1_764_000_190.0)
-SLOW = TrainingProgress(step=12, total_steps=40, loss=0.5, straggler=STRAGGLER, training=True)
-
-
-def status_of(
-    scene: Scene, progress: TrainingProgress | None = None, before: dict[str, Any] | None = None
-) -> dict[str, Any]:
-    return status.status(scene.observed, decide(scene.observed), progress, {}, before or {})
-
-
-def condition(found: dict[str, Any], name: str) -> dict[str, Any]:
-    return next(c for c in found["conditions"] if c["type"] == name)
 
 
 def test_a_running_training_shows_how_far_it_is_and_who_is_slow() -> None:

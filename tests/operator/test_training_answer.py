@@ -13,19 +13,11 @@ from paceline_operator.decisions import training_answer
 from paceline_operator.decisions.goodput import TimeSpent
 from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
 from tests.operator.builders import Scene
-from tests.operator.test_status import STRAGGLER, status_of
+from tests.support.operator_status import STRAGGLER, status_of
+from tests.support.operator_training_answer import FOUND
 
 AT = 1_764_000_000.0
 GOODPUT = {"seconds": 9.0, "productive": 5.0, "lost": {"startup": 3.0, "straggler": 1.0}}
-FOUND = {
-    "worker": 1,
-    "lag_share": 0.9,
-    "lag_seconds": 0.03,
-    "round_seconds": 0.05,
-    "cost": 0.4,
-    "cause": "data",
-    "since": 9,
-}
 
 
 def said(**worker: Any) -> dict[str, Any]:

@@ -1,8 +1,6 @@
 """The rules of Prometheus, by promtool: valid, right in value, and each alert fires, is silent, and has its page."""
 
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,42 +10,17 @@ import yaml
 
 from paceline.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
+from tests.support.rules_rules import ALERTS, GROUPS, RECORDS, RULES, RUNBOOKS, metrics, promtool, recorded
 
-ROOT = Path(__file__).parents[2]
-RULES = ROOT / "charts/paceline/rules/paceline.yaml"
-RUNBOOKS = ROOT / "docs/runbooks"
 URL = "docs/runbooks"
 FILES = sorted(Path(__file__).parent.glob("*.yaml"))
-GROUPS = yaml.safe_load(RULES.read_text())["groups"]
-ALERTS = {r["alert"]: r for g in GROUPS for r in g["rules"] if "alert" in r}
-RECORDS = {r["record"]: r for g in GROUPS for r in g["rules"] if "record" in r}
 TESTS = {file.stem: yaml.safe_load(file.read_text())["tests"] for file in FILES}
-
-
-def promtool(*arguments: str | Path) -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("promtool is missing: apt-get install prometheus")
-    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def cases(kind: str, *files: str) -> Iterator[dict[str, Any]]:
     for file in files or TESTS:
         for group in TESTS[file]:
             yield from group.get(kind, ())
-
-
-def metrics(expr: str) -> set[str]:
-    """The scraped series that an expression names, without what a counter or histogram adds."""
-    names = set(re.findall(r"(?<![:\w])paceline_\w+(?![\w:(])", expr))
-    for first, choice, last in re.findall(r'__name__=~"(\w+)\(([\w|]+)\)(\w+)"', expr):
-        names |= {first + each + last for each in choice.split("|")}
-    return {re.sub(r"_(bucket|sum|count)$", "", name) for name in names}
-
-
-def recorded(expr: str) -> set[str]:
-    """The recorded series that an expression names."""
-    return set(re.findall(r"\w+:paceline_\w+:\w+", expr))
 
 
 def test_the_rules_are_valid() -> None:

@@ -11,7 +11,7 @@ import yaml
 
 from paceline.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
-from tests.rules.test_rules import ALERTS, RECORDS, ROOT, RUNBOOKS, metrics, promtool, recorded
+from tests.support.rules_rules import ALERTS, RECORDS, ROOT, RUNBOOKS, metrics, promtool, recorded
 
 PAGES = sorted(RUNBOOKS.glob("*.md"))
 PARTS = ["Confirm", "Do", "When it is harmless"]

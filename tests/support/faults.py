@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paceline.checkpoint.storage import checkpoint_folder
-from tests.trainer.launcher.test_restarts import process_of
+from tests.support.trainer.restarts import process_of
 
 SIGNALS = {"kill": 3, "stop": 1, "end": 1}  # how often each kind is drawn, beside the others
 WITH_NAMESPACES = {"cut": 1, "delay": 1, "fill": 1}

@@ -25,7 +25,7 @@ from paceline_core.errors import PacelineError
 from paceline_core.launch import Role
 from paceline_core.limits import START, STEP, Limit, words
 from tests.support.runs import eventually
-from tests.trainer.backends.all_reduce.test_ring import launch
+from tests.support.trainer.ring import launch
 
 ROOT = Path(paceline.__file__).parents[2]
 # every other place that writes seconds with a limit's words; why no field moves it

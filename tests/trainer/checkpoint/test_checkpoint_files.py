@@ -31,6 +31,7 @@ from tests.support.inprocess import launch
 from tests.support.runs import damage
 from tests.support.s3 import S3Server
 from tests.support.seeds import chosen_seed
+from tests.support.trainer.checkpoint_files import newest, saved
 
 
 @dataclass(frozen=True)
@@ -53,23 +54,6 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     for name, value in server.environment().items():
         monkeypatch.setenv(name, value)
     return Kept(ObjectFolder(f"s3://{server.bucket()}/some/where/digits"), 3, server.folder)
-
-
-def saved(root: CheckpointLocation, step: int, content: bytes = b"weights") -> CheckpointLocation:
-    """A checkpoint of two files."""
-    where = lookup.of_step(root, step)
-    files = [
-        where.write(name, lambda path: path.write_bytes(content + str(step).encode()))
-        for name in ("ps-0.0.parameters.safetensors", "worker-0.state")
-    ]
-    where.commit(Manifest(step, (step,), "digits", "ab" * 32, 1.5, 1, 1, {"data/0": "7 it"}, tuple(files)))
-    return where
-
-
-def newest(root: CheckpointLocation) -> tuple[CheckpointLocation, list[str]]:
-    found = lookup.newest(root)
-    assert found is not None
-    return found[0], found[2]
 
 
 def test_the_newest_is_found_and_what_it_says_comes_back(kept: Kept) -> None:

@@ -25,8 +25,8 @@ from paceline_core.spec import Level
 from tests.support.inprocess import Served, launch
 from tests.support.runs import Run, eventually
 from tests.support.together import saved, together
-from tests.trainer.checkpoint.test_checkpoints import a_file
-from tests.trainer.checkpoint.test_saving import train
+from tests.support.trainer.checkpoints import a_file
+from tests.support.trainer.saving import train
 
 CHECKPOINT = {"everySteps": 8}
 PART = "ps-1.0.parameters.safetensors"

@@ -6,8 +6,6 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,8 +25,9 @@ from paceline_core.launch import NEWEST, Role
 from tests.support import s3
 from tests.support.inprocess import launch
 from tests.support.runs import damage, eventually, manifest, write
-from tests.support.s3 import Hook, Proxy, S3Server
-from tests.trainer.checkpoint.test_checkpoint_files import newest, saved
+from tests.support.s3 import S3Server
+from tests.support.trainer.checkpoint_files import newest, saved
+from tests.support.trainer.object_store import proxy
 
 SAVE = """
 import sys
@@ -57,15 +56,6 @@ def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectFolder:
 
 def nothing(*_: object) -> None:
     """Let the server answer."""
-
-
-@contextmanager
-def proxy(server: S3Server, *hooks: Hook) -> Iterator[Proxy]:
-    it = Proxy(server.endpoint, *hooks)
-    try:
-        yield it
-    finally:
-        it.close()
 
 
 def on_disk(server: S3Server, place: ObjectFolder) -> Path:

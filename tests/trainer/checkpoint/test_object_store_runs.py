@@ -17,11 +17,11 @@ from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.lookup import place_of
 from tests.support.runs import Outcome, Reference, Run, damage
 from tests.support.s3 import S3Server
-from tests.trainer.checkpoint.test_checkpoints import CHECKPOINT, SCRIPT, STEPS, seen, to_the_end
-from tests.trainer.checkpoint.test_object_store import proxy
-from tests.trainer.checkpoint.test_saving import CHECKPOINT as OFTEN
-from tests.trainer.checkpoint.test_saving import equal, train, weights
-from tests.trainer.launcher.test_restarts import PLATEAU
+from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, seen, to_the_end
+from tests.support.trainer.object_store import proxy
+from tests.support.trainer.restarts import PLATEAU
+from tests.support.trainer.saving import CHECKPOINT as OFTEN
+from tests.support.trainer.saving import equal, train, weights
 
 pytestmark = pytest.mark.slow  # each is a few runs of a dozen seconds
 OUTAGE_SECONDS = float(os.environ.get("PACELINE_OUTAGE_SECONDS", "15"))

@@ -25,8 +25,8 @@ from paceline.recovery.script_state import ScriptState
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline_core.errors import UsageError
 from tests.support.runs import Outcome, command, environment, manifest, write
-from tests.trainer.data.test_sampling import Worker, no_counting_for_others  # noqa: F401 - a fixture
-from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
+from tests.support.trainer.restarts import ended, killed_when, started, steps_of
+from tests.support.trainer.sampling import Worker, no_counting_for_others  # noqa: F401 - a fixture
 
 SCRIPT = """
 import os, torch, paceline

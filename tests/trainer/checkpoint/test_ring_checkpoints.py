@@ -11,8 +11,7 @@ from paceline import cli
 from paceline.checkpoint import manifest
 from paceline.checkpoint.storage import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run
-from tests.trainer.backends.native.test_ddp_script import DDP
-from tests.trainer.checkpoint.test_checkpoints import (
+from tests.support.trainer.checkpoints import (
     CHECKPOINT,
     SAMPLE,
     SCRIPT,
@@ -21,6 +20,7 @@ from tests.trainer.checkpoint.test_checkpoints import (
     seen,
     to_the_end,
 )
+from tests.support.trainer.ddp_script import DDP
 
 RING = {"strategy": "AllReduce"}
 pytestmark = pytest.mark.slow  # each is a few runs of a dozen seconds

@@ -23,7 +23,7 @@ from paceline_core.launch import Launch, Role
 from paceline_core.spec import Level, TrainingSpec
 from tests.support.inprocess import ID
 from tests.support.runs import damage, eventually
-from tests.trainer.checkpoint.test_checkpoint_files import saved
+from tests.support.trainer.checkpoint_files import saved
 
 
 def walked(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 0) -> tuple[list[int], int]:

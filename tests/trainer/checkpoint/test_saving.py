@@ -22,7 +22,6 @@ from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.server import checkpointing
 from paceline.checkpoint import commit, manifest, part_writer, random_states, state_values
 from paceline.checkpoint.commit import Completion
-from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
@@ -38,47 +37,23 @@ from paceline_core.spec import Level
 from tests.support import own_optimizer
 from tests.support.inprocess import launch
 from tests.support.runs import damage, eventually
-from tests.support.together import Worker, saved, together
-from tests.trainer.backends.parameter_server.test_between_steps import seeded
-from tests.trainer.data.test_sampling import no_counting_for_others  # noqa: F401 - a fixture
+from tests.support.together import Worker
+from tests.support.trainer.between_steps import seeded
+from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 - a fixture
+from tests.support.trainer.saving import (
+    CHECKPOINT,
+    SAVED,
+    STEPS,
+    Script,
+    batch,
+    equal,
+    is_saved,
+    notes_saves,  # noqa: F401 - a fixture
+    train,
+    weights,
+)
 
-STEPS = 9
-SAVED = set[tuple[str, int]]()  # folders of checkpoints, and steps
-CHECKPOINT: dict[str, Any] = {"everySteps": 2, "keep": 99}
-Script = Callable[[Worker], None]
 DRAW: list[Callable[[], float]] = [random.random, numpy.random.random, lambda: torch.rand(1).item()]
-
-
-def train(worker: Worker, steps: int = STEPS, width: int = 300, ready: Callable[[int], bool] = lambda _: True) -> None:
-    """A batch of its own for each worker and step; the learning rate falls.
-
-    A step begins when `ready` says so of the step before the last, whose state was sent with the last one's begin.
-    """
-    model = seeded(lambda: nn.Sequential(nn.Linear(20, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 2)))
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    worker.distribute(model, optimizer)
-    for step in range(worker.session.exchanges[0].number, steps):
-        optimizer.zero_grad()
-        model(batch(worker.rank, step)).square().mean().backward()
-        optimizer.param_groups[0]["lr"] = 0.01 * 0.9**step
-        optimizer.step()
-        eventually(lambda before=step: ready(before))  # type: ignore[misc]
-
-
-def is_saved(folder: Path, step: int) -> bool:
-    """Whether the checkpoint of this step is whole, if one is due."""
-    return step % 2 == 1 or step == 0 or (str(folder / "checkpoints"), step) in SAVED
-
-
-@pytest.fixture(autouse=True)
-def notes_saves(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Note what is saved: the next checkpoint can only be begun then, some time after the manifest is there."""
-
-    def saved(self: Completion, made: Manifest, seconds: float, does: Any = Completion.saved) -> None:
-        does(self, made, seconds)
-        SAVED.add((self._root.absolute, made.step))
-
-    monkeypatch.setattr(Completion, "saved", saved)
 
 
 def two(worker: Worker) -> None:
@@ -106,20 +81,6 @@ def one_in_the_other(worker: Worker) -> None:
             optimizer.zero_grad()
             models[1](batch(worker.rank, step)).square().mean().backward()
             optimizer.step()
-
-
-def batch(rank: int, step: int) -> torch.Tensor:
-    return torch.randn(8, 20, generator=torch.Generator().manual_seed(100 * rank + step))
-
-
-def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
-    return one.keys() == other.keys() and all(torch.equal(tensor, other[name]) for name, tensor in one.items())
-
-
-def weights(folder: Path, script: Script, models: int = 1, **asked: Any) -> list[dict[str, torch.Tensor]]:
-    folder.mkdir()
-    together(script, folder, **asked)
-    return [saved(folder, model) for model in range(models)]
 
 
 def newest(folder: Path) -> Path:

@@ -10,7 +10,7 @@ import yaml
 from paceline import cli
 from paceline.telemetry.report.manifest_differences import differences
 from tests.support.run_builders import a_result, a_row, a_run, a_status, a_worker, write_steps
-from tests.trainer.cli.test_report import Reader, a_run_without_steps
+from tests.support.trainer.report import Reader, a_run_without_steps
 
 
 def a_run_of(folder: Path, seconds: float, loss: float, **result: Any) -> str:

@@ -4,7 +4,6 @@ import json
 import random
 import re
 import subprocess
-from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from paceline.telemetry.report import steps_csv
 from paceline.telemetry.sources import run_folders
 from tests.observability import browser
 from tests.support.run_builders import VERDICT, a_result, a_row, a_run, a_status, a_worker, straggling, write_steps
+from tests.support.trainer.report import Reader, a_run_without_steps
 
 ERROR = {
     "replica": "worker-1",
@@ -54,11 +54,6 @@ def a_failed_run(folder: Path) -> run_folders.Run:
     return run
 
 
-def a_run_without_steps(folder: Path) -> run_folders.Run:
-    """It was interrupted before the workers had joined."""
-    return a_run(folder, result=a_result(a_status(version=0), "Interrupted", workers=[], goodput=None))
-
-
 def a_killed_run(folder: Path) -> run_folders.Run:
     """Nobody wrote a result."""
     run = a_run(folder, endpoints={"status": "http://127.0.0.1:9/status"})
@@ -86,32 +81,6 @@ RUNS = [
 def page(run: run_folders.Run) -> str:
     assert cli.main(["report", str(run.folder)]) == 0
     return (run.folder / "report.html").read_text()
-
-
-class Reader(HTMLParser):
-    """What a page loads, which elements it has, and the words on it."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__()
-        self.loads: list[str] = []
-        self.tags: list[str] = []
-        self.words = ""
-        self.polylines: list[int] = []  # points of each
-        self._in = ""
-        self.feed(text)
-        self.words = " ".join(self.words.split())
-
-    def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
-        self.tags.append(tag)
-        self._in = tag
-        for name, value in attributes:
-            if name in ("src", "href", "srcset", "action", "data", "poster") or name.startswith("on"):
-                self.loads.append(value or "")
-            if tag == "polyline" and name == "points":
-                self.polylines.append(len((value or "").split()))
-
-    def handle_data(self, data: str) -> None:
-        self.words += data + " "
 
 
 def test_lag_is_what_a_worker_waited_less_than_the_median(tmp_path: Path) -> None:

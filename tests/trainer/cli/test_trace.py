@@ -16,7 +16,7 @@ from paceline_core.errors import SpecError
 from paceline_core.modes import MODES
 from tests.support.run_builders import a_run, a_status, a_trace, events, serving
 from tests.support.runs import command, environment, manifest, write
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 
 def merged(*found: dict[str, Any], **given: Any) -> Any:

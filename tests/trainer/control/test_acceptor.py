@@ -12,7 +12,7 @@ import pytest
 
 from paceline_core.launch import Role
 from tests.support.runs import eventually
-from tests.trainer.backends.all_reduce.test_ring import launch
+from tests.support.trainer.ring import launch
 
 SOFT, HARD = 40, 64  # open files of the server
 

@@ -30,7 +30,7 @@ from paceline_core.timeouts import Timeouts
 from tests.support import inprocess
 from tests.support.inprocess import Cutting, Served, end_at_once
 from tests.support.runs import eventually
-from tests.trainer.backends.all_reduce import test_ring
+from tests.support.trainer import ring
 
 WORKERS = 3
 
@@ -65,7 +65,7 @@ class Common:
 
     def _launch(self, role: Role, ordinal: int, address: str = "127.0.0.1:1", **more: Any) -> Launch:
         if self.kind == "AllReduce":
-            it = test_ring.launch(role, ordinal, address, **more)
+            it = ring.launch(role, ordinal, address, **more)
             workers = it.spec.workers.model_copy(update={"replicas": WORKERS})
             return replace(it, spec=it.spec.model_copy(update={"workers": workers}))
         return inprocess.launch(role, address, self.kind, WORKERS, 1, ordinal, **more)
@@ -282,10 +282,10 @@ ASKED = [
 def test_what_cannot_be_read_ends_its_connection_only(common: Common, ask: dict[str, Any]) -> None:
     stranger = common.connect(0)
     stranger.differs_from("x", "y")
-    assert stranger._channel is not None
-    stranger._channel.send_json(stranger._header(FrameKind.STORE), ask)
+    assert stranger._connection.channel is not None
+    stranger._connection.channel.send_json(stranger._connection.header(FrameKind.STORE), ask)
     with pytest.raises(PeerLost):
-        stranger._channel.control(FrameKind.VALUE)
+        stranger._connection.channel.control(FrameKind.VALUE)
     stranger.close(leave=False)
     assert common.on_each(lambda e: mean(e.rank, e)) == [1.0] * WORKERS
 

@@ -14,6 +14,8 @@ from typing import Any
 
 import pytest
 
+from paceline.checkpoint.random_states import random_states
+from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control.membership import Membership
 from paceline.control.server_shell import TICK_SECONDS
@@ -24,7 +26,7 @@ from paceline_core.strategies import STRATEGIES
 from paceline_core.timeouts import Timeouts
 from tests.support.inprocess import Served, Trainee, equal
 from tests.support.runs import Run, eventually
-from tests.trainer.launcher.test_failures import with_line
+from tests.support.trainer.failures import with_line
 
 
 def test_a_wait_ends_when_who_waits_is_gone() -> None:
@@ -223,7 +225,7 @@ def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Se
     first.steps(range(5))
     (exchange,) = third.session.exchanges
     exchange.replace_lost_worker(3)
-    assert exchange.repeats == 1
+    assert exchange.steps_to_replay == 1
     exchange.refetch()
     newest = dict(first.model.named_parameters())
     assert equal(dict(third.model.named_parameters()), newest)
@@ -361,8 +363,9 @@ def waiting_for_each_other() -> tuple[Served, Trainee, Trainee]:
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, workers=2, ordinal=w), range(2))
         list(pool.map(lambda it: it.steps(range(2)), (first, second)))
+    snapshot = WorkerSnapshot(steps=[2], positions={}, random=random_states()).encode()
     for worker in range(2):
-        server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), worker, 0, 1, bucket=1), b"a place")
+        server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), worker, 0, 1, bucket=1), snapshot)
     return server, first, second
 
 

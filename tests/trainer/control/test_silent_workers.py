@@ -16,7 +16,7 @@ from paceline_core.launch import Role
 from paceline_core.timeouts import Timeouts
 from paceline_credentials import files as credential_files
 from tests.support.faults import kinds, machine
-from tests.trainer.backends.all_reduce.test_ring import WORKERS, launch
+from tests.support.trainer.ring import WORKERS, launch
 
 GRACE_SECONDS = Timeouts.worker_grace
 CUT_OFF_SECONDS = Timeouts.cut_off

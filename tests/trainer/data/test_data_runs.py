@@ -7,11 +7,8 @@ import pytest
 
 from paceline_core.modes import MODES
 from tests.support.runs import Run
+from tests.support.trainer.data_runs import PATIENT
 
-PATIENT = {  # on a machine that is busy with other things a worker may come very late
-    "Asynchronous": {"asynchronous": {"maxStaleness": 1000}},
-    "Ringmaster": {"ringmaster": {"threshold": 1000}},
-}
 HEAD = """
 import torch, paceline
 from torch.utils.data import DataLoader, TensorDataset

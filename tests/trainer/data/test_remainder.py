@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from paceline.data.remainder import WHOLE, Division
 from tests.support.seeds import chosen_seed
-from tests.trainer.data.test_sampling import Worker, loader, no_counting_for_others, numbers, workers  # noqa: F401  (a fixture)
+from tests.support.trainer.sampling import Worker, loader, no_counting_for_others, numbers, workers  # noqa: F401  (a fixture)
 
 WORKERS = 7
 SAMPLES, STREAMED = 1260, 252

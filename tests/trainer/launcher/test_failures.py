@@ -14,25 +14,7 @@ from paceline.launcher.replica import Replica, Start
 from paceline_core.modes import either
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import Run, command, environment, manifest, write
-
-SCRIPT = """
-import torch, paceline
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 2)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-#SETUP
-model, optimizer = paceline.distribute(model, optimizer)
-#AFTER
-for step in range(30):
-    #STEP
-    optimizer.zero_grad()
-    model(torch.ones(3, 4)).sum().backward()
-    optimizer.step()
-"""
-
-
-def with_line(mark: str, line: str) -> str:
-    return SCRIPT.replace(f"#{mark}", line)
+from tests.support.trainer.failures import SCRIPT, with_line
 
 
 @pytest.mark.slow

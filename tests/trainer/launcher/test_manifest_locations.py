@@ -13,7 +13,7 @@ from paceline.launcher import preflight
 from paceline.launcher.preflight import Request
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import environment, manifest, write
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 PACELINE = [sys.executable, "-P", "-m", "paceline.cli"]
 

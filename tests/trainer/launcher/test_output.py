@@ -14,7 +14,7 @@ from paceline.launcher.output import display
 from paceline.launcher.output.background_output import MAX_BYTES, SLOW, BackgroundOutput
 from tests.support.run_builders import a_result, a_run, a_status
 from tests.support.runs import command, environment, manifest, write
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 FULL, CLOSED = "No space left on device", "Broken pipe"
 

@@ -3,10 +3,6 @@
 import csv
 import os
 import random
-import signal
-import subprocess
-from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,18 +21,15 @@ from paceline_core.errors import BatchNeeded, CheckpointDamaged
 from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from tests.support.runs import (
-    LONGEST_SECONDS,
     Outcome,
     Reference,
     Run,
-    command,
-    environment,
     eventually,
     manifest,
-    write,
 )
 from tests.support.seeds import chosen_seed
-from tests.trainer.checkpoint.test_checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
+from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
+from tests.support.trainer.restarts import PLATEAU, ended, killed_when, saving, started, steps_of
 
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
 PLACES = {
@@ -45,79 +38,9 @@ PLACES = {
 }
 
 
-KEPT = """
-def wait_until_kept():  # at most 10 s: some scripts' places are not
-    import json, os, time, urllib.request, paceline
-    with open(os.environ["PACELINE_OUTPUT"] + "/endpoints.json") as file:
-        status = json.load(file)["status"]
-    for _ in range(100):
-        with urllib.request.urlopen(status) as answer:
-            if json.load(answer)["workers"][paceline.rank()].get("kept_step") is not None:
-                return
-        time.sleep(0.1)
-"""
-
-
-def started(
-    tmp_path: Path, asked: dict[str, Any], script: str = SCRIPT, arguments: Sequence[str] = (), **told: str
-) -> subprocess.Popen[str]:
-    file, variables = write(tmp_path, script, asked), environment() | {"SEEN": str(tmp_path / "seen")} | told
-    with (tmp_path / "output").open("w") as output:
-        return subprocess.Popen(
-            command(file, tmp_path / "run", *arguments),
-            cwd=tmp_path,
-            env=variables,
-            stdout=output,
-            stderr=output,
-            text=True,
-        )
-
-
-def ended(process: subprocess.Popen[str], tmp_path: Path, seconds: float = LONGEST_SECONDS) -> Outcome:
-    try:
-        code = process.wait(seconds)
-    finally:
-        process.kill()
-    return Outcome(code, (tmp_path / "output").read_text(), tmp_path / "run")
-
-
-def process_of(runner: int, name: str) -> int | None:
-    """The process of a replica, by its environment; None while there is none."""
-    role, _, ordinal = name.rpartition("-")
-    wanted = {f"PACELINE_ROLE={role}".encode(), f"PACELINE_ORDINAL={ordinal}".encode()}
-    children = list[str]()
-    for thread in Path(f"/proc/{runner}/task").iterdir():
-        with suppress(OSError):  # it has ended
-            children += (thread / "children").read_text().split()
-    for child in children:
-        try:
-            if wanted <= set(Path(f"/proc/{child}/environ").read_bytes().split(b"\0")):
-                return int(child)
-        except OSError:
-            continue  # it has ended
-    return None
-
-
-def steps_of(tmp_path: Path, worker: int = 0) -> int:
-    """How many batches a worker has seen, in all attempts."""
-    file = tmp_path / f"seen-{worker}"
-    return len(file.read_text().splitlines()) if file.exists() else 0
-
-
-def killed_when(runner: subprocess.Popen[str], name: str, when: Callable[[], bool]) -> None:
-    eventually(lambda: when() or runner.poll() is not None)
-    pid = process_of(runner.pid, name)
-    if pid is not None:
-        os.kill(pid, signal.SIGKILL)
-
-
 @pytest.fixture(scope="module", params=PLACES)
 def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
     return reference(saving(request.param), SCRIPT)
-
-
-def saving(strategy: str) -> dict[str, Any]:
-    return manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
 
 
 @pytest.mark.slow
@@ -157,7 +80,6 @@ def dies():
     while not glob.glob(os.environ["PACELINE_OUTPUT"] + "/checkpoints/*/checkpoint.json"): time.sleep(0.05)
     os.kill(os.getpid(), 9)
 """
-PLATEAU = "paceline.state(rate=torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer))"
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from paceline.telemetry.sources import local_process
 from paceline_core.spec import DistributedTraining
 from paceline_core.timeouts import Timeouts
 from tests.support.runs import manifest
-from tests.trainer.model.test_merged_weights import written
+from tests.support.trainer.merged_weights import written
 
 WORKERS = 3
 MOMENTS = 150  # in one look it is asked about 100 times whether one of them has ended

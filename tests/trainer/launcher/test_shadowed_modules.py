@@ -6,7 +6,7 @@ import pytest
 
 from paceline.launcher.shadowed_modules import hint
 from tests.support.runs import Run
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 COMMAND = ["python", "train.py"]
 

@@ -14,8 +14,8 @@ import pytest
 from paceline.launcher.stopped_processes import StoppedProcesses
 from paceline_core.timeouts import Timeouts
 from tests.support.runs import Outcome, Reference, eventually, manifest
-from tests.trainer.checkpoint.test_checkpoints import CHECKPOINT, SCRIPT
-from tests.trainer.launcher.test_restarts import ended, process_of, saving, started, steps_of
+from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT
+from tests.support.trainer.restarts import ended, process_of, saving, started, steps_of
 
 STOPPED_SECONDS = Timeouts.stopped
 SOON = Timeouts(stopped=1.0).to_environment()

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from tests.support.runs import environment, eventually, manifest, write
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 PACELINE = shlex.join([sys.executable, "-P", "-m", "paceline.cli"])
 AT_ONCE = int(os.environ.get("PACELINE_RUNS_AT_ONCE", "4"))  # 40 take some minutes on two cores

@@ -18,7 +18,7 @@ from paceline.cli import commands
 from paceline.launcher.run_processes import Interrupts
 from paceline_core.errors import SpecError
 from tests.support.runs import Run, environment, manifest
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.runs import script
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """The files of several servers made into one by their bytes: as torch would write it."""
 
 import hashlib
-import json
 import math
 import tracemalloc
 from pathlib import Path
@@ -10,9 +9,9 @@ import pytest
 import torch
 
 from paceline.model import merged_weights, weight_files, weights
-from paceline.model.description import describe
 from paceline.model.merged_weights import Stored
-from paceline.model.signature import ITEM_BYTES, Signature
+from paceline.model.signature import ITEM_BYTES
+from tests.support.trainer.merged_weights import written
 
 
 class Model(torch.nn.Module):
@@ -29,23 +28,6 @@ class Model(torch.nn.Module):
         self.nothing = torch.nn.Parameter(torch.empty(0, 4))
         for number, dtype in enumerate(ITEM_BYTES):
             self.register_buffer(f"buffer{number}", torch.ones(2, 3).to(getattr(torch, dtype)))
-
-
-def written(folder: Path, model: torch.nn.Module, shards: int) -> Signature:
-    """What so many servers leave of a model."""
-    signature = describe(model, torch.optim.SGD(model.parameters(), lr=1.0))
-    (folder / weight_files.signature_file()).write_text(json.dumps(signature.to_json()))
-    state, parts = model.state_dict(), [dict[str, torch.Tensor]() for _ in range(shards)]
-    for number, info in enumerate(signature.parameters):
-        flat = state[info.name].reshape(-1)
-        for shard, piece in enumerate(flat.tensor_split(shards)):
-            start = sum(len(p) for p in flat.tensor_split(shards)[:shard])
-            if len(piece):
-                parts[shard][f"{number}:{start}"] = piece
-    parts[0] |= {info.name: state[info.name] for info in signature.untrained}
-    for ordinal, part in enumerate(parts):
-        weights.save(part, folder / weight_files.shard_file(ordinal))
-    return signature
 
 
 @pytest.mark.parametrize("shards", [1, 3])

@@ -21,9 +21,9 @@ from paceline.checkpoint.storage import checkpoint_folder
 from tests.support.faults import FLIP, SIGNALS, Fault, Machine, clock_library, kinds, machine
 from tests.support.runs import Outcome, Reference, command, environment, eventually, write
 from tests.support.seeds import chosen_seed
-from tests.trainer.checkpoint.test_checkpoints import SCRIPT
-from tests.trainer.launcher.test_restarts import ended, steps_of
-from tests.trainer.recovery.test_replaced_worker import SLOW, STEPS, asked
+from tests.support.trainer.checkpoints import SCRIPT
+from tests.support.trainer.replaced_worker import SLOW, STEPS, asked
+from tests.support.trainer.restarts import ended, steps_of
 
 MOMENTS = int(os.environ.get("PACELINE_PUNISH", "1"))  # pairs of faults in each mode; `make sweep` has more
 WORKERS, EVERY = 3, 4

@@ -23,7 +23,7 @@ from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, launch
 from tests.support.runs import eventually
 from tests.support.strangers import counted
-from tests.trainer.recovery.test_regrouping import Peer
+from tests.support.trainer.regrouping import Peer
 
 PEER = cast(Channel, Peer())
 
@@ -78,7 +78,7 @@ def test_a_worker_tells_what_it_made_of_each_key() -> None:
         ({"op": "regroup", "before": 0, "told": {}}, {"generation": 1, "members": {}, "without": {"2": 1}}),
         ({"op": "get", "keys": ["b"]}, ["eA=="]),
     ):
-        journal.asks(ask)
+        journal.requested(ask)
         journal.answered(ask, answer)
     assert told(journal) == [
         {"op": "add", "key": "here", "amount": 3},
@@ -90,7 +90,7 @@ def test_a_worker_tells_what_it_made_of_each_key() -> None:
 def test_of_calls_for_all_the_newest_two_are_told_and_in_parts_that_fit() -> None:
     journal = Journal()
     for number in range(1, 5):
-        journal.asks({"op": "gather", "call": number, "what": "mean", "value": "x" * VALUE_LIMIT})
+        journal.requested({"op": "gather", "call": number, "what": "mean", "value": "x" * VALUE_LIMIT})
     assert [[entry["call"] for entry in part] for part in journal.parts()] == [[3], [4]]
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, manifest
-from tests.trainer.launcher.test_restarts import ended, started
+from tests.support.trainer.lost_coordinator import restarts
+from tests.support.trainer.restarts import ended, started
 
 pytestmark = pytest.mark.slow
 WORKERS, STEPS = 2, 24
@@ -85,10 +86,6 @@ def run(folder: Path, script: str = SCRIPT, saves: bool = True, **environment: s
     outcome = ended(started(folder, asked, script, **environment), folder)
     assert outcome.code == 0, outcome.output
     return outcome
-
-
-def restarts(outcome: Outcome) -> list[tuple[str, bool]]:
-    return [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
 
 
 def steps_told(outcome: Outcome) -> list[tuple[int, int]]:

@@ -16,9 +16,8 @@ import pytest
 
 from tests.support.runs import Outcome, eventually, manifest
 from tests.support.seeds import chosen_seed
-from tests.trainer.launcher.test_restarts import ended, process_of, started, steps_of
-from tests.trainer.recovery import test_min_replicas as rounds_go_on
-from tests.trainer.recovery import test_ring_min_replicas as ring_goes_on
+from tests.support.trainer import min_replicas, ring_min_replicas
+from tests.support.trainer.restarts import ended, process_of, started, steps_of
 
 IN_STEPS, AT_RANDOM = map(int, os.environ.get("PACELINE_KILLS", "1,1").split(","))  # `make sweep` has more
 LONGEST_SECONDS = 4.0  # between two kills at random moments: a new process needs about half of it until it trains
@@ -133,21 +132,21 @@ def test_a_training_that_is_killed_again_and_again(
 def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
     """One worker is spared: were all lost at a time, all would begin from the checkpoint."""
     seed = drawn_seed()
-    chance, manifest = random.Random(seed), ring_goes_on.asked()
+    chance, manifest = random.Random(seed), ring_min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
     victims = ("coordinator-0", *chance.sample(WORKERS, 2))
-    runner = started(tmp_path, manifest, ring_goes_on.SCRIPT, LATE="0")
+    runner = started(tmp_path, manifest, ring_min_replicas.SCRIPT, LATE="0")
     try:
         count = killed(runner, tmp_path, victims, chance)
         print(f"PACELINE_SEED={seed}: {count} kills")
-        ring_goes_on.soon_enough(tmp_path)
+        ring_min_replicas.soon_enough(tmp_path)
     finally:
         outcome = ended(runner, tmp_path, LIMIT)
     assert outcome.code == 0, outcome.output
     assert count == IN_STEPS + AT_RANDOM
     assert all(it["alone"] for it in outcome.result["restarts"]), outcome.output
     spared = [rank for rank, name in enumerate(WORKERS) if name not in victims]
-    ring_goes_on.each_sample_once(tmp_path, spared)
+    ring_min_replicas.each_sample_once(tmp_path, spared)
 
 
 @pytest.mark.slow
@@ -156,9 +155,9 @@ def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_p
 @pytest.mark.sweep
 def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
     seed, epochs = drawn_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
-    manifest = rounds_go_on.asked()
+    manifest = min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
-    runner = started(tmp_path, manifest, rounds_go_on.SCRIPT, LATE="1", EPOCHS=str(epochs))
+    runner = started(tmp_path, manifest, min_replicas.SCRIPT, LATE="1", EPOCHS=str(epochs))
     try:
         count = killed(runner, tmp_path, WORKERS, random.Random(seed))
         print(f"PACELINE_SEED={seed}: {count} kills")
@@ -168,7 +167,7 @@ def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_pat
     assert outcome.code == 0, outcome.output
     assert count > 0
     assert all(it["alone"] for it in outcome.result["restarts"]), outcome.output
-    rounds_go_on.every_sample_once(tmp_path, rounds_go_on.applied(tmp_path / "run"), epochs)
+    min_replicas.every_sample_once(tmp_path, min_replicas.applied(tmp_path / "run"), epochs)
 
 
 def drawn_seed() -> int:

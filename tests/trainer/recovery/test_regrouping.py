@@ -12,17 +12,9 @@ from paceline.recovery.regrouping import Arrival, Regrouping, StartBarrier
 from paceline.transport.channel import Channel
 from paceline_core.errors import PeerLost, RingMadeAnew
 from tests.support.runs import eventually
+from tests.support.trainer.regrouping import Peer
 
 NEWCOMER = {"before": -1, "told": None}
-
-
-class Peer:
-    """The connection of a worker."""
-
-    peer, broken = "worker", False
-
-    def is_broken(self) -> bool:
-        return self.broken
 
 
 def asker(worker: int, incarnation: int = 0, peer: Peer | None = None) -> Requester:

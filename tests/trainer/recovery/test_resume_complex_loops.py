@@ -10,14 +10,13 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Subset
 
-from tests.trainer.data.test_sampling import Worker, flat, no_counting_for_others, workers  # noqa: F401 - a fixture
-from tests.trainer.recovery.test_resume_data_position import (
+from tests.support.trainer.resume_data_position import (
     Counter,
     Script,
-    numbers,
     shuffled,
     two_data_sets_in_turn_from_where_they_go_on,
 )
+from tests.support.trainer.sampling import Worker, flat, no_counting_for_others, numbers, workers  # noqa: F401 - a fixture
 
 Train = Callable[[Script], None]
 

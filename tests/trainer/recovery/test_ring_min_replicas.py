@@ -1,56 +1,21 @@
 """AllReduce with `workers.minReplicas`: the ring goes on without a lost worker, whose data the others divide."""
 
 import os
-from collections import defaultdict
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.support.runs import Outcome, eventually, manifest
-from tests.trainer.launcher.test_restarts import ended, process_of, started
-from tests.trainer.recovery.test_min_replicas import output
-
-WORKERS, SIZE = 3, 4
-SAMPLES = WORKERS * SIZE * 12
-# Who takes a lost worker's place comes LATE seconds later. After each step its mean gradient tells which samples it is of.
-SCRIPT = f"""
-import os, time, torch, paceline
-from torch import nn
-class Steps:
-    made = 0
-    def state_dict(self): return {{"made": self.made}}
-    def load_state_dict(self, held): self.made = held["made"]
-class Net(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.used = nn.Parameter(torch.zeros({SAMPLES}))
-        self.layers = nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.3), nn.Linear(16, 1))
-    def forward(self, which, x):
-        return self.layers(x).square().mean() + self.used[which].sum()
-torch.manual_seed(3)
-if os.environ.get("PACELINE_INCARNATION", "0") != "0": time.sleep(float(os.environ["LATE"]))
-data = torch.utils.data.TensorDataset(torch.arange({SAMPLES}), torch.randn({SAMPLES}, 6))
-model = Net()
-model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9))
-schedule, steps = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.9), Steps()
-paceline.state(schedule=schedule, steps=steps)
-loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size={SIZE}, shuffle=True))
-told, last = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), os.environ["SEEN"] + "-last"
-for epoch in range(1000):
-    for which, x in loader:
-        time.sleep(0.08)
-        optimizer.zero_grad()
-        loss = model(which, x)
-        loss.backward()
-        optimizer.step()
-        schedule.step()
-        steps.made += 1
-        print(steps.made, epoch, *model.used.grad.nonzero().flatten().tolist(), file=told, flush=True)
-        paceline.report(loss=loss.item())
-    if os.path.exists(last) and epoch >= int(open(last).read()): break
-"""
+from tests.support.runs import Outcome, eventually
+from tests.support.trainer.min_replicas import output
+from tests.support.trainer.restarts import ended, process_of, started
+from tests.support.trainer.ring_min_replicas import (
+    SCRIPT,
+    WORKERS,
+    asked,
+    each_sample_once,
+    lines,
+    soon_enough,
+)
 
 
 def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> Outcome:
@@ -68,53 +33,10 @@ def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> O
     return ended(runner, folder)
 
 
-def asked() -> dict[str, Any]:
-    made = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 1000})
-    made["spec"]["workers"] |= {"minReplicas": 2, "onLoss": "Continue"}
-    return made
-
-
-def soon_enough(folder: Path) -> None:
-    """Name the last epoch: one that no worker has come to."""
-    epochs = [line[1] for worker in range(WORKERS) for line in lines(folder, worker)]
-    (folder / "last").write_text(str(max(epochs) + 3))
-    (folder / "last").rename(folder / "seen-last")
-
-
 def kill(runner: int, name: str) -> None:
     pid = process_of(runner, name)
     assert pid is not None
     os.kill(pid, 9)
-
-
-def lines(folder: Path, worker: int) -> list[list[int]]:
-    file = folder / f"seen-{worker}"
-    return [[int(word) for word in line.split()] for line in file.read_text().splitlines()] if file.exists() else []
-
-
-def trained(folder: Path, tellers: Sequence[int]) -> dict[int, list[int]]:
-    """Of each epoch the samples of all steps, of which every worker tells the same; who repeats a step tells its own."""
-    steps: dict[tuple[int, int], set[int]] = defaultdict(set)
-    for worker in tellers:
-        for step, epoch, *items in lines(folder, worker):
-            known = steps[step, epoch]
-            assert known.issubset(items) or known.issuperset(items), (worker, step)
-            known.update(items)
-    found: dict[int, list[int]] = defaultdict(list)
-    for (_, epoch), each in sorted(steps.items()):
-        found[epoch] += each
-    return found
-
-
-def each_sample_once(folder: Path, tellers: Sequence[int] = range(WORKERS)) -> None:
-    """As these workers tell. One that repeats steps may read other samples in them, where they were divided anew since."""
-    found = trained(folder, tellers)
-    assert sorted(found) == list(range(len(found)))
-    for epoch, samples in found.items():
-        assert set(samples) == set(range(SAMPLES)), f"epoch {epoch}: none is lost"
-        assert len(samples) < SAMPLES + WORKERS, (
-            f"epoch {epoch}: none is there twice, but for filling up an uneven rest"
-        )
 
 
 @pytest.mark.slow

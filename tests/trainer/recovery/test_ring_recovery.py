@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, Reference, manifest
-from tests.trainer.launcher.test_restarts import KEPT, ended, started
-from tests.trainer.recovery.test_lost_coordinator import restarts
+from tests.support.trainer.lost_coordinator import restarts
+from tests.support.trainer.restarts import KEPT, ended, started
 
 pytestmark = pytest.mark.slow
 # DIES: what happens to which worker in which step, each once: "worker place step" separated by commas

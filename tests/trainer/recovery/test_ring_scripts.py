@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, manifest
-from tests.trainer.launcher.test_restarts import KEPT, ended, started
+from tests.support.trainer.restarts import KEPT, ended, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.scalable]
 BASE = (

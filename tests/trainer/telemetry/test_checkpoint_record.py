@@ -23,9 +23,9 @@ from paceline_core.launch import Role
 from paceline_core.spec import Level
 from tests.support.inprocess import Served, launch
 from tests.support.together import together
-from tests.trainer.checkpoint.test_checkpoints import CHECKPOINT as EVERY_FOUR
-from tests.trainer.checkpoint.test_checkpoints import a_checkpoint, a_file
-from tests.trainer.checkpoint.test_saving import (  # noqa: F401 - a fixture
+from tests.support.trainer.checkpoints import CHECKPOINT as EVERY_FOUR
+from tests.support.trainer.checkpoints import a_checkpoint, a_file
+from tests.support.trainer.saving import (  # noqa: F401 - a fixture
     CHECKPOINT,
     is_saved,
     notes_saves,

@@ -1,6 +1,5 @@
 """No NaN in any JSON that leaves Paceline: most readers of JSON refuse the whole of it."""
 
-import json
 import math
 import re
 import urllib.request
@@ -17,6 +16,7 @@ from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.report import status_answer
 from tests.support.inprocess import Served, Trainee
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
+from tests.support.trainer.json_text import strictly
 
 SOURCE = Path(__file__).parents[3] / "trainer/paceline"
 BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN has to arrive as NaN
@@ -29,13 +29,6 @@ REFUSES_NAN = {
 }  # which has a spelling of its own for it
 HASHED = {"checkpoint/commit.py"}  # a specification, which is finite
 NOT_FINITE = [math.nan, math.inf, -math.inf]
-
-
-def strictly(text: str) -> Any:
-    def refuse(constant: str) -> None:
-        raise AssertionError(f"{constant} is no JSON")
-
-    return json.loads(text, parse_constant=refuse)
 
 
 @pytest.mark.parametrize("value", NOT_FINITE)

@@ -15,7 +15,7 @@ from paceline_core.launch import Launch, Role
 from paceline_core.spec import DistributedTraining, Level
 from tests.support.run_builders import GOODPUT, a_status, a_worker
 from tests.support.runs import manifest
-from tests.trainer.cli.test_report import Reader
+from tests.support.trainer.report import Reader
 
 
 def words(found: dict[str, Any]) -> str:

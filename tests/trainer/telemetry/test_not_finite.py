@@ -22,7 +22,7 @@ from paceline_core.finiteness import MAX_CONSECUTIVE
 from paceline_core.modes import MODES
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
-from tests.trainer.telemetry.test_json_text import strictly
+from tests.support.trainer.json_text import strictly
 
 SCRIPT = """
 import torch, paceline

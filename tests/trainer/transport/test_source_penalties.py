@@ -28,7 +28,7 @@ from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID
 from tests.support.runs import eventually
 from tests.support.strangers import counted
-from tests.trainer.backends.all_reduce.test_ring import launch
+from tests.support.trainer.ring import launch
 
 FREE = 8
 

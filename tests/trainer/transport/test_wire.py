@@ -19,7 +19,7 @@ from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, Cutting, Served, Trainee, equal, train
 from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
-from tests.support.strangers import counted
+from tests.support.trainer.wire import refused
 
 GARBAGE = 10_000
 
@@ -42,10 +42,6 @@ def send(address: str, data: bytes) -> None:
                 pass
         except OSError:
             pass  # it did not even read to the end
-
-
-def refused(server: Served) -> float:
-    return sum(counted(server.service.metrics).values())
 
 
 def test_random_bytes_change_nothing(served: Served) -> None:

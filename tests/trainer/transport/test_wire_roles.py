@@ -21,7 +21,7 @@ from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.events import Admit, Apply, Joined, Left, Pushed, Reject, Repeat, Reply
 from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, Served, Trainee, equal, train
-from tests.trainer.transport.test_wire import refused
+from tests.support.trainer.wire import refused
 
 TRAINING = bytes.fromhex(ID)
 CERTIFICATES = ("worker-0", "worker-1", "ps-0", "ps-1", "another training's worker-0")

@@ -4,7 +4,7 @@ import pytest
 
 from paceline_core.modes import MODES
 from tests.support.runs import Run
-from tests.trainer.data.test_data_runs import PATIENT
+from tests.support.trainer.data_runs import PATIENT
 
 FORKS = """
 import multiprocessing, os, sys, torch, paceline

@@ -9,7 +9,7 @@ import pytest
 
 from paceline.worker import script_end
 from tests.support.runs import Run
-from tests.trainer.launcher.test_runs import Running, gone, script
+from tests.support.trainer.runs import Running, gone, script
 
 SILENT = "exited with code 0 without reporting that it finished"
 EXEC = "import os, sys; sys.stdout.flush(); os.execv('/bin/true', ['true'])"

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from tests.support.rings import Worker, seeded, together, weights
-from tests.trainer.backends.all_reduce.test_reducer import data
+from tests.support.trainer.reducer import data
 
 
 def make() -> tuple[nn.Module, torch.optim.Optimizer]:

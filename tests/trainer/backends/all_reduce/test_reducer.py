@@ -19,6 +19,7 @@ from paceline.model.description import describe
 from paceline.recovery.ring.group_recovery import GroupRecovery
 from paceline_core.errors import PeerLost, UsageError
 from tests.support.rings import Worker, by_one, seeded, together, weights
+from tests.support.trainer.reducer import data
 
 Make = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 STEPS = 6
@@ -42,10 +43,6 @@ class Net(nn.Module):
 
     def loss_past_forward(self, x: torch.Tensor, turn: int = 0) -> torch.Tensor:
         return self.forward(x, turn).square().mean()
-
-
-def data(rank: int, number: int) -> torch.Tensor:
-    return torch.randn(5, 8, generator=torch.Generator().manual_seed(100 * rank + number))
 
 
 def make(kind: type[torch.optim.Optimizer] = torch.optim.SGD, **options: Any) -> tuple[Net, torch.optim.Optimizer]:

@@ -17,24 +17,11 @@ from paceline.telemetry.server.same_loss import MAX_OPEN
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
-from paceline_core.launch import Launch, Role
-from paceline_core.spec import TrainingSpec
+from paceline_core.launch import Role
 from tests.support.inprocess import ID, Cutting, end_at_once
-
-WORKERS, STEP = 4, 7
+from tests.support.trainer.ring import STEP, WORKERS, launch
 
 GENERATION = 0  # of a ring
-
-
-def launch(role: Role, ordinal: int = 0, address: str = "127.0.0.1:1", **more: object) -> Launch:
-    container = {"name": "trainer", "command": ["x"]}
-    spec = {
-        "topology": "AllReduce",
-        "workers": {"replicas": WORKERS, "template": {"spec": {"containers": [container]}}},
-        "gradients": {"timeoutSeconds": 3},
-        "security": {"transport": "Insecure"},
-    }
-    return Launch(role, ordinal, "test", ID, TrainingSpec.model_validate(spec), (address,), **more)  # type: ignore[arg-type]
 
 
 class Member:

@@ -11,8 +11,8 @@ import torch
 
 from paceline.checkpoint import state_values
 from tests.support.runs import Run, command, environment, manifest, write
-from tests.trainer.backends.local_steps.test_local_steps import EXACT, local, shared, weights
-from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
+from tests.support.trainer.local_steps import EXACT, local, shared, weights
+from tests.support.trainer.restarts import ended, killed_when, started, steps_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 PLAIN = {"learningRate": 1, "momentum": 0}

@@ -1,7 +1,6 @@
 """LocalSteps in real runs: its formula bit for bit, who is called, what a lost worker costs, its replay and its end."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -9,9 +8,10 @@ from safetensors.torch import load_file
 
 from paceline._torch.optimizer_hooks import on_step
 from paceline_core.timeouts import Timeouts
-from tests.support.runs import Outcome, Run, manifest
-from tests.trainer.launcher.test_restarts import ended, killed_when, started, steps_of
-from tests.trainer.worker.test_preemption import gone_on, told_at
+from tests.support.runs import Run, manifest
+from tests.support.trainer.local_steps import EXACT, local, shared, weights
+from tests.support.trainer.preemption import gone_on, told_at
+from tests.support.trainer.restarts import ended, killed_when, started, steps_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 TRAINED = """
@@ -66,16 +66,6 @@ for x, y in data:
 """
 
 
-def local(**settings: Any) -> dict[str, Any]:
-    """What a manifest says of the servers."""
-    return {"strategy": "LocalSteps", "replicas": 2, "localSteps": settings}
-
-
-def weights(outcome: Outcome) -> dict[str, torch.Tensor]:
-    assert outcome.code == 0, outcome.output
-    return load_file(outcome.folder / "weights.safetensors")
-
-
 @pytest.mark.parametrize("overlap", [0, 2])
 def test_of_one_worker_it_is_a_plain_loop_bit_for_bit(run: Run, tmp_path: Path, overlap: int) -> None:
     script = TRAINED.replace("STEPS", "23") + ALONE.replace("OVERLAP", str(overlap)) + PART
@@ -85,23 +75,6 @@ def test_of_one_worker_it_is_a_plain_loop_bit_for_bit(run: Run, tmp_path: Path, 
     assert outcome.result["version"] == 5
     for name, tensor in expected.items():
         assert torch.equal(found[name], tensor), name
-
-
-EXACT = """
-import torch, paceline
-torch.manual_seed(1)
-model = torch.nn.Linear(3000, 4)
-with torch.no_grad():
-    for it in model.parameters():
-        it.copy_(torch.randint(-8, 9, it.shape) / 4)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.125)
-model, optimizer = paceline.distribute(model, optimizer)
-torch.manual_seed(100 + paceline.rank())
-for _ in range(40):
-    optimizer.zero_grad()
-    model(torch.randint(-4, 5, (4, 3000)).float()).sum().backward()
-    optimizer.step()
-"""
 
 
 def test_with_one_step_and_plain_sgd_it_is_synchronous(run: Run) -> None:
@@ -115,37 +88,6 @@ def test_with_one_step_and_plain_sgd_it_is_synchronous(run: Run) -> None:
     merged, expected = run(rounded, parameterServer=plain), run(rounded, servers=2)
     for name, tensor in weights(expected).items():
         torch.testing.assert_close(weights(merged)[name], tensor, rtol=0, atol=1e-5)
-
-
-SHARED = """
-import os, time, torch, paceline
-from torch import nn
-torch.manual_seed(3)
-target = torch.randn(8, 1)
-x = torch.randn(SAMPLES, 8)
-data = torch.utils.data.TensorDataset(x, x @ target)
-model = nn.Linear(8, 1)
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
-model, optimizer = paceline.distribute(model, optimizer)
-seen = 0
-for epoch in range(EPOCHS):
-    for x, y in paceline.shard(torch.utils.data.DataLoader(data, batch_size=10, shuffle=True)):
-        time.sleep(0.02)
-        optimizer.zero_grad()
-        loss = nn.functional.mse_loss(model(x), y)
-        loss.backward()
-        optimizer.step()
-        paceline.report(loss=loss)
-        seen += 1
-        if "SEEN" in os.environ:
-            with open(os.environ["SEEN"] + f"-{paceline.rank()}", "a") as file:
-                print(epoch, *(f"{it:.6f}" for it in x[:, 0]), file=file)
-print(f"made {seen} steps, finished {paceline.finished()}", flush=True)
-"""
-
-
-def shared(samples: int, epochs: int = 1) -> str:
-    return SHARED.replace("SAMPLES", str(samples)).replace("EPOCHS", str(epochs))
 
 
 @pytest.mark.parametrize("overlap", [0, 4])

@@ -13,28 +13,8 @@ from paceline._torch import startup
 from paceline_core.launch import Launch, Role, local_environments
 from tests.support.inprocess import launch as in_server
 from tests.support.runs import Run
-from tests.trainer.backends.all_reduce.test_ring import launch
-
-DDP = """
-import os, time, torch, torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
-
-dist.init_process_group("gloo")
-rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-assert (rank, world, int(os.environ["LOCAL_RANK"])) == (dist.get_rank(), dist.get_world_size(), 0)
-torch.manual_seed(rank)
-model = DistributedDataParallel(torch.nn.Linear(4, 2))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for step in range(40):
-    optimizer.zero_grad()
-    loss = model(torch.full((3, 4), float(rank))).square().mean()
-    time.sleep(0.01)
-    loss.backward()
-    optimizer.step()
-    CHANGE
-torch.save(model.module.state_dict(), f"weights-{rank}.pt")
-dist.destroy_process_group()
-"""
+from tests.support.trainer.ddp_script import DDP
+from tests.support.trainer.ring import launch
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.model.signature import Signature, TensorInfo
 from paceline_core.errors import UsageError
 from tests.support.together import Worker, saved, together
-from tests.trainer.backends.parameter_server.test_between_steps import (
+from tests.support.trainer.between_steps import (
     averages_for_a_test,
     network,
     nothing,

@@ -13,9 +13,9 @@ from paceline.backends.parameter_server.server.sequencer import read_arrivals
 from paceline.checkpoint.storage import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.seeds import chosen_seed
-from tests.trainer.checkpoint.test_checkpoints import SCRIPT, STEPS
-from tests.trainer.launcher.test_restarts import ended, killed_when, process_of, started, steps_of
-from tests.trainer.recovery.test_replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
+from tests.support.trainer.checkpoints import SCRIPT, STEPS
+from tests.support.trainer.replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
+from tests.support.trainer.restarts import ended, killed_when, process_of, started, steps_of
 
 KILLS = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # of each server; `make sweep` has more
 SERVERS = 3

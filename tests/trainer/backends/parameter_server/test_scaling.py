@@ -17,7 +17,7 @@ from paceline.telemetry.worker.step_record import StepRecords
 from paceline_core.errors import UsageError
 from tests.support import own_optimizer
 from tests.support.together import Worker, saved, together
-from tests.trainer.backends.parameter_server.test_between_steps import network, seeded
+from tests.support.trainer.between_steps import network, seeded
 
 STEPS = 12
 WORKERS = 2

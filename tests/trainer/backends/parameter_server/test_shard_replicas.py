@@ -25,7 +25,7 @@ from tests.support.inprocess import ID, Served, launch
 from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
 from tests.support.sessions import new_session
-from tests.trainer.backends.parameter_server.test_between_steps import (
+from tests.support.trainer.between_steps import (
     empties_a_row,
     loads,
     network,

@@ -8,8 +8,8 @@ import pytest
 from paceline_core import modes
 from paceline_core.modes import MODES, Mode
 from tests.support.runs import Outcome, Run
-from tests.trainer.backends.local_steps.test_local_steps import shared
-from tests.trainer.launcher.test_runs import script
+from tests.support.trainer.local_steps import shared
+from tests.support.trainer.runs import script
 
 WORKERS, STEPS, SLOW = 4, 80, 2
 KILLED_STEPS = 200  # of each worker: 4 s at least

@@ -1,0 +1,27 @@
+"""Helpers for charts/test_monitoring.py and the tests that build on it."""
+
+import re
+from typing import Any
+
+import yaml
+
+from tests.support.charts_chart import CHART, of_kind, render
+
+PAGE = (CHART.parents[1] / "docs/monitoring.md").read_text()
+RULES = CHART / "rules/paceline.yaml"
+
+
+def on(*values: str, **more: Any) -> dict[str, Any]:
+    return {"monitoring": {value: {"enabled": True, **more} for value in values}}
+
+
+def only(values: dict[str, Any], kind: str) -> dict[str, Any]:
+    (found,) = of_kind(render(values), kind)
+    return found
+
+
+def snippet(kind: str, name: str) -> dict[str, Any]:
+    """What stands in the page's fence after the comment `kind: name`."""
+    (text,) = re.findall(rf"<!-- {kind}: {name} -->\n```yaml\n(.*?)```", PAGE, re.DOTALL)
+    found: dict[str, Any] = yaml.safe_load(text)
+    return found

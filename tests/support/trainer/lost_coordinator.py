@@ -1,0 +1,7 @@
+"""Helpers for trainer/recovery/test_lost_coordinator.py and the tests that build on it."""
+
+from tests.support.runs import Outcome
+
+
+def restarts(outcome: Outcome) -> list[tuple[str, bool]]:
+    return [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]

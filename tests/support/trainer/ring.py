@@ -1,0 +1,18 @@
+"""Helpers for trainer/backends/all_reduce/test_ring.py and the tests that build on it."""
+
+from paceline_core.launch import Launch, Role
+from paceline_core.spec import TrainingSpec
+from tests.support.inprocess import ID
+
+WORKERS, STEP = 4, 7
+
+
+def launch(role: Role, ordinal: int = 0, address: str = "127.0.0.1:1", **more: object) -> Launch:
+    container = {"name": "trainer", "command": ["x"]}
+    spec = {
+        "topology": "AllReduce",
+        "workers": {"replicas": WORKERS, "template": {"spec": {"containers": [container]}}},
+        "gradients": {"timeoutSeconds": 3},
+        "security": {"transport": "Insecure"},
+    }
+    return Launch(role, ordinal, "test", ID, TrainingSpec.model_validate(spec), (address,), **more)  # type: ignore[arg-type]
