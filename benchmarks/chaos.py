@@ -31,7 +31,9 @@ from paceline.telemetry.report.charts import axes, svg_chart
 from paceline.telemetry.report.charts.downsampling import Point
 from paceline.telemetry.sources import local_process
 
-WORKERS, LEAST, EVERY_SECONDS = 16, 12, 15.0
+WORKERS = 16
+LEAST = 12
+EVERY_SECONDS = 15.0
 CALM_SECONDS = 5.0  # before a fault
 SECONDS = float(os.environ.get("PACELINE_CHAOS_SECONDS", "300"))  # with faults
 QUIET_SECONDS = 60.0  # without them, before and after
@@ -81,7 +83,8 @@ class Run:
         self._command, folder = launched(
             script, workers, mode, more, {"everySeconds": 10.0}, backoff=10_000, settings=settings, arguments=arguments
         )
-        self.folder, quiet = folder / "run", subprocess.DEVNULL
+        self.folder = folder / "run"
+        quiet = subprocess.DEVNULL
         self._runner = subprocess.Popen(self._command, env=environment(), stdout=quiet, stderr=quiet)
 
     def workers(self) -> list[int]:
@@ -149,7 +152,9 @@ def measure(
     """Gradients that counted a second, the faults, the restarts and the losses at the beginning and the end."""
     try:
         before = after = wait_until_all_train(run)
-        began, faults, curve = time.monotonic(), list[float](), [(0.0, 0)]
+        began = time.monotonic()
+        faults = list[float]()
+        curve = [(0.0, 0)]
         while (now := time.monotonic() - began) < seconds:
             if chance is not None and now > every * (len(faults) + 1) and (workers := run.workers()):
                 faults.append(now)
@@ -161,9 +166,13 @@ def measure(
         ended = run.end()
     spent, counted = curve[-1]
     return {
-        "rate": counted / spent, "calm": _calm(curve, faults), "faults": len(faults),
-        "loss": (before["loss"], after["loss"]), "curve": curve, **ended,
-    }  # fmt: skip
+        "rate": counted / spent,
+        "calm": _calm(curve, faults),
+        "faults": len(faults),
+        "loss": (before["loss"], after["loss"]),
+        "curve": curve,
+        **ended,
+    }
 
 
 def _calm(curve: Sequence[tuple[float, int]], faults: Sequence[float]) -> float:
@@ -185,7 +194,8 @@ def wait_until_all_train(run: Run | PeerRun) -> dict[str, Any]:
 
 def fault(workers: list[int], chance: random.Random, kinds: Sequence[str] = tuple(KINDS)) -> None:
     """Kill a worker, stop it for three seconds, or end its connections."""
-    victim, (kind,) = chance.choice(workers), chance.choices(kinds, [KINDS[it] for it in kinds])
+    victim = chance.choice(workers)
+    (kind,) = chance.choices(kinds, [KINDS[it] for it in kinds])
     with contextlib.suppress(ProcessLookupError):
         if kind == "stop":
             os.kill(victim, signal.SIGSTOP)
@@ -199,7 +209,8 @@ def fault(workers: list[int], chance: random.Random, kinds: Sequence[str] = tupl
 
 def _cut(pid: int) -> None:
     """End all TCP connections of a process, as a broken network does; both ends notice, and may connect again."""
-    call, process = ctypes.CDLL(None).syscall, os.pidfd_open(pid)
+    call = ctypes.CDLL(None).syscall
+    process = os.pidfd_open(pid)
     try:
         for name in os.listdir(f"/proc/{pid}/fd"):
             descriptor = call(PIDFD_GETFD, process, int(name), 0)
@@ -227,7 +238,8 @@ def rows() -> Iterator[str]:
         before = measure(begun(mode), None, QUIET_SECONDS)["rate"]
         chaos = measure(begun(mode), random.Random(seed), seconds)
         after = measure(begun(mode), None, QUIET_SECONDS)["rate"]
-        quiet, (first, last) = (before + after) / 2, chaos["loss"]
+        quiet = (before + after) / 2
+        (first, last) = chaos["loss"]
         yield (
             f"| {mode} | {before:.2f}/s, {after:.2f}/s | {chaos['rate']:.2f}/s | {chaos['rate'] / quiet:.1%} "
             f"| {chaos['rate'] / (chaos['calm'] or math.nan):.1%} | {chaos['faults']} | {seconds:g} s "

@@ -114,14 +114,18 @@ class IndexedJob(OfResources):
     """Kubernetes' own."""
 
     def __init__(self, tuned: bool) -> None:
-        self.name, self.limited = f"Indexed Job{' (tuned)' * tuned}", not tuned
+        self.name = f"Indexed Job{' (tuned)' * tuned}"
+        self.limited = not tuned
 
     @override
     def start(self, plane: ControlPlane, folder: Path) -> Sequence[int]:
         plane.write_kubeconfig(folder / "jobs.kubeconfig")
         options = {
-            "kubeconfig": folder / "jobs.kubeconfig", "controllers": "job-controller", "leader-elect": "false", "secure-port": 0,
-        }  # fmt: skip
+            "kubeconfig": folder / "jobs.kubeconfig",
+            "controllers": "job-controller",
+            "leader-elect": "false",
+            "secure-port": 0,
+        }
         if not self.limited:
             options |= {"kube-api-qps": UNLIMITED, "kube-api-burst": UNLIMITED, "concurrent-job-syncs": IN_FLIGHT}
         return [plane.start("jobs", [str(PROGRAMS / "kube-controller-manager"), *flags(options)])]
@@ -180,7 +184,8 @@ class TFJob(OfResources):
     own = "kubeflow"  # its namespace
 
     def __init__(self, tuned: bool) -> None:
-        self.name, self.limited = f"Kubeflow TFJob 1.9{' (tuned)' * tuned}", not tuned
+        self.name = f"Kubeflow TFJob 1.9{' (tuned)' * tuned}"
+        self.limited = not tuned
 
     @override
     async def define(self, admin: Admin) -> None:
@@ -199,8 +204,11 @@ class TFJob(OfResources):
         _certificate(certificates)
         plane.write_kubeconfig(its / "kubeconfig", embeds=True)
         options: dict[str, object] = {
-            "enable-scheme": "tfjob", "metrics-bind-address": "0", "health-probe-bind-address": "0", "webhook-server-port": 0,
-        }  # fmt: skip
+            "enable-scheme": "tfjob",
+            "metrics-bind-address": "0",
+            "health-probe-bind-address": "0",
+            "webhook-server-port": 0,
+        }
         if not self.limited:
             options |= {"kube-api-qps": UNLIMITED, "kube-api-burst": UNLIMITED, "controller-threads": IN_FLIGHT}
         alone = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /tmp && exec "$@"', str(its)]
@@ -220,7 +228,8 @@ class BareClient(Controller):
 
     def __init__(self, same_pods: bool) -> None:
         """`same_pods`: as the operator's, with environment, certificates and security context; else the template."""
-        self.name, self._pod = "a bare client" + ", Paceline's pods" * same_pods, {"metadata": {}, **template()}
+        self.name = "a bare client" + ", Paceline's pods" * same_pods
+        self._pod = {"metadata": {}, **template()}
         if same_pods:
             _, training = Paceline().resource("large", 1000)
             training["metadata"] |= {"namespace": NAMESPACE, "uid": "of-nobody"}
@@ -251,7 +260,8 @@ def _create_pods(asked: "Connection[Any, list[str]]", url: str, body: Object) ->
                     raise Refused(answer.status, name)
 
     async def serve() -> None:
-        headers, connector = {"Authorization": f"Bearer {TOKEN}"}, aiohttp.TCPConnector(ssl=False, limit=IN_FLIGHT)
+        headers = {"Authorization": f"Bearer {TOKEN}"}
+        connector = aiohttp.TCPConnector(ssl=False, limit=IN_FLIGHT)
         async with aiohttp.ClientSession(url, headers=headers, connector=connector) as session:
             with suppress(EOFError):  # whoever asked is gone
                 while True:

@@ -100,9 +100,18 @@ def iperf() -> float:
 def cases() -> Iterator[tuple[str, int, int, int, bool]]:
     """MiB of parameters, workers, shards, TLS."""
     for mib, workers, shards, tls in (
-        (64, 1, 1, False), (64, 2, 1, False), (64, 4, 1, False), (256, 2, 1, False), (256, 2, 2, False),
-        (256, 4, 2, False), (1024, 2, 1, False), (64, 8, 2, False), (64, 2, 1, True), (256, 2, 2, True), (256, 4, 1, True),
-    ):  # fmt: skip
+        (64, 1, 1, False),
+        (64, 2, 1, False),
+        (64, 4, 1, False),
+        (256, 2, 1, False),
+        (256, 2, 2, False),
+        (256, 4, 2, False),
+        (1024, 2, 1, False),
+        (64, 8, 2, False),
+        (64, 2, 1, True),
+        (256, 2, 2, True),
+        (256, 4, 1, True),
+    ):
         yield f"{mib} MiB, {workers} workers, {shards} shards, {'TLS' if tls else 'plain'}", mib, workers, shards, tls
 
 
@@ -113,8 +122,11 @@ def rows() -> Iterator[str]:
         return
     yield "| case | Gbit/s | of iperf3 | iperf3 |"
     yield "|---|---|---|---|"
-    for name, script, count in (("gloo all-reduce, 64 MiB, 2 processes", GLOO, 2), ("Python TLS socket pair", TLS_PAIR, 2),
-                                ("torch.distributed.rpc, 64 MiB there and back", RPC, 2)):  # fmt: skip
+    for name, script, count in (
+        ("gloo all-reduce, 64 MiB, 2 processes", GLOO, 2),
+        ("Python TLS socket pair", TLS_PAIR, 2),
+        ("torch.distributed.rpc, 64 MiB there and back", RPC, 2),
+    ):
         pairs = [(processes(script, count)["gbit"], iperf()) for _ in range(REPEATS)]
         yield line(name, pairs)
     for name, mib, workers, shards, tls in cases():

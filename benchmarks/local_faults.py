@@ -24,10 +24,13 @@ from benchmarks.strategies import SCRIPT as LINEAR
 SECONDS = float(os.environ.get("PACELINE_CHAOS_SECONDS", "300"))  # with faults
 WORKERS = int(os.environ.get("PACELINE_CHAOS_WORKERS", "32"))
 EVERY_SECONDS = 40.0  # 90 faults an hour
-GROUPS, REPLAYED_FAULTS = 8, 10
+GROUPS = 8
+REPLAYED_FAULTS = 10
 # A group of 150,000 chips, of which each fails once a year, stands still for 26 s every 210 s, as elastic data parallel
 # does (its own restarts, fitted to the published figures); twice as many chips, half of that. Here both take half as long.
-AWAY_SECONDS, BEGIN_SECONDS = 13.0, 4.0  # the latter are those that a new process needs
+# the latter are those that a new process needs
+AWAY_SECONDS = 13.0
+BEGIN_SECONDS = 4.0
 CHIPS = {"1.2 million chips": (105.0, 0.88), "2.4 million chips": (52.5, 0.80)}  # between failures; published
 STEPS = {"steps": 20, "quorum": 4}
 MORE_STEPS = {"steps": 50, "quorum": 4}  # as in the published figure
@@ -100,7 +103,8 @@ def replay(seed: int) -> Iterator[str]:
     """Whether a run whose workers are stopped and cut off can be made again, and names none of them slow."""
     yield f"\n| {GROUPS} workers, stopped for 3 s or cut off | named | replayed |"
     yield "|---|---|---|"
-    script, chance = SCRIPT.replace("range(1000)", "range(1)"), random.Random(seed)
+    script = SCRIPT.replace("range(1000)", "range(1)")
+    chance = random.Random(seed)
     run = Run("LocalSteps", script, GROUPS, GROUPS, STEPS)
     try:
         wait_until_all_train(run)
@@ -118,7 +122,8 @@ def _groups(seed: int) -> Iterator[str]:
     yield f"\n| {GROUPS} groups, each away for {AWAY_SECONDS:g} s now and then | productive | published |"
     yield "|---|---|---|"
     for name, (between, published) in CHIPS.items():
-        chance, kills = random.Random(seed), list[str]()
+        chance = random.Random(seed)
+        kills = list[str]()
         for group in range(GROUPS):
             at = chance.expovariate(1 / between)
             while at < SECONDS:
@@ -146,7 +151,8 @@ def visitors() -> Iterator[str]:
     """How long a training takes in half of which others come to help, by the steps of one whose helpers come and go."""
     yield f"\n| workers, {PRESENT_SECONDS:g} s each | steps a second | time, half of it with so many | published |"
     yield "|---|---|---|---|"
-    last, kills = (len(PRESENT) - 1) * PRESENT_SECONDS, list[str]()
+    last = (len(PRESENT) - 1) * PRESENT_SECONDS
+    kills = list[str]()
     for worker in range(PRESENT[0], max(PRESENT)):
         comes = PRESENT_SECONDS * next(number for number, workers in enumerate(PRESENT) if workers > worker)
         kills += ["--kill", f"worker-{worker}@0s+{comes:g}s", "--kill", f"worker-{worker}@{last:g}s+{last:g}s"]
@@ -156,10 +162,12 @@ def visitors() -> Iterator[str]:
     try:
         while not run.status().get("version"):
             time.sleep(0.1)
-        began, taken = time.monotonic(), _steps(run)
+        began = time.monotonic()
+        taken = _steps(run)
         for number, workers in enumerate(PRESENT, 1):
             time.sleep(max(0.0, began + number * PRESENT_SECONDS - time.monotonic()))
-            before, taken = taken, _steps(run)
+            before = taken
+            taken = _steps(run)
             rates.append((taken - before) / PRESENT_SECONDS)
             share = (1 + rates[0] / rates[-1]) / 2
             yield f"| {workers} | {rates[-1]:.1f} | {share:.2f} | {SHORTER.get(workers, 1):.2f} |"
@@ -177,8 +185,10 @@ def _crashes() -> Iterator[str]:
     yield "\n| time to a loss, four workers | undisturbed | three crashes | longer | published |"
     yield "|---|---|---|---|---|"
     cases: tuple[tuple[str, dict[str, Any] | None, str], ...] = (
-        ("Synchronous", None, "+89%"), ("LocalSteps", STEPS, ""), ("LocalSteps", MORE_STEPS, "+15%")
-    )  # fmt: skip
+        ("Synchronous", None, "+89%"),
+        ("LocalSteps", STEPS, ""),
+        ("LocalSteps", MORE_STEPS, "+15%"),
+    )
     for strategy, settings, published in cases:
         calm, crashed = (_to_loss(strategy, settings, arguments) for arguments in ((), CRASHES))
         name = f"{strategy}, {settings['steps']} steps" if settings else strategy

@@ -36,9 +36,14 @@ class Prometheus:
         self.address = ports.address(listener)
         listener.close()
         self.process = subprocess.Popen(
-            ["prometheus", f"--config.file={file}", f"--storage.tsdb.path={self._folder.name}/data",
-             f"--web.listen-address={self.address}", "--log.level=error"],
-        )  # fmt: skip
+            [
+                "prometheus",
+                f"--config.file={file}",
+                f"--storage.tsdb.path={self._folder.name}/data",
+                f"--web.listen-address={self.address}",
+                "--log.level=error",
+            ],
+        )
 
     def __enter__(self) -> Self:
         limit = time.monotonic() + READY_SECONDS

@@ -104,10 +104,16 @@ def _prepare(
     (folder / "train.py").write_text(textwrap.dedent(script))
     spec: dict[str, Any] = {
         "topology": "AllReduce" if strategy == "AllReduce" else "ParameterServer",
-        "workers": {"replicas": workers, "template": {"spec": {"containers": [
-            {"name": "trainer", "command": ["python", "train.py"], "workingDir": str(folder)}]}}},
+        "workers": {
+            "replicas": workers,
+            "template": {
+                "spec": {
+                    "containers": [{"name": "trainer", "command": ["python", "train.py"], "workingDir": str(folder)}]
+                }
+            },
+        },
         "security": {"transport": "TLS" if tls else "Insecure"},
-    }  # fmt: skip
+    }
     if checkpoint is not None:
         spec["checkpoint"] = checkpoint
     if strategy != "AllReduce":

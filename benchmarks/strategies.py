@@ -12,8 +12,14 @@ from collections.abc import Iterator
 from benchmarks.runs import train
 from benchmarks.stragglers import time_to
 
-WORKERS, STEP_SECONDS, FACTOR, ROUNDS = 8, 0.2, 10, 40  # eight processes on two cores take 0.02 s a step themselves
-LOSS, RATE = 0.1, 0.02  # of 1 at the beginning; the learning rate
+# eight processes on two cores take 0.02 s a step themselves
+WORKERS = 8
+STEP_SECONDS = 0.2
+FACTOR = 10
+ROUNDS = 40
+# of 1 at the beginning; the learning rate
+LOSS = 0.1
+RATE = 0.02
 REPEATS = int(os.environ.get("PACELINE_REPEATS", "1"))
 CASES = {  # and how many STEP_SECONDS a step takes: of worker `rank`, with `draw` exponentially distributed, mean 1
     "one worker 10 times slower": f"{FACTOR} if rank == {WORKERS - 1} else 1",
@@ -69,6 +75,6 @@ def _seconds(strategy: str, times: str) -> float:
     means = strategy in ("Synchronous", "BackupWorkers")
     script = SCRIPT.format(
         samples=WORKERS * ROUNDS * 32, rate=RATE if means else RATE / WORKERS, seconds=STEP_SECONDS, times=times
-    )  # fmt: skip
+    )
     _, folder = train(script, WORKERS, strategy=strategy)
     return time_to(folder / "steps.csv", LOSS, WORKERS) + STEP_SECONDS  # that of the first step

@@ -12,7 +12,10 @@ from paceline_core.modes import MODES
 from paceline_core.strategies import STRATEGIES
 
 FOLDER = Path(__file__).with_name("images")
-WORKERS, BEGIN, SECONDS = 4, 2.5, 3.5  # what is drawn begins so long after the first step, and lasts so long
+# what is drawn begins so long after the first step, and lasts so long
+WORKERS = 4
+BEGIN = 2.5
+SECONDS = 3.5
 SETTINGS: dict[str, dict[str, Any]] = {"LocalSteps": {"steps": 8, "quorum": 3}, "Asynchronous": {"maxStaleness": 16}}
 SCRIPT = """
 import random, time, torch, paceline
@@ -25,7 +28,11 @@ for _ in range(80 // slow):
     model(torch.randn(8, 8)).square().mean().backward()
     optimizer.step()
 """
-WIDTH, ROW, THICK, NAMES, FOOT = 760, 24, 14, 70, 22
+WIDTH = 760
+ROW = 24
+THICK = 14
+NAMES = 70
+FOOT = 22
 STYLE = (
     "text{font:12px sans-serif;fill:#7a8494}.counts{fill:#2f6fde}.rejected{fill:#d1463d}"
     ".waits{fill:#98a3b3;opacity:.45}.exchange{fill:#e07b00}"
@@ -50,12 +57,14 @@ def steps(file: Path) -> list[Step]:
     first = min(float(row["time"]) - float(row["wall"]) for row in rows)
     return [
         Step(
-            int(row["worker"]), float(row["time"]) - float(row["wall"]) - first,
+            int(row["worker"]),
+            float(row["time"]) - float(row["wall"]) - first,
             *advice.split(float(row["wall"]), {phase: float(row.get(phase, 0)) for phase in PHASES}),
-            row["accepted"] == "True", int(row["version"]),
+            row["accepted"] == "True",
+            int(row["version"]),
         )
         for row in rows
-    ]  # fmt: skip
+    ]
 
 
 def drawn(found: Sequence[Step], exchanges: bool) -> Iterator[str]:
@@ -64,16 +73,19 @@ def drawn(found: Sequence[Step], exchanges: bool) -> Iterator[str]:
     yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}"><style>{STYLE}</style>'
     scale = (WIDTH - NAMES) / SECONDS
     for worker in range(WORKERS):
-        top, version = worker * ROW + 5, None
+        top = worker * ROW + 5
+        version = None
         yield f'<text x="0" y="{top + 11}">worker-{worker}</text>'
         for step in sorted(it for it in found if it.worker == worker):
             for begin, seconds, kind in (
                 (step.began, step.own, "counts" if step.accepted else "rejected"),
                 (step.began + step.own, step.waited, "waits"),
             ):
-                left, right = max(begin, BEGIN), min(begin + seconds, BEGIN + SECONDS)
+                left = max(begin, BEGIN)
+                right = min(begin + seconds, BEGIN + SECONDS)
                 if right - left > 0.004:
-                    x, width = NAMES + (left - BEGIN) * scale, (right - left) * scale - 1
+                    x = NAMES + (left - BEGIN) * scale
+                    width = (right - left) * scale - 1
                     yield f'<rect class="{kind}" x="{x:.1f}" y="{top}" width="{max(width, 0.5):.1f}" height="{THICK}"/>'
             end = step.began + step.own + step.waited
             if exchanges and version not in (None, step.version) and BEGIN < end < BEGIN + SECONDS:

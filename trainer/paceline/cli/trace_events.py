@@ -141,7 +141,8 @@ class _Merge:
         """Add a worker's steps, each with its phases nested in it."""
         for step, spans in groupby(trace.spans, key=lambda span: span[3]):
             phases = [(phase, trace.micros(begin), trace.micros(end)) for phase, begin, end, _ in spans]
-            begin, end = phases[0][1], phases[-1][2]
+            begin = phases[0][1]
+            end = phases[-1][2]
             if begin < self._since:
                 continue
             self._slice(process, f"step {step}", "step", begin, end, {"step": step})
@@ -153,7 +154,8 @@ class _Merge:
     def updates(self, process: int, trace: TraceAnswer) -> None:
         """Add a server's updates, with an arrow from each push that they used."""
         for version, begin_, end_, pushes in trace.updates:
-            begin, end = trace.micros(begin_), trace.micros(end_)
+            begin = trace.micros(begin_)
+            end = trace.micros(end_)
             if begin < self._since:
                 continue
             arrivals = {f"worker-{w}": f"step {s}, arrived {begin_ - at:.6f} s earlier" for w, s, at in pushes}

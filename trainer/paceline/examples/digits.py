@@ -19,7 +19,8 @@ def data() -> tuple[TensorDataset, TensorDataset]:
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     labels = torch.tensor(digits.target)
     order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-    train, test = order[TEST_IMAGES:], order[:TEST_IMAGES]
+    train = order[TEST_IMAGES:]
+    test = order[:TEST_IMAGES]
     return TensorDataset(images[train], labels[train]), TensorDataset(images[test], labels[test])
 
 

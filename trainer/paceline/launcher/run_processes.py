@@ -28,7 +28,9 @@ from paceline_core.launch import SUPERVISOR, Launch, Role, replicas
 from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
-LISTEN, METRICS = "port", "metrics-port"  # Socket purposes, named after their command-line options.
+# Socket purposes, named after their command-line options.
+LISTEN = "port"
+METRICS = "metrics-port"
 WRITE_HINT = "set TMPDIR to a folder with free space"
 
 

@@ -98,7 +98,8 @@ class Signature:
         if self.optimizer != other.optimizer:
             return f"optimizer {other.optimizer} instead of {self.optimizer}"
         for kind in ("parameters", "frozen", "buffers"):
-            mine, theirs = getattr(self, kind), getattr(other, kind)
+            mine = getattr(self, kind)
+            theirs = getattr(other, kind)
             for a, b in zip(mine, theirs, strict=False):
                 if a != b:
                     return f"{kind}: {_described(b)} instead of {_described(a)}"

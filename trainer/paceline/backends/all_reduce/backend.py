@@ -35,7 +35,8 @@ class AllReduceBackend(Backend):
         self, context: WorkerContext, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None
     ) -> None:
         super().__init__(context)
-        launch, telemetry = self.launch, self.telemetry
+        launch = self.launch
+        telemetry = self.telemetry
         self._groups: list[RingOptimizer] = []
         self.groups = self._groups
         self.publishes_snapshots = launch.replaced
@@ -93,7 +94,8 @@ class AllReduceBackend(Backend):
         is_replacement = self._recovery.takes_over(len(self._groups))
         step = self._checkpoints.add(model, optimizer, signature, self._reducer_of)
         names = [info.name for info in signature.parameters]
-        gradients, waiting = self.launch.spec.gradients, self._member.waiting
+        gradients = self.launch.spec.gradients
+        waiting = self._member.waiting
         group = make_ring_optimizer(
             model, optimizer, names, self._reducer_of, process_group, gradients, self, waiting, is_replacement
         )

@@ -30,7 +30,8 @@ def encode(values: torch.Tensor, encoding: Encoding) -> torch.Tensor:
     scales = blocks.abs().amax(dim=1, keepdim=True) / GREATEST[encoding]
     quantized = (blocks / scales.where(scales > 0, torch.ones_like(scales))).round().to(torch.int8)
     if encoding is Encoding.INT4:
-        low, high = quantized[:, ::2], quantized[:, 1::2]
+        low = quantized[:, ::2]
+        high = quantized[:, 1::2]
         quantized = (low & 15) | (high << 4)
     return torch.cat([scales.view(torch.uint8).view(-1), quantized.contiguous().view(torch.uint8).view(-1)])
 

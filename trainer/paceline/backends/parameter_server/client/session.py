@@ -78,7 +78,8 @@ class ServerSession(Backend, ABC, Generic[E]):
         is_known = any(other.group.model is model for other in self.exchanges)
         signature = describe(model, server_optimizer, models.index(model), is_known)
         if number == 0:
-            clock, delay = self.telemetry.clock, self.telemetry.injected_delay
+            clock = self.telemetry.clock
+            delay = self.telemetry.injected_delay
             self._observer = Observer(model, trained_parameters(optimizer), clock, delay, self._backward_started)
         elif not is_known:
             self._observer.watch(model)
@@ -229,7 +230,8 @@ class ServerSession(Backend, ABC, Generic[E]):
             self.reporter.resumed_at(self.number)
 
     def _resume_exchange(self, exchange: E) -> None:
-        index, snapshot = exchange.group.number, self.resume.snapshot
+        index = exchange.group.number
+        snapshot = self.resume.snapshot
         step = exchange.number = self.resume.restored_steps(index)
         replay_until = (snapshot.replay_until or [])[index : index + 1] if snapshot else []
         self._is_replacement = self._is_replacement or bool(replay_until)

@@ -49,7 +49,8 @@ def values(least: float, greatest: float) -> Scale:
     It is logarithmic if the values are positive and far apart. Otherwise it starts at 0, unless some are negative.
     """
     if least > 0 and greatest / least > LOG_FROM:
-        low, high = math.floor(math.log10(least)), math.ceil(math.log10(greatest))
+        low = math.floor(math.log10(least))
+        high = math.ceil(math.log10(greatest))
         stride = max(1, (high - low) // 5)
         marks = tuple((10.0**e, _power(e)) for e in range(low, high + 1, stride))
         return Scale(10.0**low, 10.0**high, marks, logarithmic=True)

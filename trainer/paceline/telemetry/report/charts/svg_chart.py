@@ -13,7 +13,9 @@ from markupsafe import Markup, escape
 from paceline.telemetry.report.charts.axes import Scale
 from paceline.telemetry.report.charts.downsampling import Point
 
-WIDTH, HEIGHT = 100, 220  # percent, pixels
+# percent, pixels
+WIDTH = 100
+HEIGHT = 220
 TOP = 8  # Pixels above the plot.
 BOTTOM = 24  # Pixels below the plot.
 BESIDE = 8  # Pixels between the plot and a label.
