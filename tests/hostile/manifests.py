@@ -114,7 +114,7 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     # the specification
     "a GPU count of ²": (with_limits("{nvidia.com/gpu: ²}"), "limit nvidia.com/gpu is '²', and must be a whole number"),
     "a GPU count in Arabic digits": (with_limits("{nvidia.com/gpu: '٣'}"), "must be a whole number"),
-    "a GPU count of a million": (with_limits("{nvidia.com/gpu: 1000000}"), "1000000 GPUs, the most are 64"),
+    "a GPU count of a million": (with_limits("{nvidia.com/gpu: 1000000}"), "1000000 GPUs, but the maximum is 64"),
     "a GPU count below nothing": (with_limits("{nvidia.com/gpu: -1}"), "must be a whole number"),
     "a GPU count that is a list": (with_limits("{nvidia.com/gpu: [1]}"), "must be a whole number"),
     "limits that are a list": (with_limits("[a]"), "container `trainer`: limits is ['a'], and must be a mapping"),

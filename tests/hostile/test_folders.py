@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 
@@ -75,7 +76,9 @@ def test_a_page_may_go_where_the_user_says(tmp_path: Path, capsys: pytest.Captur
     with (tmp_path / "shown.html").open("w") as file:
         (tmp_path / "stdout").symlink_to(f"/proc/self/fd/{file.fileno()}")  # as /dev/stdout is one
         assert cli.main(["report", str(tmp_path / "run"), "-o", str(tmp_path / "stdout")]) == 0
-    assert (tmp_path / "shown.html").read_text() == (tmp_path / "link.html").read_text()
+    rendered_at = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d UTC")  # A new minute may begin between the two pages.
+    shown, linked = (rendered_at.sub("", (tmp_path / name).read_text()) for name in ("shown.html", "link.html"))
+    assert shown == linked
 
 
 def test_a_broken_run_is_not_in_the_way_of_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -92,7 +92,7 @@ def ring_diagnosis() -> None:
 def torch_s_own_wait() -> None:
     member = RingMember.__new__(RingMember)
     member.launch, member.number = launch(Role.WORKER), 3
-    member._store = SimpleNamespace(broken=lambda *_: None)  # type: ignore[assignment]
+    member.store = SimpleNamespace(broken=lambda *_: None)  # type: ignore[assignment]
     raise member.explain(RuntimeError("[gloo/transport/tcp] Timed out waiting 30000ms for recv operation"))
 
 

@@ -64,7 +64,7 @@ class TensorWatcher:
         self._versions = versions(tensors)
         layouts = self._layouts_of(tensors, sorted(self._sampled()) if self._sampled else range(len(tensors)))
         if self._sampled is None and layouts != self._layouts:
-            self._views = _Views.of(tensors, layouts)
+            self._views = _Views.of(tensors, layouts, live=True)
             self.compare_whole(n for n, tensor in enumerate(tensors) if tensor is not None and samples(tensor) is None)
         self._layouts = layouts
         views = self._views_of(tensors)
@@ -156,12 +156,12 @@ class _Views(NamedTuple):
     devices: dict[torch.device, dict[int, torch.Tensor]]
 
     @classmethod
-    def of(cls, tensors: Tensors, indices: Iterable[int]) -> "_Views":
+    def of(cls, tensors: Tensors, indices: Iterable[int], live: bool = False) -> "_Views":
         views = cls({}, {})
         for index in indices:
             tensor = tensors[index]
             if tensor is not None and tensor.is_cpu:
-                views.cpu[index] = _sample_array(tensor)
+                views.cpu[index] = _sample_array(tensor, live)
             elif tensor is not None:
                 views.devices.setdefault(tensor.device, {})[index] = _samples_of_a_dense_part(tensor)
         return views
@@ -206,10 +206,13 @@ def _samples_of_a_dense_part(tensor: torch.Tensor) -> torch.Tensor:
     return view
 
 
-def _sample_array(tensor: torch.Tensor) -> Any:
-    if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous():  # The common case is kept fast.
+def _sample_array(tensor: torch.Tensor, live: bool = False) -> Any:
+    """Return the samples for NumPy: a `live` view, which makes the tensor's storage unresizable, or else a copy."""
+    is_plain = tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous()
+    if is_plain and isinstance(tensor, torch.nn.Parameter):  # The common case is fast, and is never resized.
         return tensor.detach().numpy().reshape(-1)[:: max(1, tensor.numel() // SAMPLES)]
-    return _samples_of_a_dense_part(tensor).cpu().numpy()
+    view = _samples_of_a_dense_part(tensor)
+    return (view if live else view.to("cpu", copy=True)).numpy()
 
 
 def _identical(copy: torch.Tensor, tensor: torch.Tensor) -> bool:

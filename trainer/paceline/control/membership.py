@@ -308,7 +308,7 @@ class Membership:
             member = self.members[worker]
             self.dropped.add(worker)
             member.incarnation = max(incarnation, member.incarnation)
-            if member.status is Status.AWAITED:
+            if not member.connections and member.status in (Status.AWAITED, Status.DISCONNECTED):
                 self._set_status(worker, Status.LOST, time.monotonic())
 
     def not_waited_for(self) -> set[int]:

@@ -123,6 +123,14 @@ def test_what_was_looked_at_is_not_kept_alive() -> None:
     assert watcher.has_changed()
 
 
+def test_a_sampled_buffer_can_still_grow_in_place() -> None:
+    buffer = torch.zeros(1000)
+    watcher = TensorWatcher.quick([buffer])
+    assert not watcher.has_changed()
+    buffer.resize_(4000)
+    assert watcher.has_changed()
+
+
 def test_the_same_steps_on_every_worker() -> None:
     assert [step for step in range(1, 1501) if weight_checksum.due(step, 1234)] == [1, 10, 100, 500, 1000, 1234, 1500]
 

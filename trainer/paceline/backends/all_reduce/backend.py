@@ -13,7 +13,6 @@ from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
 from paceline.backends.all_reduce.worker_checkpoints import RingCheckpointing
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
-from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.signature import Signature
 from paceline.recovery.dry_run import DryRun, dry_run
@@ -48,7 +47,6 @@ class AllReduceBackend(Backend):
         device = parameters[0].device
         self._library = _backend(launch, device)
         _check_reducible(model, parameters, self._library)
-        self._store = RendezvousStore(launch)
         self._member = RingMember(
             launch,
             Observer(model, parameters, telemetry.clock, telemetry.injected_delay, self._on_backward(model)),
@@ -56,9 +54,9 @@ class AllReduceBackend(Backend):
             telemetry,
             gradient_bytes(parameters),
             total_steps,
-            self._store,
             generation=lambda: self._recovery.generation(),  # It is created below.
         )
+        self._store = self._member.store
         meet(launch, self._store)
         self._recovery: RingRecovery = RingRecovery(
             launch,

@@ -47,10 +47,9 @@ class RingMember:
         telemetry: WorkerTelemetry,
         gradient_bytes: int,
         total_steps: int | None,
-        store: RendezvousStore,
+        store: RendezvousStore | None = None,
         generation: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._store = store
         self._generation = generation  # Returns the generation of the current ring.
         self.launch = launch
         self.clock = telemetry.clock
@@ -67,6 +66,8 @@ class RingMember:
         step_metrics = StepMetrics(telemetry.metrics, observer.device, gradient_bytes)
         self.reporter = Reporter(launch, signature, total_steps, step_metrics, telemetry.clocks_compared)
         self.steps = StepRecords(telemetry, self.reporter, observer)
+        # The reporter connects first, so that a replacement that is refused never counts as present.
+        self.store = RendezvousStore(launch) if store is None else store
 
     def join(self, connections: Iterable[int], device: torch.device, backend: str) -> None:
         """Start watching the sockets of the new process group, and answering the coordinator's questions."""
@@ -85,7 +86,7 @@ class RingMember:
         self._not_finite[group] = step, in_a_row
         fails = self.launch.spec.gradients.on_non_finite is OnNonFinite.FAIL
         if self.launch.replaced and not fails:
-            self._store.gradients(group, step, own)
+            self.store.gradients(group, step, own)
         elif own is not None:
             self.reporter.gradient_not_finite(group, step, own)
         if fails or in_a_row >= MAX_CONSECUTIVE:
@@ -149,7 +150,7 @@ class RingMember:
         self.reporter.leave()
         if dist.is_initialized():
             dist.destroy_process_group()
-        self._store.close()
+        self.store.close()
         self._responder.close()
 
     def explain(self, error: BaseException) -> BaseException:
@@ -157,7 +158,7 @@ class RingMember:
         if not failure.broken_ring(error):
             return error
         try:
-            self._store.broken(self.number + 1, failure.too_late(error))
+            self.store.broken(self.number + 1, failure.too_late(error))
         except PacelineError as named:
             if named.from_peer:
                 named.__cause__ = error
