@@ -166,8 +166,8 @@ class Save:
     """An action that checkpoints the current state. `step` counts the updates of all optimizer groups.
 
     The state machine never emits this action. Shard 0 inserts it into the action order of each of the `pairs` optimizer
-    groups, so that all shards save the same state. With `asks`, each worker's next reply requests its resume state.
-    With `last`, processes are terminating, and workers make no further step.
+    groups, so that all shards save the same state. If `asks` is True, each worker's next reply requests its resume
+    state. If `last` is True, processes are terminating, and workers make no further step.
     """
 
     step: int

@@ -20,5 +20,5 @@ def numbers(written: str, most: int = MOST) -> frozenset[int]:
     """Parse the output of `ranges`. Raises ValueError if it is malformed or has more than `most` numbers."""
     ends = [(int(a), int(b or a)) for a, _, b in (run.partition("-") for run in written.split(",") if run)]
     if any(last < first for first, last in ends) or sum(last - first + 1 for first, last in ends) > most:
-        raise ValueError(f"no ranges of at most {most} numbers")
+        raise ValueError(f"expected ranges of at most {most} numbers")
     return frozenset(n for first, last in ends for n in range(first, last + 1))

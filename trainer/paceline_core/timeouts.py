@@ -9,7 +9,7 @@ VARIABLE = "PACELINE_TIMEOUTS"
 
 @dataclass(frozen=True)
 class Timeouts:
-    """How long the processes of one training wait for each other, in seconds. Tests inject shorter values."""
+    """The timeouts between the processes of one training, in seconds. Tests inject shorter values."""
 
     retry: float = 10.0  # A request is retried for this long while its connections keep breaking.
     reconnect: float = 10.0  # A process that was reachable before must accept a new connection within this time.

@@ -22,7 +22,7 @@ PRODUCTIVE = "productive"
 
 
 class Stage(StrEnum):
-    """What a training's time is spent on, as the operator sees it."""
+    """A category of a training's elapsed time, as the operator sees it."""
 
     PENDING = Loss.PENDING  # Not all pods run yet, in the first attempt or the first after a suspension.
     STARTUP = Loss.STARTUP  # Not all workers are training yet.
@@ -118,11 +118,11 @@ def _account_reported(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledg
     length = max(0.0, at - ledger.until)
     gain = _gain(ledger, time_spent, length)
     known = sum(gain.values())
-    begins = ledger.stage is not Stage.TRAINING
+    is_starting = ledger.stage is not Stage.TRAINING
     if known <= 0 or length <= 0:
-        return ledger if begins else replace(ledger, reported=time_spent.seconds or {})
-    before = round(max(0.0, length - known), 3) if begins else 0.0
-    if time_spent.at is None and not begins:  # A termination message does not cover the time after it.
+        return ledger if is_starting else replace(ledger, reported=time_spent.seconds or {})
+    before = round(max(0.0, length - known), 3) if is_starting else 0.0
+    if time_spent.at is None and not is_starting:  # A termination message does not cover the time after it.
         length = round(min(length, known), 3)
     split = _spread(gain, length - before, _repeated_share(ledger, time_spent.step))
     if before:

@@ -79,7 +79,7 @@ class PersistedState:
     ended_time: float | None = None  # When the last of them ended.
     suspended: bool = False
     workers: int | None = None  # Number of worker pods in this attempt.
-    scalings: int = 0  # How often the worker count changed between attempts.
+    scalings: int = 0  # The number of times that the worker count changed between attempts.
     restarts: int = 0  # Failures that count against backoffLimit.
     # role -> reason -> restarts, including those that do not count against backoffLimit
     restarts_by_reason: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
@@ -173,7 +173,7 @@ class PersistedState:
             delays[failure.scope] = Delay(count, failure.time + wait, incarnation)
         return replace(
             self,
-            # Of a large batch, keep the first failures: the first one is the root cause.
+            # Keep the earliest failures of a large batch, because the first one is the root cause.
             failures=(*self.failures, *failures[:KEPT_FAILURES])[-KEPT_FAILURES:],
             restarts=self.restarts + sum(failure.counted for failure in failures),
             delays=delays,
@@ -227,7 +227,7 @@ class PersistedState:
 
 
 def _in_a_row(failure: Failure, before: Delay | None, pod: Pod | None) -> int:
-    """Return how many failures of the same scope preceded this one without a calm period in between."""
+    """Return the number of consecutive earlier failures of the same scope since the backoff was last reset."""
     if before is not None:
         return before.count if failure.time - before.until <= BACKOFF_RESET_SECONDS else 0
     alone = pod is not None and failure.scope == pod.replica

@@ -16,7 +16,8 @@ async def for_each(
 ) -> tuple[list[R], Exception | None]:
     """Run `call` on each item. Return the results in any order, and the error of the first item that failed.
 
-    "First" is by item order, so that messages do not depend on timing. With `stops`, no new call starts after an error.
+    "First" is by item order, so that messages do not depend on timing. If `stops` is True, no new call starts after an
+    error.
     """
     waiting = iter(enumerate(items))
     answers = list[R]()

@@ -79,7 +79,7 @@ class Election(LeaderElection):
         self._observed = clock.elapsed()  # When the lease last changed.
 
     async def renew_loop(self) -> None:
-        """Renew the lease until that fails. Standbys poll more often than this, so that they take over quickly."""
+        """Renew the lease until a renewal fails. Standby replicas poll more often, so that they take over quickly."""
         self.election_config.retry_period = PERIOD_SECONDS
         await super().renew_loop()
 

@@ -71,9 +71,9 @@ class Subject:
 class PodBuilder:
     """A builder for the pods of one role in one attempt. Their common parts are built once and shared.
 
-    With `resumes`, the pods resume from the newest checkpoint, if there is one. `in_place` means that this coordinator
-    replaces one that the workers knew. `needs_dry_runs` means that the script needs a batch in the epochs that a resume
-    skips.
+    If `resumes` is True, the pods resume from the newest checkpoint, if there is one. `in_place` means that this
+    coordinator replaces one that the workers knew. `needs_dry_runs` means that the script needs a batch in the epochs
+    that a resume skips.
     """
 
     def __init__(

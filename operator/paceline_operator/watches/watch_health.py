@@ -1,4 +1,4 @@
-"""Watch health checks: whatever a list shows must soon arrive through the watch too."""
+"""Detect a stalled watch by checking that it soon delivers every change that a list request shows."""
 
 import time
 from collections.abc import Callable, Mapping

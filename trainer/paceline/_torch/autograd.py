@@ -1,4 +1,4 @@
-"""Private APIs of the autograd engine, which tell when a backward pass ends and what it computes."""
+"""Private APIs of the autograd engine, which report when a backward pass ends and what it computes."""
 
 from collections.abc import Callable
 from typing import Any

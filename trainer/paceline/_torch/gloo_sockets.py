@@ -1,4 +1,4 @@
-"""Find gloo's sockets, to shut down a broken ring and to tell sending from waiting, neither of which gloo offers.
+"""Find gloo's sockets, to shut down a broken ring and to distinguish sending from waiting. gloo offers neither.
 
 In a ring, everyone waits equally for a worker that sends slowly, but only that worker has unsent bytes in its sockets.
 A thread samples them. The share of samples during waits that find unsent bytes is the share of the wait that was
@@ -121,7 +121,7 @@ class SocketQueues:
                     self.sending += WEIGHT * times * (self._sends() - self.sending)
                 times = RARELY if self._waited < HARDLY else 1
         except Exception as error:
-            log.warning("sending is counted as waiting from now on: %r", error)
+            log.warning("cannot sample gloo's sockets, so send time is now reported as wait time: %r", error)
 
     def _sends(self) -> bool:
         try:

@@ -41,7 +41,7 @@ class TensorWatcher:
         self._current = current
         self._sampled = sampled
         self._versions: list[int] = []
-        self._layouts: dict[int, Any] = {}  # Of the sampled tensors.
+        self._layouts: dict[int, Any] = {}  # The layout of each sampled tensor, by index.
         self._views = _Views({}, {})  # Only a strict watcher caches them, because they keep replaced memory alive.
         self._bytes: dict[int, bytes] = {}
         self._device_samples: dict[torch.device, torch.Tensor] = {}

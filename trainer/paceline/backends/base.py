@@ -22,7 +22,7 @@ REJOINED = "worker-%d rejoined at step %d, with %d steps to replay"
 
 @dataclass(frozen=True)
 class WorkerContext:
-    """What the worker's lifecycle provides to its backend."""
+    """The objects and callbacks that `Training` passes to its backend."""
 
     launch: Launch
     telemetry: WorkerTelemetry
@@ -42,7 +42,9 @@ class Backend(ResumeHost):
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         """Start training a model, by hooking into its optimizer's steps."""
-        raise UsageError("the script has initialized torch.distributed itself; remove that, or paceline.distribute()")
+        raise UsageError(
+            "the script has initialized torch.distributed itself; remove that call or the paceline.distribute() call"
+        )
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Return a context in which gradients accumulate locally."""

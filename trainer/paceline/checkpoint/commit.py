@@ -210,10 +210,10 @@ class Completion:
 
     def _worker_replaced(self, worker: int, snapshot_at: Callable[[int], bytes | None]) -> None:
         pending = self._pending
-        final_states = self._last_states.pop(worker, None)
+        final_state = self._last_states.pop(worker, None)
         if pending is None or worker in pending.workers:
             return
-        data = snapshot_at(pending.step) if final_states is None else final_states
+        data = snapshot_at(pending.step) if final_state is None else final_state
         if data is None or (self._launch.spec.ring and worker not in pending.parts):
             self._abandon_and_retry(pending, f"worker-{worker} was lost before it had sent its state")
         else:

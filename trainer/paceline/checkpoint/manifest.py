@@ -91,7 +91,7 @@ def sha256(path: Path) -> str:
 
 
 def problems(folder: Path, manifest: Manifest, reads: bool = True) -> list[str]:
-    """Return a message for each missing or corrupt file of a checkpoint. Without `reads`, check only the sizes."""
+    """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
     return [problem for file in manifest.files if (problem := _problem(folder / file.name, file, reads)) is not None]
 
 

@@ -64,7 +64,7 @@ class Restored:
         return restored
 
     def verify(self, reads: bool = True) -> None:
-        """Verify every file's checksum or, without `reads`, only its size. Raises CheckpointDamaged."""
+        """Verify every file's checksum, or only its size if `reads` is False. Raises CheckpointDamaged."""
         if problems := self.place.problems(self.manifest, reads):
             raise CheckpointDamaged("; ".join(problems))
         self._verified = set(self._stored) if reads else set()
@@ -128,7 +128,7 @@ class Restored:
     def local(self, name: str, partly: bool = False) -> Iterator[Path]:
         """Yield a local path to a verified file. Raises CheckpointDamaged.
 
-        With `partly`, verification is skipped, and the caller must call `check_verified` before it uses any data.
+        If `partly` is True, verification is skipped, and the caller must call `check_verified` before it uses any data.
         """
         if name not in self._stored:
             raise CheckpointDamaged(f"{self.inside(name)}: is not listed in the checkpoint's manifest")

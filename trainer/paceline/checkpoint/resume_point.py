@@ -19,7 +19,7 @@ class ResumePoint:
     restored: Restored | None
     seconds: float
     newest: Manifest | None = None  # For a replacement coordinator: the newest checkpoint saved so far.
-    probe: str | None = None  # What the other writers must see in the checkpoint folder.
+    probe: str | None = None  # The probe that the other writers must find in the checkpoint folder.
 
     @classmethod
     def of(cls, launch: Launch) -> "ResumePoint":

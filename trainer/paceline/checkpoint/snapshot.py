@@ -40,7 +40,7 @@ class WorkerSnapshot:
     requires_grad: list[list[bool]] = field(default_factory=list)
     initial_state_digests: list[str] | None = None  # See LoadedStates.
 
-    # What the script changed after the step, and the checkpoint's weights therefore lack, by tensor index.
+    # The script's changes after the step, by tensor index. The checkpoint's weights do not include them.
     changed_parameters: list[dict[int, torch.Tensor]] = field(default_factory=list)
     changed_untrained: dict[int, torch.Tensor] = field(default_factory=dict)
     loaded_optimizer_states: list[dict[int, dict[str, Any]] | None] = field(default_factory=list)

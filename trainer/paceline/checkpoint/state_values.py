@@ -40,7 +40,7 @@ def decode(data: bytes) -> Any:
         shape = json.loads(bytes(tensors.pop(SHAPE).tolist()))
         return _read(shape, tensors)
     except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.
-        raise CheckpointDamaged(f"not a saved state: {error}") from error
+        raise CheckpointDamaged(f"invalid saved state: {error}") from error
 
 
 class Tensors(dict[str, torch.Tensor]):

@@ -174,7 +174,7 @@ class Acceptor:
         request = channel.json(hello)
         kind = opened(request.get("channel"), request.get("role"), names, self._peers, hello.worker)
         if kind.name not in self._handlers:
-            raise ProtocolError("bad_channel", "HELLO for a channel that is not served here")
+            raise ProtocolError("bad_channel", "the HELLO requests a channel that is not served here")
         channel.peer = f"{kind.role}-{hello.worker}"
         channel.bind(kind.frames, hello)
         if kind.role == WORKER and not self._is_newest(hello.worker, hello.incarnation):

@@ -21,7 +21,7 @@ SILENT_END = "if it was not killed or disconnected, its script called os._exit()
 
 
 class Status(Enum):
-    """Where a worker is in its life cycle."""
+    """A stage of a worker's lifecycle."""
 
     AWAITED = auto()  # It has not connected yet.
     CONNECTED = auto()
@@ -40,7 +40,7 @@ class Member:
     has_connected: bool = False
     connections: int = 0
     reports: tuple[int, int] = (-1, 0)  # The incarnation that reports, and its number of report connections.
-    port: tuple[str, int] | None = None  # Where its process listens for as long as it is alive.
+    port: tuple[str, int] | None = None  # The address that the process listens on while it is alive.
     seen_alive: float = -math.inf  # When that port was last seen open.
     has_exited: bool = False  # Its process has exited, although connections may still be open.
     has_vanished: bool = False  # Its machine stopped responding without closing a connection.

@@ -79,7 +79,7 @@ class Reports:
             total_steps = None if total is None else whole(total)
             port = process_port.checked(request.get("port", 0))
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a HELLO without a signature: {error}") from error
+            raise ProtocolError("bad_payload", f"the HELLO has no valid signature: {error}") from error
         worker = hello.worker
         self._membership.connected(worker, hello.incarnation)
         self._membership.reports_opened(worker, hello.incarnation)

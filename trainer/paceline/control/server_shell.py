@@ -1,4 +1,4 @@
-"""What a parameter server and the all-reduce coordinator share: HTTP pages, the poll loop and the shutdown."""
+"""The base class of parameter servers and the all-reduce coordinator: HTTP pages, the poll loop and the shutdown."""
 
 import logging
 import time
@@ -92,7 +92,7 @@ class ServerShell(ABC):
         retry_on_full_disk(write, lambda: bool(self.termination))
 
     def _refuse_peers(self, error: PacelineError, linger: bool) -> None:
-        """Answer every connection with `error`. With `linger`, stay until the peers have had time to get it."""
+        """Answer every connection with `error`. If `linger` is True, stay until the peers have had time to get it."""
         self.acceptor.refuse(error)
         limit = time.monotonic() + self.launch.timeouts.refusal
         while linger and not self.termination and time.monotonic() < limit:

@@ -76,7 +76,7 @@ class Epochs:
         self._return_to(iteration)
 
     def end(self, iteration: Iteration) -> None:
-        """End an iteration. One without a step gives way to the one that it interrupted."""
+        """End an iteration. If it made no step, the iteration that it interrupted becomes current again."""
         self._count()
         if iteration.rest.uneven is not None and not iteration.given:
             iteration.steps = iteration.steps or 1  # Earlier workers have completed this epoch.

@@ -24,7 +24,7 @@ class ComputeTimes(Protocol):
 
 
 class BatchRequest(NamedTuple):
-    """What the script did before it requested a batch."""
+    """A request for a batch, with a summary of the script's activity before it."""
 
     is_for_training: bool  # The request ends a training step, and is not part of an evaluation.
     stepped_groups: int  # The number of optimizers that stepped since the previous request.
@@ -63,7 +63,7 @@ class LoopTracker:
         return bool(self._requests_at_step)
 
     def batch_requested(self, dataset: int, iteration: Iteration | None) -> BatchRequest:
-        """Record that the script requests the next batch of an iteration, or starts one (None)."""
+        """Record a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         self._requests += torch.is_grad_enabled()
         self._ended_without_gradient = None
         self.data_sets.record_gradient(self._times.last_gradient)
@@ -88,7 +88,7 @@ class LoopTracker:
             self._ended_without_gradient = iteration, self._times.last_forward
 
     def step_started(self) -> None:
-        """Work out which batches the step that starts was computed from."""
+        """Handle the start of a step: infer which batches produced its gradients."""
         last_gradient = self._times.last_gradient
         if self._ended_without_gradient is not None and last_gradient is not None:
             # One backward pass after the loop, for all its batches, makes the step part of that iteration.
@@ -164,7 +164,7 @@ def prefetch_after_step(iteration: Iteration, known: int | None) -> int | None:
 
 
 def prefetch_after_epoch(iteration: Iteration) -> int | None:
-    """Infer prefetching from an epoch that was too short for `prefetch_after_step`; None if it shows nothing."""
+    """Infer prefetching from an epoch that was too short for `prefetch_after_step`. Return None if inconclusive."""
     if not iteration.steps or iteration.steps_within is None:
         return None
     stepped_after_end = iteration.is_exhausted and iteration.steps > iteration.steps_within

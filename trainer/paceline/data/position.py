@@ -1,4 +1,4 @@
-"""Where a worker is in a dataset: live iterations, and the positions that snapshots store."""
+"""A worker's position in a dataset: live iterations, and the positions that snapshots store."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -97,23 +97,23 @@ class DataPosition:
         `places` holds each worker's epoch and batch count (None for all), and `self` is the position furthest behind.
         Raises UsageError like `for_resharding`.
         """
-        begins = [epoch + (given is None) for epoch, given in places]
-        self._check_reshardable(any(given for _, given in places) or len(set(begins)) > 1)
+        first_epochs = [epoch + (given is None) for epoch, given in places]
+        self._check_reshardable(any(given for _, given in places) or len(set(first_epochs)) > 1)
 
         def given_in(epoch: int) -> tuple[int | None, ...]:
             return tuple(
                 None if epoch < first else (given or 0) * (self.size or 0) if epoch == own_epoch else 0
-                for first, (own_epoch, given) in zip(begins, places, strict=True)
+                for first, (own_epoch, given) in zip(first_epochs, places, strict=True)
             )
 
         uneven = dict(self.uneven)
-        for epoch in range(min(begins), max(begins) + 1):
+        for epoch in range(min(first_epochs), max(first_epochs) + 1):
             if any(given != 0 for given in given_in(epoch)):
                 rest = self.rest if epoch == self.epoch else Remainder(uneven=self.uneven.get(epoch))
                 uneven[epoch] = Uneven(rest, given_in(epoch))
-        if self.given is None and min(begins) == self.epoch + 1:
+        if self.given is None and min(first_epochs) == self.epoch + 1:
             return replace(self, uneven=uneven)
-        return DataPosition(min(begins), 0, self.looks, self.size, uneven=uneven)
+        return DataPosition(min(first_epochs), 0, self.looks, self.size, uneven=uneven)
 
     def _check_reshardable(self, is_divided: bool) -> None:
         if is_divided and self.size is None:

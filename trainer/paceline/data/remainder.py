@@ -24,7 +24,7 @@ class Division:
 class Remainder:
     """The items of an epoch's order from index `base` on, preceded by the `missed` indices in ascending order.
 
-    With `uneven`, the indices refer to what that leaves of the order.
+    If `uneven` is set, the indices refer to the items that remain in it.
     """
 
     base: int = 0
@@ -71,7 +71,10 @@ class Remainder:
 
 @dataclass(frozen=True)
 class Uneven:
-    """What workers that did not wait for each other leave of `rest`. Each received `given` items, or all if None."""
+    """The items of `rest` that remain after workers consumed it at different rates.
+
+    `given` holds the number of items that each worker received, or None if it received its whole share.
+    """
 
     rest: Remainder
     given: tuple[int | None, ...]

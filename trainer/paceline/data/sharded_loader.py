@@ -26,7 +26,7 @@ RECOMPUTED_REASONS = "stale", GONE  # GONE means that the worker was cut off for
 
 
 class RunningTraining(Protocol):
-    """What a loader needs from the training that it feeds."""
+    """The interface through which a loader calls the training that it feeds."""
 
     clock: PhaseClock
     injected_delay: InjectedDelay
@@ -52,7 +52,7 @@ class RunningTraining(Protocol):
         """Return a context in which the script processes a batch without effect."""
 
     def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
-        """Handle a request for the next batch of an iteration, or the start of one (None)."""
+        """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
 
     def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration."""

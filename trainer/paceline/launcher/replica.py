@@ -91,7 +91,7 @@ class Replica:
         return f"{self.name} {how}" + ("" if needless else f", after {scripts} finished: nothing is lost")
 
     def signal(self, number: int, alone: bool = False) -> None:
-        """Send a signal to the process group. With `alone`, signal only the process or, for a shell, its command."""
+        """Send a signal to the process group, or only to the process (for a shell, its command) if `alone` is True."""
         self.stopped_by_runner = self.stopped_by_runner or self.code() is None
         self._send((lambda pid, number: os.kill(command_pid(pid), number)) if alone else os.killpg, number)
 

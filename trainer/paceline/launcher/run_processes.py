@@ -123,9 +123,9 @@ class RunProcesses:
     def stop(self, interrupts: "Interrupts", saves: bool = False) -> None:
         """Stop the workers and then the servers, which write their state. A second Ctrl-C kills them immediately.
 
-        With `saves`, SIGTERM goes only to the main processes, because DataLoader workers must keep running until the
-        checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers may
-        need time to write large weights, or to save a lost server's shard that they replicate.
+        If `saves` is True, SIGTERM goes only to the main processes, because DataLoader workers must keep running until
+        the checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers
+        may need time to write large weights, or to save a lost server's shard that they replicate.
         """
         can_save = interrupts.count or not any(r.code() for r in self.replicas)
         worker_timeout = self._grace if saves and can_save else self.request.timeouts.worker_exit

@@ -25,7 +25,7 @@ def describe(
 ) -> Signature:
     """Return the signature of the script's model `number`. Raises UsageError for tensors that cannot be sent.
 
-    With `again`, the model was already distributed with another optimizer, which owns its frozen parameters and
+    If `again` is True, the model was already distributed with another optimizer, which owns its frozen parameters and
     buffers.
     """
     model = uncompiled(model)

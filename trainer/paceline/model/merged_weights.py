@@ -90,7 +90,7 @@ def first_not_finite(trained: Mapping[str, Stored], untrained: Mapping[str, Stor
 
 
 def _is_finite(tensor: Stored, infinities: bool) -> bool:
-    """Return True if all values are finite. With `infinities`, reject only NaN."""
+    """Return True if all values are finite. If `infinities` is True, reject only NaN."""
     if tensor.dtype in PLAIN:
         values = numpy.frombuffer(tensor.data, dtype=tensor.dtype)
         return not numpy.isnan(values).any() if infinities else bool(numpy.isfinite(values).all())

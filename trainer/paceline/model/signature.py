@@ -77,7 +77,7 @@ class Signature:
                 **tensors,
             )
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
-            raise ValueError(f"not a signature: {error}") from error
+            raise ValueError(f"invalid model signature: {error}") from error
 
     @property
     def untrained(self) -> tuple[TensorInfo, ...]:
@@ -91,7 +91,7 @@ class Signature:
     def difference(self, other: "Signature", ignore_values: bool = False) -> str | None:
         """Describe the first way in which `other` differs, or return None if the signatures match.
 
-        With `ignore_values`, the optimizers' settings must have the same names but may have different values.
+        If `ignore_values` is True, the optimizers' settings must have the same names but may have different values.
         """
         if self.model != other.model:
             return f"model number {other.model} instead of {self.model} in this call of paceline.distribute()"

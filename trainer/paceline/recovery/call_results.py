@@ -54,7 +54,7 @@ class CallCache:
             self.is_complete = self.is_complete and in_steps and evicted.time < call.time - MAX_REPLAY_SECONDS
 
     def find(self, worker: int, incarnation: int, position: str) -> Sequence[str] | None:
-        """Return the result of the call at `place` from before this incarnation joined, or None if there is none."""
+        """Return the result of the call at `position` from before this incarnation joined, or None."""
         for calls in self._held.values():
             for name in (_of(worker, position), position):
                 if name in calls and calls[name].incarnations.get(worker, -1) < incarnation:

@@ -15,7 +15,7 @@ from paceline.telemetry.worker.phase_hooks import Observer
 
 
 class DryRun:
-    """What the script has done during a dry run."""
+    """A record of the script's activity during one dry run."""
 
     has_stepped = False
 

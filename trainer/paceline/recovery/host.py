@@ -1,4 +1,4 @@
-"""What capturing and restoring snapshots needs from a backend."""
+"""The interface that a backend implements so that snapshots can be captured and restored."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol

@@ -238,9 +238,9 @@ class Regrouping:
             return others[-1] if others and worker in arrived and arrived[worker].is_new else worker
 
     def _check_newest(self, requester: Requester, is_new: bool) -> None:
-        """Raise PlaceTaken for a replaced process, or a former member that was dropped and so has outdated state."""
-        record_dropped = requester.worker in self._membership.dropped and not is_new
-        if record_dropped or not self._membership.is_newest(requester.worker, requester.incarnation):
+        """Raise PlaceTaken if the requester has been replaced, or was dropped and therefore has outdated state."""
+        was_dropped = requester.worker in self._membership.dropped and not is_new
+        if was_dropped or not self._membership.is_newest(requester.worker, requester.incarnation):
             raise superseded(requester.worker)
 
     def _complete_if_ready(self, meeting: Rendezvous) -> None:

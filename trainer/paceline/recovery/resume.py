@@ -34,7 +34,7 @@ log = logging.getLogger("paceline")
 
 
 class Phase(Enum):
-    """How far a worker has come in resuming. It passes through the phases in this order, and may skip any."""
+    """A phase of resuming. A worker passes through the phases in this order, and may skip any."""
 
     FRESH = auto()  # No snapshot was restored, and no step has been made.
     RESTORING = auto()  # The snapshot has no data position. It is applied to each object that the script registers.
@@ -152,7 +152,7 @@ class Resume:
     # Events of the script's loop.
 
     def batch_requested(self, dataset: int, iteration: Iteration | None) -> None:
-        """Handle a request for the next batch of an iteration, or the start of one (None)."""
+        """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         request = self._loop.batch_requested(dataset, iteration)
         if request.follows_first_step:
             self._schedule.request()  # A lost server cannot be restored from the initial snapshot.

@@ -28,7 +28,7 @@ class Stateful(Protocol):
 
 
 class ScriptState:
-    """What one script has told Paceline, from its first API call on."""
+    """The state that Paceline tracks for one script, starting with its first API call."""
 
     def __init__(self, loop: LoopTracker) -> None:
         self.loop = loop

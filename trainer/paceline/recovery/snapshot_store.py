@@ -25,8 +25,8 @@ class StoredSnapshot(NamedTuple):
 class SnapshotStore:
     """The newest snapshots that each worker has sent.
 
-    With `required`, the training fails if a replacement cannot resume from one. Otherwise the replacement starts its
-    script from the beginning.
+    If `required` is True, the training fails if a replacement cannot resume from one. Otherwise the replacement starts
+    its script from the beginning.
     """
 
     def __init__(self, required: bool = True) -> None:

@@ -109,7 +109,7 @@ class Channel:
         self.send(header, (memoryview(to_json(value)),))
 
     def header(self, idle: bool = False) -> Header:
-        """Receive the next header. With `idle`, wait without a timeout as long as the peer is alive.
+        """Receive the next header. If `idle` is True, wait without a timeout as long as the peer is alive.
 
         Raises EOFError if the peer closed the connection between two frames.
         """
@@ -133,7 +133,7 @@ class Channel:
     def into(self, header: Header, target: memoryview) -> None:
         """Receive the payload of `header` into `target`, whose size must be exactly right."""
         if header.nbytes != len(target):
-            raise ProtocolError("bad_size", f"{header.kind.name} of {header.nbytes} bytes, {len(target)} expected")
+            raise ProtocolError("bad_size", f"{header.kind.name} has {header.nbytes} bytes, {len(target)} expected")
         self._fill(target)
         self.received += header.nbytes
 

@@ -105,7 +105,7 @@ def opened(
     """
     kind = CONNECTIONS.get(channel) if isinstance(channel, str) else None
     if kind is None:
-        raise ProtocolError("bad_channel", "HELLO for a channel that is not served here")
+        raise ProtocolError("bad_channel", "the HELLO requests a channel that is not served here")
     if role != kind.role:
         raise ProtocolError("bad_channel", f"HELLO from a {str(role)[:20]} on a channel for a {kind.role}")
     if ordinal not in peers[kind.role] or ordinal < kind.least:

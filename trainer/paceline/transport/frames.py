@@ -188,7 +188,7 @@ def from_json(data: bytes | bytearray, kind: FrameKind = FrameKind.HELLO) -> dic
     """
     most = LIMITS.get(kind, (0, ELEMENT_LIMIT))[1]
     if sum(data.count(mark) for mark in MARKS) + data.count(b'"') // 2 > most:
-        raise ProtocolError("too_large", f"a {kind.name} frame of more than {most} elements")
+        raise ProtocolError("too_large", f"the {kind.name} frame has more than {most} elements")
     if len(data) > WIDE_LIMIT and 0 < data.count(b"\\u") * ESCAPE_SHARE < len(data):
         raise ProtocolError("too_large", f"a {kind.name} frame of long strings with a few non-ASCII characters")
     try:
@@ -196,9 +196,9 @@ def from_json(data: bytes | bytearray, kind: FrameKind = FrameKind.HELLO) -> dic
         if HALF_CHARACTER.search(data):
             json.dumps(value, ensure_ascii=False).encode()
     except (ValueError, RecursionError):
-        raise ProtocolError("bad_payload", "a control frame whose payload is not JSON of finite numbers") from None
+        raise ProtocolError("bad_payload", "the control frame has invalid JSON or a non-finite number") from None
     if not isinstance(value, dict):
-        raise ProtocolError("bad_payload", "a control frame whose payload is not a JSON object")
+        raise ProtocolError("bad_payload", "the control frame's payload is not a JSON object")
     return value
 
 

@@ -134,7 +134,7 @@ class Training:
             self._warned_of_fork = True
             log.warning("paceline.report() is ignored in a forked process")
 
-    # What ShardedLoader needs.
+    # The methods that ShardedLoader calls.
 
     def count_samples(self, count: int) -> None:
         """Record the size of the batch that the script receives."""
@@ -176,7 +176,7 @@ class Training:
                 self._dry_run.close()
 
     def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
-        """Handle a request for the next batch of an iteration, or the start of one (None)."""
+        """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         if iteration is None:
             self._has_read_data = True
             self._dry_run.close()

@@ -31,10 +31,10 @@ class Strategy:
 
     @property
     def field(self) -> str:
-        """Return the name of its settings field in a manifest."""
+        """Return the name of the strategy's settings field in a manifest."""
         return self.name[0].lower() + self.name[1:]
 
     @property
     def member(self) -> str:
-        """Return the name of its settings attribute in Python."""
+        """Return the name of the strategy's settings attribute in Python."""
         return to_snake(self.name)

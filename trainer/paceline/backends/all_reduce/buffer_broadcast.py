@@ -125,10 +125,10 @@ class Buffers:
         return self._small.flat if self._small else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def continue_from(self, exchanges: int, reached: int, received: torch.Tensor | None) -> None:
-        """Continue after `exchanges` broadcasts, while the others have completed `reached`, the last with result
-        `given`.
+        """Continue after `exchanges` broadcasts, while the other workers have completed `reached`.
 
-        Raises PeerLost if the result has another size than this worker's buffers.
+        `received` is the result of their last broadcast. Raises PeerLost if the result has another size than this
+        worker's buffers.
         """
         if received is not None and len(received) != len(self.packed()):
             raise PeerLost(f"another worker sent {len(received)} bytes of buffers instead of {len(self.packed())}")

@@ -39,7 +39,7 @@ class Coordinator(ServerShell):
         membership = self.membership
         status = self.training_status
         self._is_broken = False  # A worker has reported that the ring is broken.
-        self._announced_exits = set[int]()  # Exited workers that the others have been told about.
+        self._announced_exits = set[int]()  # Exited workers that the others have been notified of.
         self._exit_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
         self._snapshot_files = SnapshotFiles(launch.output) if launch.output and launch.replaced else None
         self.diagnosis = RingDiagnosis(launch, membership)

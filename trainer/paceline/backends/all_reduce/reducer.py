@@ -153,7 +153,10 @@ class Reducer:
         return kept if len(kept) == len(self._buckets) else None
 
     def continue_from(self, passes: int, reached: int, received: Sequence[torch.Tensor] | None) -> None:
-        """Continue after `passes` reductions, while the others have completed `reached`, the last with `given`."""
+        """Continue after `passes` reductions, while the other workers have completed `reached`.
+
+        `received` is the result of their last reduction.
+        """
         self.passes = passes
         self._reached = reached
         self._received = received if passes < reached else None

@@ -32,9 +32,9 @@ class ReductionBucket:
     Half-precision gradients are averaged in float32 and rounded once. A parameter without a gradient on any worker
     keeps none. If only some workers have one, the others count as zeros.
 
-    Without `adds`, the bucket sends zeros and receives the other workers' mean. With `keeps`, a second buffer preserves
-    the last means until the next reduction ends. `common` is a number that all workers should agree on, and its mean
-    shows whether they do.
+    If `adds` is False, the bucket sends zeros and receives the other workers' mean. If `keeps` is True, a second buffer
+    preserves the last means until the next reduction ends. `common` is a number that all workers should agree on, and
+    its mean shows whether they do.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
@@ -216,7 +216,7 @@ def _no_rows(parameter: torch.Tensor) -> torch.Tensor:
 def fill(parameters: Sequence[torch.Tensor], world_size: int, max_bytes: int) -> Iterator[ReductionBucket]:
     """Group dense parameters into buckets from last to first, the order in which backward computes their gradients.
 
-    A bucket holds at most `most_bytes`, or a single larger parameter.
+    A bucket holds at most `max_bytes`, or a single larger parameter.
     """
     open_buckets: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     for parameter in reversed(parameters):

@@ -197,7 +197,7 @@ class LocalExchange:
         if not self._decides(lambda: not (constrained and has_written) and self._is_set()):
             return
         if self._exchange.is_restarted_replacement and not self.steps:
-            log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
+            log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
             self._install()
             return
         for anchor, tensor in self._anchored():

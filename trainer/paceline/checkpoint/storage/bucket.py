@@ -129,7 +129,7 @@ class ObjectFolder:
         return None if data is None else checkpoint_manifest.parsed(data, where)
 
     def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
-        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
         consume = len if reads else None
         return [problem for file in contents.files if (problem := self._difference(file, consume)) is not None]
 
@@ -144,7 +144,7 @@ class ObjectFolder:
             yield path
 
     def _difference(self, file: StoredFile, consume: Callable[[bytes], object] | None) -> str | None:
-        """Stream a file to `consume` and describe any mismatch. Without `consume`, check only the size."""
+        """Stream a file to `consume` and describe any mismatch. If `consume` is None, check only the size."""
         bucket = self._bucket()
         key = self._key(file.name)
         where = f"{self}/{file.name}"

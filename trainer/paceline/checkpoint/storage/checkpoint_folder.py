@@ -89,7 +89,7 @@ class Folder:
         return manifest.read(self.path)
 
     def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
-        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
         return manifest.problems(self.path, contents, reads)
 
     @contextmanager

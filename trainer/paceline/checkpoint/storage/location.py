@@ -60,7 +60,7 @@ class CheckpointLocation(Protocol):
         """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
 
     def problems(self, manifest: Manifest, reads: bool = True) -> list[str]:
-        """Return a message for each missing or corrupt file. Without `reads`, check only the sizes."""
+        """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
 
     def local(self, file: StoredFile) -> AbstractContextManager[Path]:
         """Return a context that provides a local path for reading the file. Raises CheckpointDamaged."""

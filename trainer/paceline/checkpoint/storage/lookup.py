@@ -42,9 +42,9 @@ def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> No
 
 
 def newest(root: CheckpointLocation, reads: bool = True) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
-    """Return the newest intact checkpoint, its manifest and the problems of newer ones; None without checkpoints.
+    """Return the newest intact checkpoint, its manifest and the problems of newer ones, or None if none exists.
 
-    Without `reads`, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.
+    If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.
     """
     skipped: list[str] = []
     for location in root.complete():

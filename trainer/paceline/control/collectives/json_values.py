@@ -33,7 +33,7 @@ DTYPES = {
 
 
 def encode(value: Any, what: str) -> str:
-    """Encode a value. Raises UsageError, naming the function `what`, if it is unsupported or too large."""
+    """Encode a value. Raises UsageError if it is unsupported or too large; `what` names the calling function."""
     try:
         text = json.dumps(_plain(value, what), separators=(",", ":"))
     except RecursionError as error:

@@ -16,7 +16,7 @@ log = logging.getLogger("paceline")
 
 
 class CallSite(NamedTuple):
-    """Where the script calls a collective, so that a replacement's call can be matched to it."""
+    """The data position of a collective call, used to match a replacement's call to the original one."""
 
     data: str = ""  # The label of its data position.
     in_steps: bool = False  # It is within an epoch.
@@ -84,7 +84,7 @@ class StoreClient:
             return bool(answer["over"]), int(answer["saved"])
 
     def close(self, leave: bool) -> None:
-        """Close the connection. With `leave`, first report that this worker is done."""
+        """Close the connection. If `leave` is True, first report that this worker is done."""
         with self._lock:
             try:
                 if self._connection.was_opened and leave:

@@ -50,7 +50,7 @@ class Position:
     holds: list[bool]  # The worker has the means of the last reduction.
     exchanges: list[int]  # The last broadcast whose small buffers it has.
     ask_after: int  # The step after which to ask the coordinator whether to save.
-    digests: dict[str, str]  # Of the modules that the script registered.
+    digests: dict[str, str]  # The digest of each module that the script registered.
     obstacle: str | None = None  # The reason why a replacement could not start at this worker's last batch request.
     shares: Shares | None = None  # None if the data is never resharded.
     between_steps: bool = False  # The script is requesting a batch, so a replacement has no step to replay.

@@ -120,7 +120,7 @@ class DataShares:
         return self._at_request
 
     def receive_state(self, given: Mapping[str, Any] | None) -> None:
-        """Keep another worker's position."""
+        """Store the data position received from another worker."""
         self._received = given
 
     def take(self) -> None:

@@ -52,11 +52,11 @@ class GroupRecovery:
         Raises PeerLost if its script made different steps.
         """
         received = self._received
-        comes = False
+        has_caught_up = False
         if received is not None and self.group.steps_to_replay and not self._begins:
             self._take_weights(received)  # The script may have loaded other weights.
         elif received is not None and not self.group.steps_to_replay and count == received["asks"]:
-            comes = True
+            has_caught_up = True
             self._catch_up(received)
         self._begins = True
         for each in self._at_request:
@@ -64,7 +64,7 @@ class GroupRecovery:
         self.group.buffers.take_copy()
         self._stepped = False
         self._passes = self.group.reducers[0].passes
-        return comes
+        return has_caught_up
 
     def stepped(self) -> None:
         """Handle the end of a step. Raises PeerLost.

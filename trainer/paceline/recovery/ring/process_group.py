@@ -166,9 +166,10 @@ class GroupMaker:
         return group, star, connections | (star.descriptors() if star is not None else set())
 
     def _connections(self, group: str, before: set[tuple[int, str]]) -> set[int]:
-        """Return the new connections that have a worker's gloo listener at one end; each worker publishes its own.
+        """Return the file descriptors of the connections that the new process group opened.
 
-        Other new connections belong to the script, or to a scrape of this process's metrics.
+        With gloo, each worker publishes its listening addresses, and only connections to or from those count. Other new
+        connections belong to the script, or to a scrape of this process's metrics.
         """
         found = connections_since(before)
         if self._backend != GLOO:

@@ -159,12 +159,12 @@ def number(text: str, most: float = LONGEST) -> float:
     """Parse a number from 0 to `most`. Raises ValueError."""
     value = float(text)
     if not 0 <= value <= most:  # This also rejects NaN.
-        raise ValueError(f"{value} is beyond {most}")
+        raise ValueError(f"{value} is out of range (limit {most})")
     return value
 
 
 def _count(text: str, most: int = MAX_COUNT) -> int:
     value = int(text)
     if not 0 <= value <= most:
-        raise ValueError(f"{value} is beyond {most}")
+        raise ValueError(f"{value} is out of range (limit {most})")
     return value

@@ -31,7 +31,7 @@ class NonFiniteLoss:
 
 
 class FinitenessRecord:
-    """The non-finite values of one training, each logged once. With `fails`, `check` then raises NotFinite.
+    """The non-finite values of one training, each logged once. If `fails` is True, `check` then raises NotFinite.
 
     The first loss is the one with the lowest version, which caused the others. It need not be the first to be reported,
     because reports arrive with a delay.

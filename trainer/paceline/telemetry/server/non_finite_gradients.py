@@ -27,7 +27,10 @@ class NonFiniteStreak:
 
 
 class GradientRecord:
-    """The non-finite gradients of all workers. Each worker's first is logged; with `fails`, it makes `check` raise.
+    """The non-finite gradients of all workers. The first one of each worker is logged.
+
+    If `fails` is True, `check` then raises.
+
 
     Steps and streaks are counted per optimizer group, so finite steps in one group do not end a streak in another.
 

@@ -15,8 +15,8 @@ LAST_BYTES = 16 << 20  # The size of the file's tail that is searched first for 
 class StepLog:
     """A step log that is written as reports arrive. Without a folder, it writes nothing. Raises OSError.
 
-    With `resumed`, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's latest
-    step in that log. Rows that were written but not acknowledged are sent again, and are skipped.
+    If `resumed` is set, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's
+    latest step in that log. Rows that were written but not acknowledged are sent again, and are skipped.
     """
 
     def __init__(self, folder: str | None, append: bool = False, workers: int = 0) -> None:

@@ -98,7 +98,7 @@ class WorkerStatistics:
         return self.smoothed
 
     def report(self, rows: Iterable[Mapping[str, Any]], reported: Mapping[str, float], repeats: bool) -> None:
-        """Record the steps since the last report. With `repeats`, a rejected step is repeated and counts once.
+        """Record the steps since the last report. If `repeats` is True, a rejected step is repeated and counts once.
 
         Raises the same errors as `RecentSteps.add`.
         """

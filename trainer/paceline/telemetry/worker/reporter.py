@@ -150,7 +150,7 @@ class Reporter:
     def publish_snapshot(self, step: int, optimizers: int, state: bytes, supersedes: bool = False) -> None:
         """Queue a snapshot for a replacement, taken after `step` updates of `optimizers` optimizers.
 
-        With `supersedes`, older snapshots become unusable.
+        If `supersedes` is True, older snapshots become unusable.
         """
         with self._lock:
             supersedes = supersedes or (self._published is not None and self._published[0].flags == SUPERSEDES)
@@ -389,7 +389,7 @@ class Reporter:
         try:
             server_time = float(channel.control(FrameKind.VALUE)["time"])
         except (KeyError, TypeError, ValueError) as error:
-            raise ProtocolError("bad_payload", f"not a time: {error}") from error
+            raise ProtocolError("bad_payload", f"invalid timestamp: {error}") from error
         answered = time.time()
         return answered - sent, server_time - (sent + answered) / 2
 

@@ -67,8 +67,9 @@ class PendingPush:
 class Exchange:
     """The exchange of one optimizer group. `others` are the parameters that earlier groups train.
 
-    With `is_watched`, the script's changes to parameters between steps are applied for all workers. `encode` compresses
-    a bucket of gradients. `called` returns the version at which the servers last warned that this worker is late.
+    If `is_watched` is True, the script's changes to parameters between steps are applied for all workers. `encode`
+    compresses a bucket of gradients. `called` returns the version at which the servers last warned that this worker is
+    late.
     """
 
     def __init__(
@@ -188,8 +189,8 @@ class Exchange:
     def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
         """Replace a lost worker from its snapshot after step `number`, and replay the steps since.
 
-        `reached` is the last step to replay if a checkpoint gives it; otherwise the servers do. With `is_early`, the
-        steps before `refetch` are skipped too, and not counted.
+        `reached` is the last step to replay according to a checkpoint, or 0 to use the step that the servers report. If
+        `is_early` is True, the steps before `refetch` are skipped too, and not counted.
         """
         self.number = number
         self.steps_to_replay = max(0, (reached or self.reached) - number)
@@ -327,7 +328,7 @@ class Exchange:
 
     def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
         """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
-        log.warning("the training is at version %d, so what the script loaded is ignored", self.version)
+        log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
         self._drop_state()
         return list(range(len(self.parameters))) if changed.all else absent
 

@@ -110,7 +110,7 @@ class GradientBuckets:
                 parameter.register_post_accumulate_grad_hook(self._hook(index))
 
     def finish(self, rewritten: bool = False) -> Finished:
-        """Send the buckets that are unsent or have changed. With `rewritten`, all are known to have changed."""
+        """Send the buckets that are unsent or have changed. If `rewritten` is True, all are known to have changed."""
         self._flat.clear()  # Early copies may be outdated.
         changed = any(not stamp.same(self._of(key)) for key, stamp in self._stamps.items())
         if changed and any(not stamp.same(self._of(key)) for key, stamp in {**self._stamps, **self._later}.items()):

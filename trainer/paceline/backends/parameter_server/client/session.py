@@ -1,4 +1,4 @@
-"""What the backends that train through parameter servers share: joining, measuring steps, replaying and leaving."""
+"""The base class of the backends that use parameter servers: joining, measuring steps, replaying and leaving."""
 
 import logging
 import time
@@ -256,13 +256,13 @@ class ServerSession(Backend, ABC, Generic[E]):
         if any(exchange.group.optimizer is optimizer for exchange in self.exchanges):
             raise UsageError(ALREADY_DISTRIBUTED)
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        for_resharding = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
+        already_trained = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
         seen = set()
         for parameter in trained_parameters(optimizer):
             name = names.get(parameter, "a parameter")
             if parameter in seen:
                 raise UsageError(f"{name} is given to the optimizer twice, so it would be updated twice; list it once")
-            if parameter in for_resharding:
+            if parameter in already_trained:
                 raise UsageError(
                     f"{name} is trained by two optimizers, but parameter servers allow only one; remove it from one of "
                     f"them, or use topology {WITHOUT_SERVERS}"

@@ -104,5 +104,5 @@ def whole_numbers(values: Any, limit: int) -> Sequence[int]:
 def _expect(channel: Channel, kind: FrameKind, limit: int) -> Header:
     header = channel.expect(kind)
     if header.nbytes > limit:
-        raise ProtocolError("too_large", f"{kind.name} of {header.nbytes} bytes, at most {limit} expected")
+        raise ProtocolError("too_large", f"{kind.name} has {header.nbytes} bytes, at most {limit} expected")
     return header

@@ -136,7 +136,7 @@ class ReplicaHolder:
     def _take_all(self, channel: Channel, group: int, version: int) -> None:
         shard = self._new_shard(group, self.of)
         if shard is None:
-            raise ProtocolError("unexpected", f"a shard of the unknown model {group + 1}")
+            raise ProtocolError("unexpected", f"received a shard of the unknown model {group + 1}")
         replica = ShardReplica(shard)
         for index, bucket in enumerate(shard.parameters):
             replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
@@ -153,7 +153,7 @@ class ReplicaHolder:
         version = int(value["version"])
         again = int(value["version"]) == replica.next_version
         if version != replica.next_version + (0 if again else 1):
-            raise ProtocolError("bad_version", f"version {version} after {replica.next_version}")
+            raise ProtocolError("bad_version", f"version {version} cannot follow version {replica.next_version}")
         mean = replica.memory()
         pending = _received(channel, replica.shard, value, mean)
         sent_firsts = value["shared"]["firsts"]
@@ -174,7 +174,9 @@ class ReplicaHolder:
         if self.of != 0:
             raise ProtocolError("unexpected", f"ps-{self.of} sent a worker's state, which only ps-0 may do")
         if not 0 <= worker < self._workers:
-            raise ProtocolError("bad_worker", f"a state of worker-{worker}, but there are {self._workers} workers")
+            raise ProtocolError(
+                "bad_worker", f"received a state of worker-{worker}, but there are {self._workers} workers"
+            )
         if value["what"] == replica_frames.LEFT:
             self.left[worker] = replica_frames.receive_payload(channel, FrameKind.SNAPSHOT, STATE_BYTES)
         else:
@@ -196,7 +198,7 @@ def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: li
     skipped = bool(value["skipped"])
     settings = [dict(group) for group in value["settings"]]
     if not optimizers.same_options(settings, signature.settings):
-        raise ProtocolError("bad_payload", "an update whose settings do not match the optimizer's")
+        raise ProtocolError("bad_payload", "the update's settings do not match the optimizer's")
     changed = frozenset(replica_frames.whole_numbers(value["changed"], len(signature.parameters)))
     values = {index: shard.memory(index) for index in replica_frames.whole_numbers(value["values"], len(shard.buckets))}
     buckets = shard.buckets if not skipped else ()

@@ -1,7 +1,7 @@
 """The rendezvous of the surviving servers after one is lost. The lowest survivor leads it.
 
 Each server reports its shard's versions, receives the versions to advance to, writes its part of a checkpoint, reports
-the files, and is told when the checkpoint is complete.
+the files, and is notified when the checkpoint is complete.
 """
 
 import threading

@@ -74,9 +74,9 @@ class UpdateRules:
 class Executor:
     """The thread that owns one shard's tensors. Connections hand it pushes and wait for the outcomes.
 
-    With `reads_parameters`, replies are sent directly from the parameters. That is safe because the next update needs
-    every worker, so it cannot start before all have their replies. Otherwise each reply is copied into the worker's own
-    buffer, so that a slow reader neither sees mixed versions nor blocks anyone.
+    If `reads_parameters` is True, replies are sent directly from the parameters. That is safe because the next update
+    needs every worker, so it cannot start before all have their replies. Otherwise each reply is copied into the
+    worker's own buffer, so that a slow reader neither sees mixed versions nor blocks anyone.
     """
 
     def __init__(

@@ -75,7 +75,7 @@ class FollowerConnections:
         retry_seconds: float = Timeouts.retry,
     ) -> None:
         self._retry_seconds = retry_seconds
-        self._probe = probe  # What followers must see in the checkpoint folder.
+        self._probe = probe  # The probe that followers must find in the checkpoint folder.
         self._start_step = start_step  # The step of the checkpoint that the training resumes from.
         self._arrived = arrived
         self._fail = fail

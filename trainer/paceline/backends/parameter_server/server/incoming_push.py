@@ -67,6 +67,6 @@ class IncomingPush:
             if len(self._committed) < self._connections:
                 return False
             if needs_buckets and len(self._received) < self._buckets:
-                raise ProtocolError("incomplete", f"a push of {len(self._received)} of {self._buckets} buckets")
+                raise ProtocolError("incomplete", f"the push has only {len(self._received)} of {self._buckets} buckets")
             self._complete = True
             return True

@@ -65,7 +65,7 @@ class LeaderConnection:
         self._asked_to_end = False
         self.lost: int | None = None  # A server that shard 0 considers lost.
         self._seen = time.monotonic()  # When the connection to shard 0 was last seen intact.
-        self.probe: str | None = None  # What this shard must see in the checkpoint folder.
+        self.probe: str | None = None  # The probe that this shard must find in the checkpoint folder.
         self._received = ResumableReceiver()
         self._sent = ResumableSender(launch.ordinal, lambda: self._received.received)
 
@@ -164,7 +164,7 @@ class LeaderConnection:
             case FrameKind.END:
                 pass  # `listen` returns on this frame.
             case _:
-                raise ProtocolError("unexpected", f"{kind.name} from shard 0")
+                raise ProtocolError("unexpected", f"unexpected {kind.name} from shard 0")
 
     def _open_orders(self, timeout: float | None = None) -> Channel:
         channel, ready = self._connect("orders", {RECEIVED: self._received.received}, timeout)

@@ -78,7 +78,7 @@ class WorkerConnections:
             number = int(request["lane"])
             group = int(request["pair"])
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a HELLO without a signature or lane: {error}") from error
+            raise ProtocolError("bad_payload", f"the HELLO has no valid signature or lane: {error}") from error
         if not 0 <= number < self.count:
             raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
         if not 0 <= group < MAX_OPTIMIZER_GROUPS:
@@ -193,7 +193,7 @@ class WorkerConnection:
         bucket = self.shard.buckets[header.bucket]
         encoding = None if initial else self._encoding
         if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
-            raise ProtocolError("bad_size", f"{header.nbytes} bytes for bucket {header.bucket}")
+            raise ProtocolError("bad_size", f"bucket {header.bucket} has the wrong size: {header.nbytes} bytes")
         with self.incoming.connection_locks[self.number]:
             if not self.incoming.wants((header.incarnation, header.step)):
                 self.channel.skip(header)
@@ -247,7 +247,7 @@ class WorkerConnection:
 
     def _payload(self, header: Header, limit: int) -> bytearray:
         if header.nbytes > limit:
-            raise ProtocolError("too_large", f"{header.kind.name} of {header.nbytes} bytes, at most {limit} expected")
+            raise ProtocolError("too_large", f"{header.kind.name} has {header.nbytes} bytes, at most {limit} expected")
         data = bytearray(header.nbytes)
         self.channel.into(header, memoryview(data))
         return data
@@ -279,7 +279,7 @@ class WorkerConnection:
             push.values = self.incoming.values
             push.state = self.incoming.state
             if not self.shard.holds(push.changed) <= push.values.keys():
-                raise ProtocolError("incomplete", "changed parameters without their values")
+                raise ProtocolError("incomplete", "the push lists changed parameters but lacks their values")
             if final:
                 self.executor.final[self.worker] = push
             else:
@@ -316,21 +316,21 @@ class WorkerConnection:
                 late=bool(value.get("late", False)),
             )
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"a COMMIT without settings: {error}") from error
+            raise ProtocolError("bad_payload", f"the COMMIT has no valid settings: {error}") from error
         signature = self.shard.signature
         if push.settings != self._settings:
             if not optimizers.same_options(push.settings, signature.settings):
-                raise ProtocolError("bad_payload", "a COMMIT whose settings do not match the optimizer's")
+                raise ProtocolError("bad_payload", "the COMMIT's settings do not match the optimizer's")
             self._settings = push.settings
         if not (0 < push.unscale < math.inf):
-            raise ProtocolError("bad_payload", f"a COMMIT whose scale is {push.unscale}")
+            raise ProtocolError("bad_payload", f"the COMMIT has an invalid scale: {push.unscale}")
         if not (0 < push.weight <= MAX_WEIGHT) or push.local < 0:
-            raise ProtocolError("bad_payload", f"a COMMIT of {push.local} steps whose weight is {push.weight}")
+            raise ProtocolError("bad_payload", f"the COMMIT has an invalid weight {push.weight} for {push.local} steps")
         if push.late and not self.connections.launch.spec.knobs.rejects_late:
-            raise ProtocolError("bad_payload", "a COMMIT marked late, but this strategy accepts late gradients")
+            raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
         named = {push.not_finite} - {None}
         if not push.absent | push.changed | push.certain | named <= set(range(len(signature.parameters))):
-            raise ProtocolError("bad_payload", "a COMMIT that names unknown parameters")
+            raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
         return push, bool(value.get("final", False))
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:

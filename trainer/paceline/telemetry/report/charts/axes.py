@@ -35,7 +35,7 @@ def linear(high: float, label: Callable[[float], str] = "{:g}".format, ticks: in
 
 
 def durations(high: float, ticks: int = 5, exact: bool = False) -> Scale:
-    """Return a linear axis of seconds, labelled in a suitable unit. With `exact`, it ends at `high`."""
+    """Return a linear axis of seconds, labelled in a suitable unit. If `exact` is True, it ends at `high`."""
     size, unit = next((u for u in reversed(TIME_UNITS) if high >= u[0]), TIME_UNITS[0])
     scale = linear(high / size, ticks=ticks)
     top = high if exact and high > 0 else scale.high * size

@@ -32,7 +32,7 @@ Formatter = Callable[[float], str]
 class Line:
     """A curve with its points in time order. `style` is a CSS class.
 
-    With `band`, the range from the minimum to the maximum is shaded as well.
+    If `band` is True, the range from the minimum to the maximum is shaded as well.
     """
 
     name: str
