@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paceline.backends.all_reduce.coordinator_checkpoints import RingCheckpoints
+from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.checkpoint import manifest
 from paceline.checkpoint.schedule import LONGEST_SECONDS, POLLS_PER_INTERVAL, REST_UPDATES, SaveSchedule, StepEnds
 from paceline.checkpoint.storage import checkpoint_folder, object_store
@@ -92,7 +92,7 @@ class Asked:
         self.membership = Membership(2, 10)
         store = KeyValueStore(self.membership, 10, Gathering(self.membership, 10, lambda _: None))
         self.record = CheckpointRecord(metrics.of_server("test", 0, Level.DETAILED))
-        self.checkpoints = RingCheckpoints(launch, self.membership, store, self.record)
+        self.checkpoints = CoordinatorCheckpoints(launch, self.membership, store, self.record)
         self._operations = self.checkpoints.operations
 
     def ask(self, worker: int, op: str, **more: Any) -> Any:

@@ -83,11 +83,11 @@ def test_the_machines_gpus_are_divided_among_the_workers(tmp_path: Path) -> None
 
 def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
     sparse = torch.nn.Embedding(3, 2, sparse=True)
-    with pytest.raises(UsageError, match=r"sparse=True: leave that out, or set allReduce\.backend to Gloo"):
+    with pytest.raises(UsageError, match=r"sparse=True; remove that option, or set allReduce\.backend to Gloo"):
         _check_reducible(sparse, [*sparse.parameters()], "nccl")
     _check_reducible(sparse, [*sparse.parameters()], "gloo")
     spread = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1, device="meta"))
-    with pytest.raises(UsageError, match="parameters on cpu, meta: let each process train on one GPU"):
+    with pytest.raises(UsageError, match="parameters on cpu, meta; give each process one GPU"):
         _check_reducible(spread, [*spread.parameters()], "nccl")
 
 

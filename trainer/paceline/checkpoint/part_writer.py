@@ -47,13 +47,13 @@ class Part:
 class PartWriter:
     """The background checkpoint writer of one process.
 
-    `tell` receives a JSON report for each step: the files once every optimizer group's part is written, or the error.
+    `report` receives a JSON report for each step: the files once every optimizer group's part is written, or the error.
     """
 
-    def __init__(self, ordinal: int, root: CheckpointLocation, tell: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, ordinal: int, root: CheckpointLocation, report: Callable[[dict[str, Any]], None]) -> None:
         self._ordinal = ordinal
         self._root = root
-        self._report = tell
+        self._report = report
         self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
         self._jobs: queue.SimpleQueue[tuple[int, Part | str] | None] = queue.SimpleQueue()

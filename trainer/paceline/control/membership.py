@@ -131,7 +131,7 @@ class Membership:
             agreed = self.signatures[group]
             difference = agreed.difference(signature)
         if difference:
-            raise ModelMismatch(f"worker-{worker} trains another model than worker-0: {difference}")
+            raise ModelMismatch(f"worker-{worker} trains a different model from worker-0: {difference}")
         return agreed
 
     def connected(self, worker: int, incarnation: int) -> None:

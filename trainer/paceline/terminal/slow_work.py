@@ -8,9 +8,9 @@ SECONDS = 1.0
 
 
 @contextmanager
-def announce(message: str, tell: Callable[[str], None]) -> Iterator[None]:
+def announce(message: str, show: Callable[[str], None]) -> Iterator[None]:
     """Call `tell` with the message if the block is still running after SECONDS."""
-    timer = threading.Timer(SECONDS, tell, [message])
+    timer = threading.Timer(SECONDS, show, [message])
     timer.daemon = True
     timer.start()
     try:

@@ -78,7 +78,7 @@ class Channel:
         """Accept only these frame kinds from now on, and only from the sender of `hello`."""
         self._opener = frames, hello.worker, hello.incarnation
 
-    def patience(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float) -> None:
         """Set the timeout."""
         self.timeout = seconds
         self.connection.settimeout(seconds)

@@ -40,15 +40,21 @@ def address_of(listener: socket.socket) -> str:
 
 
 def connect(
-    address: str, training: bytes, peer: str, tls: str | None, patience: float, timeout: float, moves: bool = False
+    address: str,
+    training: bytes,
+    peer: str,
+    tls: str | None,
+    connect_timeout: float,
+    timeout: float,
+    moves: bool = False,
 ) -> Channel:
-    """Connect to `host:port`, retrying for `patience` seconds. Raises Unreachable.
+    """Connect to `host:port`, retrying for `connect_timeout` seconds. Raises Unreachable.
 
     With TLS, the server's certificate must name `peer`, for example ps-0. Set `moves` if the peer can change its
     address, so that another process may answer at the old one for a while. That process is sent nothing, and the
     connection is retried.
     """
-    limit = time.monotonic() + patience
+    limit = time.monotonic() + connect_timeout
     while True:
         try:
             raw = socket.create_connection(_host_and_port(address), timeout=HANDSHAKE_SECONDS)
@@ -62,7 +68,7 @@ def connect(
         except OSError as error:
             if time.monotonic() > limit:
                 raise Unreachable(
-                    f"cannot reach {peer} at {address} after {limits.words(patience)}: {error}"
+                    f"cannot reach {peer} at {address} after {limits.words(connect_timeout)}: {error}"
                 ) from error
             time.sleep(RETRY_SECONDS)
 

@@ -171,4 +171,4 @@ def test_the_second_model_is_compared_too(run: Run) -> None:
     other = script().replace("torch.nn.Linear(2, 1)", "torch.nn.Linear(2, 1 + paceline.rank())")
     outcome = run(other, strategy="AllReduce", workers=2)
     assert outcome.code == 1, outcome.output
-    assert "worker-1 trains another model than worker-0: parameters: weight [2, 2]" in outcome.output
+    assert "worker-1 trains a different model from worker-0: parameters: weight [2, 2]" in outcome.output

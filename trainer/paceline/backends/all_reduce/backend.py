@@ -11,7 +11,7 @@ import torch
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
-from paceline.backends.all_reduce.worker_checkpoints import RingCheckpointing
+from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.signature import Signature
@@ -45,7 +45,7 @@ class AllReduceBackend(Backend):
         parameters = trained_parameters(optimizer)
         signature = describe(model, optimizer)
         device = parameters[0].device
-        self._library = _backend(launch, device)
+        self._library = _collective_library(launch, device)
         _check_reducible(model, parameters, self._library)
         self._member = RingMember(
             launch,
@@ -69,7 +69,7 @@ class AllReduceBackend(Backend):
             next_save_check=lambda: self._checkpoints.ask_after,
         )
         self._member.join(self._recovery.connections, device, self._library)
-        self._checkpoints: RingCheckpointing = RingCheckpointing(
+        self._checkpoints: WorkerCheckpoints = WorkerCheckpoints(
             context, self._store, self.resume, self._member.reporter, self._groups, self._recovery
         )
         self._member.number = self._checkpoints.step
@@ -246,7 +246,7 @@ class AllReduceBackend(Backend):
             return
         difference = Signature.from_json(json.loads(self._store.get(key))).difference(signature)
         if difference:
-            raise ModelMismatch(f"worker-{self.launch.ordinal} trains another model than worker-0: {difference}")
+            raise ModelMismatch(f"worker-{self.launch.ordinal} trains a different model from worker-0: {difference}")
 
     def _on_backward(self, model: torch.nn.Module) -> Callable[[], None]:
         def backward_started() -> None:
@@ -268,20 +268,21 @@ class AllReduceBackend(Backend):
             self._member.report_checksums(index, names, group.parameters)
 
 
-def _backend(launch: Launch, device: torch.device) -> str:
-    asked = launch.spec.all_reduce.backend if launch.spec.all_reduce else "Auto"
-    chosen = asked if asked != "Auto" else "NCCL" if device.type == "cuda" and not launch.shares_gpu else "Gloo"
-    return chosen.lower()
+def _collective_library(launch: Launch, device: torch.device) -> str:
+    requested = launch.spec.all_reduce.backend if launch.spec.all_reduce else "Auto"
+    if requested != "Auto":
+        return requested.lower()
+    return "nccl" if device.type == "cuda" and not launch.shares_gpu else "gloo"
 
 
 def _check_reducible(model: torch.nn.Module, parameters: Sequence[torch.Tensor], backend: str) -> None:
-    """Raise UsageError for what NCCL does not reduce: sparse gradients, and those of another device than its own."""
+    """Raise UsageError for what NCCL cannot reduce: sparse gradients, and parameters on several devices."""
     if backend != "nccl":
         return
-    wrong = None
+    problem = None
     if with_sparse_gradients(model):
-        wrong = "gradients of an Embedding with sparse=True: leave that out"
+        problem = "gradients of an Embedding with sparse=True; remove that option"
     elif len(devices := {str(parameter.device) for parameter in parameters}) > 1:
-        wrong = f"parameters on {', '.join(sorted(devices))}: let each process train on one GPU"
-    if wrong is not None:
-        raise UsageError(f"NCCL does not reduce {wrong}, or set allReduce.backend to Gloo")
+        problem = f"parameters on {', '.join(sorted(devices))}; give each process one GPU"
+    if problem is not None:
+        raise UsageError(f"NCCL cannot reduce {problem}, or set allReduce.backend to Gloo")

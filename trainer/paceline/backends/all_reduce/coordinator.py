@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.backends.all_reduce.coordinator_checkpoints import RingCheckpoints
+from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
 from paceline.control.acceptor import Acceptor, Handler
@@ -32,7 +32,7 @@ from paceline_core.launch import Launch
 class Coordinator(ServerShell):
     """The coordinator process of an all-reduce training."""
 
-    checkpoints: RingCheckpoints
+    checkpoints: CoordinatorCheckpoints
 
     def __init__(self, launch: Launch) -> None:
         super().__init__(launch, grace=launch.timeouts.worker_grace, in_ring=True)
@@ -59,7 +59,7 @@ class Coordinator(ServerShell):
         )
         self.store: KeyValueStore = KeyValueStore(membership, self._store_timeout, gathering)
         self.gradients = RingGradients(membership, launch.step_limit, decide=self._decide_gradients)
-        self.checkpoints = RingCheckpoints(
+        self.checkpoints = CoordinatorCheckpoints(
             launch, membership, self.store, status.checkpoints, has_replacement=self.regrouping.has_replacement
         )
         if launch.spec.replaces_coordinator:

@@ -20,7 +20,7 @@ from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
 
 
-class RingCheckpoints(CheckpointController):
+class CoordinatorCheckpoints(CheckpointController):
     """The coordinator's checkpointing. Raises CheckpointDamaged or UsageError if the training cannot resume."""
 
     def __init__(

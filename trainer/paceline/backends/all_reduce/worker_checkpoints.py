@@ -32,7 +32,7 @@ from paceline_core.errors import UsageError
 MAX_COPIES = 16  # Per checkpoint, for a script that makes many steps with one batch.
 
 
-class RingCheckpointing:
+class WorkerCheckpoints:
     """One worker's checkpointing. `groups` grows with each call of paceline.distribute().
 
     The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot resume.

@@ -91,7 +91,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
     def broken(self, step: int, too_late: bool) -> None:
         """Report that the ring broke in this step. Raises PeerLost if the coordinator finds the worker at fault."""
         if self._connection.channel is not None:
-            self._connection.channel.patience(MARGIN_SECONDS)
+            self._connection.channel.set_timeout(MARGIN_SECONDS)
         self._ask({"op": "broken", "step": step, "too_late": too_late})
 
     def gradients(self, group: int, step: int, name: str | None) -> None:

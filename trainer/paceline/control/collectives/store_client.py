@@ -28,11 +28,11 @@ class StoreClient:
     """A client whose requests are all safe to retry. The methods raise PeerLost or UsageError, as the store does."""
 
     def __init__(
-        self, launch: Launch, patience: float | None = None, call_site: Callable[[], CallSite] = CallSite
+        self, launch: Launch, connect_timeout: float | None = None, call_site: Callable[[], CallSite] = CallSite
     ) -> None:
         self._launch = launch
         self._call_site = call_site
-        self._connection = StoreConnection(launch, max(launch.start_limit, launch.step_limit), patience)
+        self._connection = StoreConnection(launch, max(launch.start_limit, launch.step_limit), connect_timeout)
         self._lock = threading.Lock()
         self._own = OwnProcess()
         self._calls = 0

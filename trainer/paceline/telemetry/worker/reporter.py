@@ -230,7 +230,7 @@ class Reporter:
         channel.introduce(
             self._header(FrameKind.HELLO), {**introduction, "total_steps": self._total}, self._journal.parts
         )
-        channel.patience(self._launch.step_limit)
+        channel.set_timeout(self._launch.step_limit)
         if self._launch.replaced:
             channel.notice_soon()  # The other end does the same.
         return channel

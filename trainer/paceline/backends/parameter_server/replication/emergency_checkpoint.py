@@ -45,7 +45,7 @@ def states(kept: WorkerStates, world_size: int, versions: Sequence[int]) -> dict
         state = _snapshot(kept, worker, sum(versions))
         decoded = WorkerSnapshot.decode(state)
         if decoded.max_steps_per_batch != 1:
-            raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not asked for a second batch")
+            raise PeerLost(f"worker-{worker} makes several steps with one batch, or had not requested a second batch")
         snapshot_steps.append(decoded.steps)
         by_worker[worker] = with_replay(state, versions)
     check_whole_rounds(versions, snapshot_steps)

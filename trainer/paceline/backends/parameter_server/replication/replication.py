@@ -155,7 +155,7 @@ class Replication:
     def _reached(self, lost: int) -> list[Shards]:
         """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
         if any(executor.unsound for executor in dict(self._executors).values()):
-            raise PeerLost("the script had changed parameters outside an update")
+            raise PeerLost("the script changed parameters between steps, which replicas do not record")
         shards: list[Shards] = [
             {p: e.ask(partial(_reached, e), self._timeout) for p, e in dict(self._executors).items()}
         ]

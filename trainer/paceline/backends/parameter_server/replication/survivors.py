@@ -38,7 +38,7 @@ class RescueRendezvous:
         self._put(self._reports, hello.worker, request)
         try:
             self._answer(channel, "orders", lambda: self._orders, self._timeout)
-            channel.patience(self._to_write)
+            channel.set_timeout(self._to_write)
             self._put(self._written, hello.worker, channel.control(FrameKind.SAVED))
             self._answer(channel, "the result of the rescue", lambda: self._result, self._to_write)
         finally:
@@ -113,7 +113,7 @@ def attend(
             if time.monotonic() > deadline:
                 raise
     try:
-        channel.patience(to_write)
+        channel.set_timeout(to_write)
         channel.send_json(Header(FrameKind.SAVED, training, worker=launch.ordinal), write(orders))
         return channel.control(FrameKind.READY)
     finally:

@@ -90,7 +90,7 @@ class WorkerConnections:
         try:
             executor = self._prepare(group, self.membership.agree(hello.worker, signature, channel, group))
             incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
-            channel.patience(self.launch.step_limit)
+            channel.set_timeout(self.launch.step_limit)
             channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": group in self.initialised})
             WorkerConnection(self, group, executor, channel, incoming, hello.worker, number).run()
         finally:
