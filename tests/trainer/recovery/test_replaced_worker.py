@@ -117,10 +117,10 @@ joined = os.environ["SEEN"] + "-joined-"
 def happens():
     open(joined + incarnation, "w").close()
     if "DIES" in os.environ and incarnation == "0": os.kill(os.getpid(), 9)
-def asks(self, channel, commit, ask=ShardConnection._ask):
+def asks(self, channel, commit, ask=ShardConnection._commit):
     if ordinal == "0" and commit.header.kind is FrameKind.JOIN: threading.Timer(0.5, happens).start()
     return ask(self, channel, commit)
-ShardConnection._ask = asks
+ShardConnection._commit = asks
 torch.manual_seed(int(ordinal))
 model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 1))
 while ordinal == "1" and not os.path.exists(joined + "1"): time.sleep(0.05)
@@ -153,11 +153,11 @@ died, ordinal = os.environ["SEEN"] + "-died", os.environ["PACELINE_ORDINAL"]
 def dies():
     open(died, "w").close()
     os.kill(os.getpid(), 9)
-def asks(self, channel, commit, ask=ShardConnection._ask):
+def asks(self, channel, commit, ask=ShardConnection._commit):
     joins = ordinal == "1" and commit.header.kind is FrameKind.JOIN
     if joins and not os.path.exists(died): threading.Timer(0.5, dies).start()
     return ask(self, channel, commit)
-ShardConnection._ask = asks
+ShardConnection._commit = asks
 while ordinal == "2" and not os.path.exists(died): time.sleep(0.05)
 model, optimizer = paceline""",
     1,

@@ -53,7 +53,7 @@ def test_a_script_that_counts_its_steps_anew_is_told(
     it = trainee.session.reporter
     it._total = 4
     if went_on:
-        it.went_on(went_on)
+        it.resumed_at(went_on)
         trainee.session.number = went_on
     told = []
     for steps in (range(went_on, 4), range(4, 6)):

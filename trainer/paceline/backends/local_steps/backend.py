@@ -19,6 +19,15 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
 
     _learner: Learner | None = None
 
+    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None = None) -> None:
+        """Join with the only model and optimizer."""
+        if self.exchanges:
+            raise UsageError(
+                f"{self.launch.spec.mode} supports only one optimizer; give it all parameters, in groups, or choose "
+                "another strategy"
+            )
+        super().add(model, optimizer, total_steps)
+
     def is_finished(self) -> bool:
         """Return True once the servers have made `localSteps.updates` updates."""
         return self.exchanges[0].is_over
@@ -33,11 +42,6 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
             self._publish(step, 0, state)
 
     def _server_optimizer(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        if self.exchanges:
-            raise UsageError(
-                f"{self.launch.spec.mode} supports only one optimizer; give it all parameters, in groups, or choose "
-                "another strategy"
-            )
         refuse_modules(model, self.launch.world_size, sends_gradients=False)
         if self.learner_size > 1 and isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError(

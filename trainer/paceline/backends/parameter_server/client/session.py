@@ -70,9 +70,9 @@ class ServerSession(Backend, ABC, Generic[E]):
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None = None) -> None:
         """Join with a model and its optimizer. Raises UsageError, ModelMismatch or PeerLost."""
         number = len(self.exchanges)
-        server_optimizer = self._server_optimizer(model, optimizer)
         self._check_not_trained_twice(model, optimizer)
         self.resume.check_group(number)
+        server_optimizer = self._server_optimizer(model, optimizer)
         warn_of_frozen(trained_parameters(optimizer))
         models = list(dict.fromkeys([*(other.group.model for other in self.exchanges), model]))
         is_known = any(other.group.model is model for other in self.exchanges)
