@@ -2303,8 +2303,8 @@ spec:
               message: '`workers.template` cannot be changed: delete and recreate the training'
             - rule: '(has(self.workers.replicas) ? self.workers.replicas : 1) == (has(oldSelf.workers.replicas) ? oldSelf.workers.replicas
                 : 1) || (has(self.checkpoint) && !has(self.workers.minReplicas))'
-              message: '`workers.replicas` cannot be changed unless `checkpoint` is set and `workers.minReplicas` is not:
-                delete and recreate the training'
+              message: '`workers.replicas` cannot be changed: delete and recreate the training. Only a training with `checkpoint`
+                and without `workers.minReplicas` can be scaled'
             - rule: '(has(self.parameterServer) && has(self.parameterServer.strategy) ? self.parameterServer.strategy : '''')
                 != ''BackupWorkers'' || (has(self.workers.replicas) ? self.workers.replicas : 1) >= (has(oldSelf.workers.replicas)
                 ? oldSelf.workers.replicas : 1) || (has(self.workers.replicas) ? self.workers.replicas : 1) > (has(self.parameterServer.backupWorkers)

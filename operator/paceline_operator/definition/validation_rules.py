@@ -82,8 +82,8 @@ SCALING_RULES = [
     {
         "rule": f"{REPLICAS.format('self.workers')} == {REPLICAS.format('oldSelf.workers')} || "
         "(has(self.checkpoint) && !has(self.workers.minReplicas))",
-        "message": "`workers.replicas` cannot be changed unless `checkpoint` is set and `workers.minReplicas` is not: "
-        "delete and recreate the training",
+        "message": "`workers.replicas` cannot be changed: delete and recreate the training. Only a training with "
+        "`checkpoint` and without `workers.minReplicas` can be scaled",
     },
     {
         "rule": f"({OF_SERVERS} : '') != '{BACKUP_WORKERS.name}' || "

@@ -126,7 +126,7 @@ def test_a_run_that_begins_anew_waits_for_a_full_tmp(folder: Path) -> None:
     )  # fmt: skip
     done = mounted(
         folder, "mount -t tmpfs -o size=1m tmpfs /tmp", f"{PACELINE} run training.yaml --run-dir run >out 2>&1 &",
-        "until grep 'No space left on device.*the run waits' out || ! kill -0 $!; do sleep 0.1; done",
+        "until grep 'No space left on device.*for free space' out || ! kill -0 $!; do sleep 0.1; done",
         "rm /tmp/used", "wait $!",
     )  # fmt: skip
     assert done.returncode == 0, (folder / "out").read_text()
