@@ -25,7 +25,9 @@ def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the
             await admin.delete(f"{DEFINITIONS}/{NAME}")
 
             async def gone() -> bool:
-                return await admin.get(f"{DEFINITIONS}/{NAME}") is None
+                # Discovery, which the operator reads, may list the group for a moment after the CRD is deleted.
+                groups = [group["name"] for group in (await admin.call("GET", "/apis"))["groups"]]
+                return "paceline.dev" not in groups and await admin.get(f"{DEFINITIONS}/{NAME}") is None
 
             await until(gone, "the definition to be gone")
             operator = OperatorProcess(tmp_path / "operator", tmp_path / "log", RESYNC_SECONDS=str(RESYNC_SECONDS))
