@@ -11,7 +11,7 @@ these functions change nothing and the script trains by itself.
 """
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -144,11 +144,12 @@ def shard(loader: Iterable[Any]) -> Any:
     return loader if training is None else training.shard(loader)
 
 
-def epochs(batches: Any, count: int) -> range:
+def epochs(batches: Any, count: int) -> Sequence[int]:
     """Return `range(count)`, starting at the restored epoch in a resumed run.
 
     With a plain `range`, completed epochs yield no batches after a resume, but the rest of their loop body, such as
-    validation, runs again.
+    validation, runs again. With local steps, a round ends when the loop completes, so that the code after it sees the
+    merged model.
 
     Args:
         batches: The result of `shard`, or the loader that is passed to it in each epoch.
@@ -160,7 +161,11 @@ def epochs(batches: Any, count: int) -> range:
                 ...
     """
     training = _training()
-    return range(count) if training is None else training.shard(batches).epochs(count)
+    if training is None:
+        return range(count)
+    from paceline.data.epoch_range import EpochRange
+
+    return EpochRange(training.shard(batches).epochs(count), lambda: training.backend.loop_ended())
 
 
 def completed_steps() -> int:

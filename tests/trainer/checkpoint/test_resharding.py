@@ -260,7 +260,7 @@ def a_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
 def test_all_go_on_from_the_one_that_was_furthest_behind(
     states: Sequence[bytes], behind: int, places: Mapping[int, list[tuple[int, int | None]]]
 ) -> None:
-    made = state_values.decode(merge(states))
+    made = state_values.decode(merge(states.__getitem__, len(states)))
     assert made["numbers"] == [behind]
     assert made["places"] == places
     assert made["data"].keys() == places.keys()
@@ -277,7 +277,7 @@ def test_of_data_sets_that_are_gone_everywhere_the_places_stay() -> None:
 
     sets = Worker(0, 1, {}).sets
     resume = Resume(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
-    resume.start(merge([state(5, 2), state(6, 1)]))
+    resume.start(merge([state(5, 2), state(6, 1)].__getitem__, 2))
     goals = sets._goals
     assert {number: (place.epoch, place.given) for number, place in goals.items()} == {
         **dict.fromkeys(range(5), (0, None)), 5: (0, 0), 6: (0, 0)

@@ -93,13 +93,12 @@ def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
     # Imported late: they need torch, and a coordinator does not.
     from paceline.checkpoint import snapshot
 
-    states = list[bytes]()
     together = launch.spec.knobs.waits_for_all
     for worker in range(restored.manifest.workers):
-        states.append(restored.worker_state(worker))
-        if not states[-1]:
+        state = restored.worker_state(worker)
+        if not state:
             continue
-        saved = snapshot.WorkerSnapshot.decode(states[-1])
+        saved = snapshot.WorkerSnapshot.decode(state)
         is_behind = together and tuple(saved.steps) != tuple(restored.manifest.versions)
         if saved.replay_until is not None or is_behind:
             raise UsageError(
@@ -108,7 +107,7 @@ def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
                 "number of replicas and processes per replica until the next checkpoint"
             )
     if not together:
-        restored.common_state = snapshot.merge(states)
+        restored.common_state = snapshot.merge(restored.worker_state, restored.manifest.workers)
 
 
 def _check_unused(root: CheckpointLocation) -> None:

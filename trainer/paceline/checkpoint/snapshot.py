@@ -1,6 +1,6 @@
 """A worker's snapshot: everything but the model that it needs to resume. It is captured between optimizer steps."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Self
 
@@ -45,6 +45,10 @@ class WorkerSnapshot:
     changed_untrained: dict[int, torch.Tensor] = field(default_factory=dict)
     loaded_optimizer_states: list[dict[int, dict[str, Any]] | None] = field(default_factory=list)
 
+    # With local steps. These are as large as the model, so only checkpoints have them, not snapshots for replacements.
+    local_optimizer: dict[str, Any] | None = None  # The state of the script's own optimizer.
+    local_round: dict[str, Any] | None = None  # What the worker has not sent to the servers yet.
+
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Read a snapshot in checkpoint format 1."""
@@ -58,6 +62,10 @@ class WorkerSnapshot:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         values["positions"] = {number: asdict(position) for number, position in self.positions.items()}
         return state_values.encode({STORED_KEYS[name]: value for name, value in values.items() if value is not None})
+
+    def without_local_state(self) -> Self:
+        """Return the snapshot without its model-sized parts."""
+        return replace(self, local_optimizer=None, local_round=None)
 
     def discarded_positions(self) -> dict[int, DataPosition]:
         """Return the final position of each discarded dataset."""
@@ -100,6 +108,8 @@ STORED_KEYS = {
     "changed_parameters": "changed",
     "changed_untrained": "untrained",
     "loaded_optimizer_states": "given",
+    "local_optimizer": "local_optimizer",
+    "local_round": "local_round",
 }
 
 
@@ -114,13 +124,14 @@ def with_replay(state: bytes, steps: Sequence[int]) -> bytes:
     return replace(WorkerSnapshot.decode(state), replay_until=list(steps)).encode()
 
 
-def merge(states: Sequence[bytes]) -> bytes:
+def merge(state_of: Callable[[int], bytes], workers: int) -> bytes:
     """Merge the snapshots of workers that did not wait for each other, to resume with a different number of workers.
 
     The result is the snapshot of the worker that was furthest behind, plus every worker's data position. A worker with
-    an empty state had no data left.
+    an empty state had no data left. States are read one at a time, because each may be as large as the model.
     """
-    decoded = {rank: WorkerSnapshot.decode(state) for rank, state in enumerate(states) if state}
+    states = ((rank, state_of(rank)) for rank in range(workers))
+    decoded = {rank: WorkerSnapshot.decode(state).without_local_state() for rank, state in states if state}
     if not decoded:
         return b""
     discarded = {rank: snapshot.discarded_positions() for rank, snapshot in decoded.items()}
@@ -137,8 +148,14 @@ def merge(states: Sequence[bytes]) -> bytes:
         return [(each.epoch + (each.given is None), each.given or 0) for each in own], sum(decoded[rank].steps)
 
     behind = min(decoded, key=progress)
-    by_dataset = {number: _worker_progress(positions, number, len(states)) for number in datasets}
-    return replace(decoded[behind], positions=datasets | positions[behind], worker_progress=by_dataset).encode()
+    by_dataset = {number: _worker_progress(positions, number, workers) for number in datasets}
+    leader = state_of(behind - behind % decoded[behind].learner_size)  # It saves the optimizer state of its learner.
+    return replace(
+        decoded[behind],
+        positions=datasets | positions[behind],
+        worker_progress=by_dataset,
+        local_optimizer=WorkerSnapshot.decode(leader).local_optimizer if leader else None,
+    ).encode()
 
 
 def _worker_progress(positions: Mapping[int, Mapping[int, DataPosition]], dataset: int, workers: int) -> list[Progress]:

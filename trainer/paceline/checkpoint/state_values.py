@@ -33,6 +33,11 @@ def encode(value: Any) -> bytes:
     return save(tensors | {SHAPE: torch.frombuffer(bytearray(text), dtype=torch.uint8)})
 
 
+def check(value: Any) -> None:
+    """Raise TypeError if `encode` would, without copying any tensor."""
+    _written(value, _NoTensors(), "", 0)
+
+
 def decode(data: bytes) -> Any:
     """Deserialize the result of `encode`, with tensors on the CPU. Raises CheckpointDamaged."""
     try:
@@ -53,12 +58,17 @@ class Tensors(dict[str, torch.Tensor]):
     def keep(self, tensor: torch.Tensor) -> str:
         """Add a tensor and return its name. It may be as large as a model, so clone it only if it shares storage."""
         name = str(len(self))
-        contiguous = tensor.contiguous()
+        contiguous = tensor.detach().cpu().contiguous()
         memory = contiguous.untyped_storage()
         is_shared = memory.nbytes() != contiguous.nbytes or memory.data_ptr() in self._memory
         self._memory.add(memory.data_ptr())
         self[name] = contiguous.clone() if is_shared else contiguous
         return name
+
+
+class _NoTensors(Tensors):
+    def keep(self, tensor: torch.Tensor) -> str:
+        return ""
 
 
 def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
@@ -69,7 +79,9 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else {"float": str(value)}
     if isinstance(value, torch.Tensor):
-        return {"tensor": tensors.keep(value.detach().cpu())}
+        if value.layout != torch.strided:
+            raise TypeError(f"{path or 'the state'}: a sparse tensor cannot be saved: convert it with to_dense()")
+        return {"tensor": tensors.keep(value)}
     if isinstance(value, Mapping):
         pairs = [
             [_written(k, tensors, path, depth + 1), _written(v, tensors, f"{path}[{k!r}]", depth + 1)]

@@ -53,7 +53,7 @@ class PendingSnapshot:
     def complete(self, script: ScriptState, data: DataState | None) -> WorkerSnapshot:
         """Capture the snapshot, with the tensors that the script has changed since the step."""
         return replace(
-            capture(script, self._host, data),
+            capture_for_checkpoint(script, self._host, data),
             changed_parameters=[
                 _changed(trained_parameters(group.optimizer), saved)
                 for group, saved in zip(self._host.groups, self._saved, strict=False)
@@ -99,6 +99,11 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         requires_grad=[[each.requires_grad for each in trained_parameters(optimizer)] for optimizer in optimizers],
         initial_state_digests=list(script.loaded.digests()),
     )
+
+
+def capture_for_checkpoint(script: ScriptState, host: ResumeHost, data: DataState | None = None) -> WorkerSnapshot:
+    """Capture a snapshot with the parts that are too large to publish for a replacement."""
+    return host.add_local_state(capture(script, host, data))
 
 
 @torch.no_grad()

@@ -5,6 +5,8 @@ from typing import Any, Protocol
 
 import torch
 
+from paceline.checkpoint.snapshot import WorkerSnapshot
+
 
 class OptimizerGroup(Protocol):
     """A model and its optimizer, as passed to one call of paceline.distribute()."""
@@ -43,6 +45,16 @@ class ResumeHost:
     def local_steps(self) -> int:
         """Return the steps of the script's own optimizer, if the groups count only rounds."""
         return 0
+
+    def add_local_state(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Return a checkpoint's snapshot with the training state that only this worker holds."""
+        return snapshot
+
+    def load_local_state(self, snapshot: WorkerSnapshot) -> None:
+        """Restore what `add_local_state` added."""
+
+    def loop_ended(self) -> None:
+        """Handle the end of a training loop, after which the script expects to hold the trained model."""
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint, or the reason why there is none."""

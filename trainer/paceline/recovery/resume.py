@@ -9,7 +9,14 @@ from functools import partial
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.data.position import Iteration
-from paceline.recovery.capture import DataState, PendingSnapshot, apply_random_state, apply_to_model, capture
+from paceline.recovery.capture import (
+    DataState,
+    PendingSnapshot,
+    apply_random_state,
+    apply_to_model,
+    capture,
+    capture_for_checkpoint,
+)
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.script_state import ScriptState
 from paceline.recovery.snapshot_schedule import SnapshotSchedule
@@ -211,7 +218,7 @@ class Resume:
             log.warning("the script ended before it reached the data position of the checkpoint")
         self._loop.between_iterations = True
         self._send_pending()
-        self._host.send_snapshot(FINAL, _encode(partial(capture, self._script, self._host)))
+        self._host.send_snapshot(FINAL, _encode(partial(capture_for_checkpoint, self._script, self._host)))
 
     def _restore(self, snapshot: WorkerSnapshot) -> None:
         self._phase = Phase.LIVE
@@ -227,6 +234,8 @@ class Resume:
             log.warning(SCHEDULE)
         if self._completed_steps() and not self._script_counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
+        self._host.load_local_state(snapshot)
+        self.snapshot = snapshot.without_local_state()
         apply_to_model(snapshot, self._host)
         apply_random_state(snapshot, self._script)
 

@@ -1,23 +1,34 @@
 """The backend in which the script's own optimizer makes the steps, and the servers merge the changes of each round."""
 
+import logging
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 
 from paceline._torch.optimizer_hooks import on_step
+from paceline.backends.local_steps import optimizer_state
 from paceline.backends.local_steps.exchange import LocalExchange, merging_optimizer
 from paceline.backends.local_steps.learner import Learner, LearnerGradients
 from paceline.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.backends.parameter_server.client.session import ServerSession
+from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.model.description import refuse_modules, trained_parameters
 from paceline_core.errors import UsageError
+
+UNMERGED = (
+    "the script ended with %d unmerged steps, so a model that it saved or evaluated after its loop was this worker's "
+    "own, not the merged one; pass total_steps to paceline.distribute(), or loop with paceline.epochs()"
+)
+log = logging.getLogger("paceline")
 
 
 class LocalStepsBackend(ServerSession[LocalExchange]):
     """A worker that trains alone between rounds, or together with the other processes of its pod."""
 
     _learner: Learner | None = None
+    _has_loaded_local_state = False
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None = None) -> None:
         """Join with the only model and optimizer."""
@@ -40,6 +51,37 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         """Send a snapshot only at the end of a round, because the servers do not have the steps within one."""
         if not self.exchanges[0].is_between:
             self._publish(step, 0, state)
+
+    def add_local_state(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Add the optimizer state and the open round. A learner's processes share the leader's."""
+        if self._learner is not None and not self._learner.is_leader:
+            return snapshot
+        exchange = self.exchanges[0]
+        state = optimizer_state.capture(exchange.optimizer)
+        return replace(snapshot, local_optimizer=state, local_round=exchange.open_round())
+
+    def load_local_state(self, snapshot: WorkerSnapshot) -> None:
+        """Restore the optimizer state and the open round, once."""
+        if self._has_loaded_local_state or not any(snapshot.steps):
+            return
+        self._has_loaded_local_state = True
+        exchange = self.exchanges[0]
+        with self.script.loaded.restoring():
+            optimizer_state.restore(exchange.optimizer, snapshot.local_optimizer)
+        if snapshot.local_round is not None:
+            exchange.resume_round(snapshot.local_round)
+
+    def loop_ended(self) -> None:
+        """End the round, so that the script holds the merged model."""
+        if self.exchanges[0].end_round():
+            self.resume.request_snapshot()
+
+    def leave(self) -> None:
+        """Leave the training, with a warning if the script never held the model that includes its last steps."""
+        steps = self.exchanges[0].unmerged_steps
+        if steps and self.launch.ordinal == 0 and self.launch.world_size > self.learner_size:
+            log.warning(UNMERGED, steps)
+        super().leave()
 
     def _server_optimizer(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         refuse_modules(model, self.launch.world_size, sends_gradients=False)
@@ -93,5 +135,5 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         return self._learner.broadcast_bytes(state), bool(self._learner.decide(lambda: is_replacement))
 
     def _resume_exchange(self, exchange: LocalExchange) -> None:
-        exchange.steps = self.resume.snapshot.local_steps if self.resume.snapshot else 0
+        exchange.resume_at(self.resume.snapshot.local_steps if self.resume.snapshot else 0)
         super()._resume_exchange(exchange)

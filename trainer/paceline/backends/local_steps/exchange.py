@@ -9,7 +9,7 @@ Streaming DiLoCo (arXiv 2501.18512) overlaps in the same way, but interpolates b
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import is_not
@@ -111,6 +111,7 @@ class LocalExchange:
         self._pending_merge: PendingMerge | None = None
         self._is_owed = False  # The last change missed its update, and will be part of the next one, if there is one.
         self.steps = 0  # All steps of the script's optimizer.
+        self._merged_at = 0  # `steps` when the model was last the servers' model.
         self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
         self.save_requested = 0
         self.save_last = False
@@ -162,6 +163,11 @@ class LocalExchange:
     def is_between(self) -> bool:
         """Return True if there are steps that the servers do not have."""
         return self._round_steps > 0
+
+    @property
+    def unmerged_steps(self) -> int:
+        """Return the number of steps since the model was last the servers' model, if they are still to be merged."""
+        return 0 if self.is_over else self.steps - self._merged_at
 
     @property
     def is_over(self) -> bool:
@@ -233,6 +239,56 @@ class LocalExchange:
             merged = self._merge(partial=not is_whole, waits=is_last)
             return last if self._pending_merge else merged
         return last
+
+    def end_round(self) -> bool:
+        """Merge the steps since the last exchange and install the result. Return False if that was not done.
+
+        Weights that the script has loaded after its last step stay, and `leave` sends them.
+        """
+        if not (self._round_steps or self._pending_merge):
+            return False
+        if self._decides(lambda: not self._constrains and self._since_step.was_overwritten()):
+            return False
+        if self._pending_merge is None and self._exchange.local_steps > self._round_steps:
+            return False  # The recorded run that is being replayed did not end its round here.
+        self.save_requested = 0
+        if self._pending_merge is not None:
+            self._take_over(self._pending_merge)
+        if self._round_steps and not self.is_over:
+            self._merge(partial=False, waits=True)
+        if self.save_requested:
+            self._owed = self.save_requested, self.save_last
+        self._clock.enter("other")
+        return True
+
+    def open_round(self) -> dict[str, Any]:
+        """Return what the servers lack: the quantization error, and the model if it has steps that were not sent."""
+        has_steps = self._round_steps > 0 and self._pending_merge is None
+        return {
+            "version": self.version,
+            "errors": self._rounded,
+            "steps": self._round_steps if has_steps else 0,
+            "weight": self._weight if has_steps else 0,
+            "tensors": [tensor for _, tensor in self._anchored()] if has_steps else [],
+        }
+
+    @torch.no_grad()
+    def resume_round(self, saved: Mapping[str, Any]) -> None:
+        """Restore the result of `open_round`. Its steps are dropped if they began at other weights than the anchor."""
+        for error, value in zip(self._rounded, saved["errors"], strict=False):
+            error.copy_(value)
+        if saved["steps"] and saved["version"] == self.version:
+            for (_, tensor), value in zip(self._anchored(), saved["tensors"], strict=True):
+                tensor.copy_(value)
+            self._round_steps = saved["steps"]
+            self._weight = saved["weight"]
+            self._merged_at = self.steps - self._round_steps
+            self._since_step.reset()
+
+    def resume_at(self, steps: int) -> None:
+        """Continue the count of steps from a snapshot."""
+        self.steps = steps
+        self._merged_at = steps
 
     def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
         """Replace a lost worker after its exchange `number`. The steps that it had not sent are trained again."""
@@ -392,6 +448,7 @@ class LocalExchange:
         """
         with torch.no_grad():
             if since is None:
+                self._merged_at = self.steps
                 for anchor, tensor in self._anchored():
                     tensor.copy_(anchor)
             else:
