@@ -56,8 +56,9 @@ def free_ports(count: int) -> list[int]:
 class ControlPlane:
     """Three processes, which end with the thread that starts them, whatever ends it; data and logs are in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, installs_crd: bool = True) -> None:
         self._folder = folder
+        self._installs_crd = installs_crd
         self._etcd_port, self._etcd_peer_port, self._port = free_ports(3)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -76,7 +77,8 @@ class ControlPlane:
             self._start_etcd()
             self.start_api_server()
             self.wait_for_api_server()
-            self._define()
+            if self._installs_crd:
+                self.install_crd()
             self._start_garbage_collector()
         except BaseException:
             self.stop()
@@ -184,7 +186,8 @@ class ControlPlane:
             )  # fmt: skip
         return self._processes[name].pid
 
-    def _define(self) -> None:
+    def install_crd(self) -> None:
+        """Create the CRD, and wait until it is served."""
         definition = yaml.safe_load(DEFINITION.read_text())
         self._ask("POST", DEFINITIONS, definition)
         self._wait_for(f"/apis/{definition['spec']['group']}/v1alpha1/{definition['spec']['names']['plural']}")

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.controllers import template
 from tests.control_plane import control_plane
 from tests.control_plane.admin import TRAININGS
-from tests.control_plane.control_plane import DEFINITIONS, ControlPlane
+from tests.control_plane.control_plane import ControlPlane
 from tests.control_plane.life import until
 from tests.control_plane.operator_process import OperatorProcess
 
@@ -21,28 +21,13 @@ RESYNC_SECONDS = 600.0  # Longer than the test waits, so that only a watch can r
 def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the_operator(tmp_path: Path) -> None:
     async def main(plane: ControlPlane) -> None:
         async with plane.admin() as admin:
-            definition = await admin.call("GET", f"{DEFINITIONS}/{NAME}")
-            await admin.delete(f"{DEFINITIONS}/{NAME}")
-
-            async def gone() -> bool:
-                # Discovery, which the operator reads, may list the group for a moment after the CRD is deleted.
-                groups = [group["name"] for group in (await admin.call("GET", "/apis"))["groups"]]
-                return "paceline.dev" not in groups and await admin.get(f"{DEFINITIONS}/{NAME}") is None
-
-            await until(gone, "the definition to be gone")
             operator = OperatorProcess(tmp_path / "operator", tmp_path / "log", RESYNC_SECONDS=str(RESYNC_SECONDS))
             operator.start()
             try:
                 await until(
                     lambda: _has(tmp_path / "log", f"{NAME} is not installed"), "the operator to say what is missing"
                 )
-                about = {"metadata": {"name": NAME}, "spec": definition["spec"]}
-                await admin.create(DEFINITIONS, {k: definition[k] for k in ("apiVersion", "kind")} | about)
-
-                async def served() -> bool:
-                    return await admin.get(TRAININGS.format("default")) is not None
-
-                await until(served, "trainings to be served")
+                await asyncio.to_thread(plane.install_crd)
                 spec = {"topology": "AllReduce", "workers": {"replicas": 1, "template": template()}}
                 training = {"apiVersion": "paceline.dev/v1alpha1", "kind": "DistributedTraining", "spec": spec}
                 await admin.create(TRAININGS.format("default"), training | {"metadata": {"name": "late"}})
@@ -54,7 +39,7 @@ def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the
             finally:
                 operator.end()
 
-    with ControlPlane(tmp_path / "plane") as plane:
+    with ControlPlane(tmp_path / "plane", installs_crd=False) as plane:
         plane.write_kubeconfig(tmp_path / "operator")
         asyncio.run(main(plane))
 
