@@ -1,6 +1,6 @@
 """The interface between the worker's lifecycle and the way in which it trains."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -53,6 +53,10 @@ class Backend(ResumeHost):
     def dry_run(self) -> AbstractContextManager[DryRun | None]:
         """Return a context in which gradients and steps have no effect. It yields None if that is unsupported."""
         return nullcontext()
+
+    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
+        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
+        return False
 
     def report(self, values: dict[str, Any]) -> None:
         """Send values that the script reports."""

@@ -203,6 +203,11 @@ class DataSets:
             self._count += 1
         return found
 
+    @property
+    def is_empty(self) -> bool:
+        """Return True if the script has sharded no dataset."""
+        return not self._count
+
     def _drop_discarded(self) -> None:
         """Keep only the positions of discarded datasets, except the newest; a script may create one per round."""
         gone = self._gone

@@ -204,7 +204,7 @@ class ShardedLoader:
         batch = next(batches, _END)
         if batch is not _END:
             self._training.injected_delay.pause(Slowed.DATA)
-            self._training.count_samples(_samples(batch))
+            self._training.count_samples(samples_in(batch))
         self._training.clock.enter("other")
         return batch
 
@@ -212,7 +212,8 @@ class ShardedLoader:
 _END = object()
 
 
-def _samples(batch: Any) -> int:
+def samples_in(batch: Any) -> int:
+    """Return the length of a batch's first part, or 0 if it has none."""
     while isinstance(batch, tuple | list) and batch:
         batch = batch[0]
     if isinstance(batch, Mapping) and batch:

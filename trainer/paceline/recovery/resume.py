@@ -97,6 +97,7 @@ class Resume:
         if not state:
             return
         snapshot = self.snapshot = WorkerSnapshot.decode(state)
+        self._script_counts_steps = self._script.framework is not None
         self._script.loaded.compare_with(snapshot.initial_state_digests)
         self._loop.max_steps_per_batch = snapshot.max_steps_per_batch
         positions = snapshot.positions_for(self._loop.data_sets.division.workers)
@@ -105,7 +106,7 @@ class Resume:
             looped = (number for number, each in positions.items() if each.given is not None and not each.is_drawn)
             leading = next(looped, None)
         self._has_position = leading in snapshot.positions
-        if not any(snapshot.steps):
+        if not any(snapshot.steps) or self._script.framework is not None:
             self._phase = Phase.AWAITING_ITERATION
         else:
             self._phase = Phase.SEEKING if self._has_position else Phase.RESTORING
@@ -259,7 +260,7 @@ class Resume:
             return
         now = time.monotonic()
         groups = len(self._host.groups)
-        is_replayable = self._loop.is_replayable(self._step(), groups)
+        is_replayable = self._script.is_replayable and self._loop.is_replayable(self._step(), groups)
         if self._loop.has_stepped:
             is_possible = self._loop.is_at_step_boundary(stepped_groups, groups)
         else:

@@ -11,6 +11,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from paceline.checkpoint import state_values
 from paceline.data.loop_inference import LoopTracker
+from paceline.recovery import framework_progress
+from paceline.recovery.framework_progress import FrameworkProgress
 from paceline.recovery.loaded_states import LoadedStates
 from paceline_core.errors import UsageError
 
@@ -35,6 +37,18 @@ class ScriptState:
         self.objects: dict[str, Stateful] = {}
         self.loaded = LoadedStates()
         self.random_at_epoch_end: dict[str, Any] | None = None
+        self.framework: FrameworkProgress | None = None  # Set if a framework owns the loop.
+        self.is_replayable = True  # False if a replacement could not reach the lost worker's state.
+
+    def follow(self, progress: FrameworkProgress) -> None:
+        """Let a framework own the loop. It decides by itself between its own checkpoints and Paceline's."""
+        self.framework = progress
+        self.objects[framework_progress.NAME] = progress
+        self.loaded.stop_watching()
+
+    def forbid_replay(self) -> None:
+        """Make the loss of this worker restart the whole training."""
+        self.is_replayable = False
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
@@ -74,11 +88,13 @@ class ScriptState:
     def depends_on_weights(self, excluded: Iterable[object]) -> bool:
         """Return True if an object follows losses or weights, so that a replay would give it a different state.
 
-        Any object that holds tensors is assumed to, except the `excluded` ones.
+        Any object that holds tensors is assumed to, except the `excluded` ones. A framework's scalars, such as its best
+        score, do not count: it requests a snapshot after each evaluation.
         """
         excluded_ids = {id(value) for value in excluded}
         return any(
-            isinstance(value, ReduceLROnPlateau) or (id(value) not in excluded_ids and _has_tensor(value.state_dict()))
+            isinstance(value, ReduceLROnPlateau)
+            or (id(value) not in excluded_ids and _has_tensor(value.state_dict(), int(value is self.framework)))
             for value in self.objects.values()
         )
 
@@ -112,9 +128,9 @@ def _on_devices_of(saved: Any, current: Any) -> Any:
     return saved
 
 
-def _has_tensor(value: Any) -> bool:
+def _has_tensor(value: Any, min_dimensions: int) -> bool:
     if isinstance(value, Mapping):
-        return any(map(_has_tensor, value.values()))
+        value = [*value.values()]
     if isinstance(value, list | tuple | deque):
-        return any(map(_has_tensor, value))
-    return isinstance(value, torch.Tensor)
+        return any(_has_tensor(each, min_dimensions) for each in value)
+    return isinstance(value, torch.Tensor) and value.dim() >= min_dimensions

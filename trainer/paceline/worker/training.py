@@ -27,6 +27,7 @@ from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
+from paceline.recovery.resume import UNRESTORED
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
@@ -61,6 +62,7 @@ class Training:
         self.store_client = StoreClient(launch, call_site=self._collective_called)
         self._data_sets = DataSets(self.store_client, self._position_reached)
         self._script = ScriptState(LoopTracker(self._data_sets, self.clock))
+        self.script = self._script
         self._context = WorkerContext(launch, telemetry, self._script, self._hold)
         self.backend = Backend(self._context)
         self._preemption: Preemption | None = None
@@ -192,6 +194,9 @@ class Training:
 
     def _collective_called(self) -> CallSite:
         resume = self.backend.resume
+        if (framework := self._script.framework) is not None:
+            is_early = resume.phase in UNRESTORED
+            return CallSite(f"step {framework.steps}" if framework.steps else "", framework.steps > 0, is_early)
         position, in_epoch = self._data_sets.position_label()
         if in_epoch:
             resume.collective_called()

@@ -1,5 +1,6 @@
 """The backend in which each optimizer step pushes gradients to the servers and pulls the updated parameters."""
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import torch
@@ -13,6 +14,15 @@ from paceline.model.description import refuse_modules
 
 class ParameterServerBackend(ServerSession[Exchange]):
     """A worker whose optimizers run on the servers."""
+
+    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
+        """Have the servers clip the next mean gradient, if these are exactly one optimizer's trainable parameters."""
+        clipped = {parameter for parameter in parameters if parameter.requires_grad}
+        for exchange in self.exchanges:
+            if clipped == {parameter for parameter in exchange.parameters if parameter.requires_grad}:
+                exchange.max_norm = min(exchange.max_norm, max_norm)
+                return True
+        return False
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot from which a replacement replays the steps of all optimizers."""

@@ -1,6 +1,7 @@
 """One optimizer's exchange with the parameter servers: join once, then push gradients and pull parameters."""
 
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -111,6 +112,7 @@ class Exchange:
         self._first = True  # This process has not sent a step yet.
         self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
         self.save_last = False  # The training ends with that checkpoint.
+        self.max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
         self.gradients = GradientBuckets(
             self.parameters,
@@ -140,7 +142,9 @@ class Exchange:
 
         `fields` are added to the commit. `changed` are the script's changes to parameters, if the caller knows them.
         """
-        return self._replay() if self.skips_step else self.take(self.push(fields, changed))
+        last = self._replay() if self.skips_step else self.take(self.push(fields, changed))
+        self.max_norm = math.inf
+        return last
 
     def push(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> PendingPush:
         """Start a push. The gradients' memory must stay untouched until `take` returns."""
@@ -152,6 +156,8 @@ class Exchange:
         payload = self._payload(absent) | scaled | dict(fields or {})
         if late:
             payload["late"] = True
+        if self.max_norm < math.inf:
+            payload["max_norm"] = self.max_norm
         if not_finite is not None and not scaled.get("found_inf"):
             payload["not_finite"] = not_finite
         is_lowest = self._lowest == self.launch.ordinal

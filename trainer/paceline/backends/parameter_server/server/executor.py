@@ -340,13 +340,17 @@ class Executor:
         """
         return max(pushes.items(), key=lambda item: (item[1].step, -item[1].incarnation, -item[0]))[1].settings
 
+    def _max_norm(self, pushes: dict[int, Push]) -> float:
+        """Return the lowest clipping limit of the manifest and the scripts, or infinity if there is none."""
+        return min(self.rules.max_norm or math.inf, *(push.max_norm for push in pushes.values()))
+
     def _average_all(self, version: int, pushes: dict[int, Push]) -> float:
         """Average every bucket, and return the factor that clips the gradient to the maximum norm."""
         buckets = range(len(self.shard.buckets))
-        limit = self.rules.max_norm
+        limit = self._max_norm(pushes)
         for index in buckets:
             self._average(index, pushes)
-        if limit is None:
+        if limit == math.inf:
             return 1.0
         here = sum((self.shard.squares(index) for index in buckets), 0.0)  # A shard may have no buckets.
         scale = limit / (math.sqrt(self.rules.total_norm(version, here)) + NORM_EPSILON)
@@ -361,7 +365,7 @@ class Executor:
         (averaging) pass is already done.
         """
         settings = () if skipped else self._settings(pushes)
-        if scale is None and self.rules.max_norm is not None and not skipped:
+        if scale is None and not skipped and self._max_norm(pushes) < math.inf:
             scale = self._average_all(action.version, pushes)
         for index in range(len(self.shard.buckets)):
             if not skipped:

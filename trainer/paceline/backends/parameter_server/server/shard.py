@@ -6,6 +6,7 @@ tensor, so every kernel sees what it would see in a single process.
 """
 
 import threading
+import math
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ class Push:
     step: int = 0
     incarnation: int = 0  # The worker's incarnation.
     unscale: float = 1.0  # Multiplies the gradients: 1 / the GradScaler's scale.
+    max_norm: float = math.inf  # The script's clipping limit for the mean gradient.
     found_inf: bool = False  # A GradScaler found an infinite gradient, so the update is skipped.
     not_finite: int | None = None  # The first parameter with a non-finite gradient. The update is skipped.
     changed: frozenset[int] = frozenset()  # Parameters that the script may have changed since the last reply.

@@ -302,6 +302,7 @@ class WorkerConnection:
                 step=header.step,
                 incarnation=header.incarnation,
                 unscale=float(value.get("unscale", 1.0)),
+                max_norm=float(value.get("max_norm", math.inf)),
                 found_inf=bool(value.get("found_inf", False)),
                 not_finite=None if value.get("not_finite") is None else int(value["not_finite"]),
                 changed=frozenset(int(i) for i in value.get("changed", ())),
@@ -324,6 +325,8 @@ class WorkerConnection:
             self._settings = push.settings
         if not (0 < push.unscale < math.inf):
             raise ProtocolError("bad_payload", f"the COMMIT has an invalid scale: {push.unscale}")
+        if not push.max_norm > 0:
+            raise ProtocolError("bad_payload", f"the COMMIT has an invalid clipping limit: {push.max_norm}")
         if not (0 < push.weight <= MAX_WEIGHT) or push.local < 0:
             raise ProtocolError("bad_payload", f"the COMMIT has an invalid weight {push.weight} for {push.local} steps")
         if push.late and not self.connections.launch.spec.knobs.rejects_late:

@@ -1,0 +1,57 @@
+"""The private parts of Lightning's Trainer that PacelineStrategy needs. They take the Trainer, and import nothing."""
+
+from collections.abc import Callable
+from typing import Any
+
+
+def restore_signal_handlers(trainer: Any) -> None:
+    """Remove Lightning's SIGTERM handler, which calls a collective in the middle of any other."""
+    trainer._signal_connector.teardown()
+
+
+def before_each_fetch(trainer: Any, hook: Callable[[], None]) -> None:
+    """Call `hook` in place of the broadcast before each batch, which would make all workers wait for each other."""
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = hook
+
+
+def loop_state(trainer: Any, is_in_batch: bool) -> dict[str, Any]:
+    """Return the fit loop's progress, just after a batch was fetched if `is_in_batch`, or else after the loop."""
+    state: dict[str, Any] = trainer.fit_loop.state_dict()
+    state["state_dict"] = {}  # A stateful loader is already past the fetched batch.
+    progress = state["epoch_loop.batch_progress"]
+    progress["is_last_batch"] = False
+    if is_in_batch:
+        for counts in (progress["total"], progress["current"]):
+            counts.update(dict.fromkeys(counts, counts["ready"] - 1))
+    else:
+        progress["current"] = dict.fromkeys(progress["current"], 0)
+    return state
+
+
+def load_loop_state(trainer: Any, state: dict[str, Any]) -> None:
+    """Restore the result of `loop_state`, in `on_train_start`."""
+    trainer.fit_loop.load_state_dict(state)
+    trainer.fit_loop.reset()
+
+
+def skip_trained_batches(trainer: Any) -> None:
+    """Restart the training data in the current epoch, and read the batches that were trained on."""
+    loop = trainer.fit_loop
+    fetcher = loop._data_fetcher
+    if trainer.current_epoch:  # Otherwise Lightning's own iterator is the one that the first epoch used.
+        for loader in loop._combined_loader.flattened:
+            for owner in (loader, getattr(loader, "batch_sampler", None)):
+                set_epoch = getattr(getattr(owner, "sampler", None), "set_epoch", None)
+                if set_epoch is not None:
+                    set_epoch(trainer.current_epoch)
+        iter(fetcher)
+    trained = loop.epoch_loop.batch_progress.current.completed
+    for _ in range(trained):
+        next(fetcher, None)
+    fetcher.fetched -= trained  # The epoch loop adds them again.
+
+
+def end_restart(trainer: Any, state: dict[str, Any]) -> None:
+    """Make the rest of a resumed epoch like any other. Lightning would not step a plateau scheduler at its end."""
+    trainer.fit_loop.on_iteration_done()
+    trainer.fit_loop.epoch_loop.on_load_checkpoint(state["epoch_loop.state_dict"])

@@ -1,0 +1,113 @@
+"""Accelerate on Paceline: `from paceline.integrations.accelerate import Accelerator`."""
+
+from typing import Any
+
+import accelerate
+import torch
+
+from paceline.data.sharded_loader import ShardedLoader
+from paceline.integrations import environment
+from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
+from paceline.integrations.prepared_loader import PreparedBatches, PreparedLoader
+from paceline.model.description import trained_parameters
+from paceline.worker.framework_loop import StepLoss, join_framework
+from paceline_core.errors import UsageError
+
+__all__ = ["Accelerator"]
+
+environment.prepare_for_accelerate()
+
+
+class Accelerator(AcceleratorWithoutDDP):
+    """An `accelerate.Accelerator` that trains with the topology and strategy of its DistributedTraining.
+
+    It takes the same arguments. A standalone run gets a plain `accelerate.Accelerator`. Checkpoints include the prepared
+    loaders and schedulers, the loss scale, and what the script passes to `register_for_checkpointing`. The loop remains
+    the script's, so use `paceline.epochs` and `paceline.completed_steps` as in any other loop.
+
+    Raises:
+        UsageError: It is configured for FSDP or DeepSpeed, or an optimizer is prepared before its model or not at all.
+
+    Example:
+        from paceline.integrations.accelerate import Accelerator
+
+        accelerator = Accelerator(gradient_accumulation_steps=4)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    """
+
+    def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
+        """Create a plain Accelerator in a standalone run."""
+        return super().__new__(cls) if environment.is_worker() else accelerate.Accelerator(*arguments, **keywords)
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self.check_setup()
+        self._loss: StepLoss | None = None
+        self._saved_objects = 0
+        if self.scaler is not None:
+            self._include_in_checkpoints(self.scaler)
+
+    def prepare(self, *objects: Any, device_placement: list[bool | None] | None = None) -> Any:
+        """Prepare the objects, models first, so that an optimizer joins the training with its model in place."""
+        order = sorted(range(len(objects)), key=lambda index: not isinstance(objects[index], torch.nn.Module))
+        placements = device_placement and [device_placement[index] for index in order]
+        prepared = super().prepare(*(objects[index] for index in order), device_placement=placements)
+        return prepared if len(objects) == 1 else tuple(prepared[order.index(index)] for index in range(len(objects)))
+
+    def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
+        """Join the training with this optimizer and the prepared models whose parameters it trains."""
+        if not isinstance(optimizer, accelerate.optimizer.AcceleratedOptimizer):
+            training = environment.training()
+            trained = set(trained_parameters(optimizer))
+            models = [model for model in self._models if not trained.isdisjoint(model.parameters())]
+            if not models:
+                raise UsageError("prepare an optimizer together with its model, or after it")
+            training.distribute(models[0] if len(models) == 1 else torch.nn.ModuleList(models), optimizer, None)
+            join_framework(training, optimizer)
+            self._loss = self._loss or StepLoss(training, optimizer)
+        return super().prepare_optimizer(optimizer, device_placement)
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """Wrap a scheduler, and include it in checkpoints."""
+        if not isinstance(scheduler, accelerate.scheduler.AcceleratedScheduler):
+            self._include_in_checkpoints(scheduler)
+        return super().prepare_scheduler(scheduler)
+
+    def prepare_data_loader(self, data_loader: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Let Accelerate shard a loader, and let Paceline track its position."""
+        if isinstance(data_loader, ShardedLoader):
+            return data_loader
+        prepared = super().prepare_data_loader(data_loader, *arguments, **keywords)
+        training = environment.training()
+        has_seed = self.dataloader_config.data_seed is not None
+        return PreparedLoader(prepared, PreparedBatches(prepared, training.script.loop.data_sets, has_seed), training)
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        """Return the loader, whose next iteration starts after `num_batches`."""
+        if isinstance(dataloader, PreparedLoader):
+            return dataloader.skip_once(num_batches)
+        return super().skip_first_batches(dataloader, num_batches)
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Include objects in `save_state` and in Paceline's checkpoints."""
+        super().register_for_checkpointing(*objects)
+        for each in objects:
+            self._include_in_checkpoints(getattr(each, "scheduler", each))
+
+    def backward(self, loss: torch.Tensor, **keywords: Any) -> None:
+        """Compute gradients, and record the loss."""
+        if self._loss is None:
+            raise UsageError("pass the optimizer to accelerator.prepare(), or the workers would train separately")
+        self._loss.add(loss.detach() / self.gradient_accumulation_steps)
+        super().backward(loss, **keywords)
+
+    def end_training(self) -> None:
+        """Finish the trackers. With local steps, first merge the workers' models."""
+        environment.training().backend.loop_ended()
+        super().end_training()
+
+    def _include_in_checkpoints(self, value: Any) -> None:
+        training = environment.training()
+        if training.launch.spec.checkpoint is not None or training.launch.resume is not None:
+            training.register({f"accelerate_{self._saved_objects}": value})
+            self._saved_objects += 1

@@ -1,0 +1,64 @@
+"""Make a worker look to a framework like one process of a torch.distributed job, in every topology."""
+
+import os
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+
+from paceline import _launch, _training
+from paceline.control.collectives import store_group
+from paceline_core.launch import Launch
+
+if TYPE_CHECKING:
+    from paceline.worker.training import Training
+
+LOOPBACK = "127.0.0.1"
+
+
+def is_worker() -> bool:
+    """Return True if Paceline has started this script, and False in a standalone run."""
+    return _launch() is not None
+
+
+def training() -> "Training":
+    """Return this worker's training."""
+    found = _training()
+    assert found is not None, "only a worker asks for it"
+    return found
+
+
+def local_rank() -> int:
+    """Return this worker's rank among those that share its files, of which only one should download or preprocess."""
+    launch = _launch()
+    return launch.ordinal % _workers_per_node(launch) if launch is not None else 0
+
+
+def node_rank() -> int:
+    """Return the number of this worker's pod, or 0 if all workers are on one machine."""
+    launch = _launch()
+    return launch.ordinal // _workers_per_node(launch) if launch is not None else 0
+
+
+def initialize_process_group() -> None:
+    """Create torch's default process group, unless this is a standalone run or the script has created one."""
+    launch = _launch()
+    if launch is not None and not dist.is_initialized():
+        store_group.initialize(launch.ordinal, launch.world_size, lambda: training().store_client)
+
+
+def prepare_for_accelerate() -> None:
+    """Create the process group, and set the variables from which Accelerate learns that it is distributed."""
+    launch = _launch()
+    if launch is None:
+        return
+    initialize_process_group()
+    os.environ.update(RANK=str(launch.ordinal), WORLD_SIZE=str(launch.world_size), LOCAL_RANK=str(local_rank()))
+    os.environ.setdefault("MASTER_ADDR", LOOPBACK)  # Accelerate requires it, but nothing connects to it.
+    if not torch.accelerator.is_available():
+        os.environ["ACCELERATE_USE_CPU"] = "true"  # Otherwise Accelerate trains alone on a CPU.
+
+
+def _workers_per_node(launch: Launch) -> int:
+    is_one_machine = launch.servers[0].startswith(f"{LOOPBACK}:")
+    return launch.world_size if is_one_machine else launch.spec.workers.processes

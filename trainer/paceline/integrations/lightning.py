@@ -1,0 +1,195 @@
+"""Lightning on Paceline: `Trainer(strategy=PacelineStrategy())`."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch.plugins.environments import LightningEnvironment
+from lightning.pytorch.strategies import ParallelStrategy
+from lightning.pytorch.utilities import GradClipAlgorithmType, rank_zero_only
+
+import paceline
+from paceline._torch import lightning_loop
+from paceline.control.collectives import store_group
+from paceline.integrations import environment
+from paceline.integrations.lightning_progress import LightningProgress
+from paceline.model.description import trained_parameters
+from paceline.worker.framework_loop import StepLoss
+from paceline_core.errors import UsageError
+
+__all__ = ["PacelineStrategy"]
+
+
+class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
+    """A Lightning strategy that trains with the topology and strategy of its DistributedTraining.
+
+    The manifest sets the number of workers, and each uses one device. A standalone run trains on the first device.
+
+    Raises:
+        UsageError: The Trainer has several devices or `sync_batchnorm`, or `fit` is called twice.
+
+    Example:
+        from paceline.integrations.lightning import PacelineStrategy
+
+        Trainer(strategy=PacelineStrategy(), max_epochs=3).fit(module, loader)
+    """
+
+    strategy_name = "paceline"
+    model: Any
+    _layer_sync: Any
+
+    def __init__(self) -> None:
+        super().__init__(cluster_environment=_Workers())
+        self.is_distributed = environment.is_worker()  # Lightning then adds a DistributedSampler.
+        self._progress: LightningProgress | None = None
+        self._loss: StepLoss | None = None
+        rank_zero_only.rank = paceline.rank()
+
+    @property
+    def root_device(self) -> torch.device:
+        """Return this worker's device."""
+        device: torch.device = self.parallel_devices[0]
+        return device
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, int]:
+        """Return this worker's share of the data."""
+        return {"num_replicas": self.world_size, "rank": self.global_rank}
+
+    def setup_environment(self) -> None:
+        """Select the device. Lightning calls `prepare_data` next, and would create a gloo group if it found a default."""
+        if self.is_distributed and (len(self.parallel_devices) > 1 or self._layer_sync is not None):
+            raise UsageError(
+                "PacelineStrategy uses one device per worker and no SyncBatchNorm; remove `devices` and "
+                "`sync_batchnorm` from the Trainer, and set workers.replicas or the GPU limit in the manifest"
+            )
+        super().setup_environment()
+        if store_group.is_default():
+            dist.destroy_process_group()
+
+    def model_to_device(self) -> None:
+        """Move the model to this worker's device."""
+        self.model.to(self.root_device)
+
+    def barrier(self, name: str | None = None) -> None:
+        """Wait for all workers. From the first barrier on, torch.distributed is initialized."""
+        del name
+        if self.is_distributed:
+            environment.initialize_process_group()
+            dist.barrier()
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Return the object of worker `src`."""
+        if not self.is_distributed:
+            return obj
+        was_initialized = dist.is_initialized()
+        environment.initialize_process_group()
+        objects = [obj]
+        dist.broadcast_object_list(objects, src)
+        if not was_initialized:
+            dist.destroy_process_group()
+        return objects[0]
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a tensor over all workers, in place."""
+        if isinstance(tensor, torch.Tensor) and dist.is_initialized():
+            if isinstance(reduce_op, str):
+                reduce_op = getattr(dist.ReduceOp, "AVG" if reduce_op == "mean" else reduce_op.upper())
+            dist.all_reduce(tensor, dist.ReduceOp.SUM if reduce_op is None else reduce_op, group)
+        return tensor
+
+    def on_train_start(self) -> None:
+        """Join the training, after Lightning has restored a checkpoint of its own, if any."""
+        if not self.is_distributed:
+            return
+        trainer = self.lightning_module.trainer
+        lightning_loop.restore_signal_handlers(trainer)
+        for optimizer in self.optimizers:
+            if type(optimizer).__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS):
+                optimizer.register_step_pre_hook(_call_closure_first)
+        self._progress = LightningProgress(trainer)
+        self._progress.start()
+        trainer.callbacks.insert(0, self._progress)
+        lightning_loop.before_each_fetch(trainer, self._progress.loop.begin_fetch)
+        self._loss = StepLoss(environment.training(), self.optimizers[0])
+        self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin.clip_gradients)
+
+    def on_train_end(self) -> None:
+        """Leave the Trainer's callbacks as they were."""
+        if self._progress is not None:
+            self.lightning_module.trainer.callbacks.remove(self._progress)
+
+    def training_step(self, *arguments: Any, **keywords: Any) -> Any:
+        """Run the module's `training_step`, which counts as the forward phase even if it does not call `forward`."""
+        with self._progress.loop.forward() if self._progress is not None else nullcontext():
+            return super().training_step(*arguments, **keywords)
+
+    def pre_backward(self, closure_loss: torch.Tensor) -> None:
+        """Record the loss, and start the backward phase."""
+        if self._loss is not None:
+            self._loss.add(closure_loss)
+            environment.training().clock.enter("backward")
+
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Accumulate gradients locally."""
+        with paceline.no_sync():
+            yield
+
+    def optimizer_state(self, optimizer: Any) -> Any:
+        """Return the optimizer's state on worker 0, which alone saves it. It may have to come from the servers."""
+        return super().optimizer_state(optimizer) if self.is_global_zero else {}
+
+    def save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+        """Save a checkpoint of Lightning's own, on worker 0."""
+        if self._progress is not None:
+            self._progress.loop.request_snapshot()
+        super().save_checkpoint(*arguments, **keywords)
+
+
+class _Workers(LightningEnvironment):  # type: ignore[misc]
+    """The ranks that Paceline has assigned."""
+
+    @property
+    def creates_processes_externally(self) -> bool:
+        return True
+
+    def world_size(self) -> int:
+        return paceline.world_size()
+
+    def global_rank(self) -> int:
+        return paceline.rank()
+
+    def local_rank(self) -> int:
+        return environment.local_rank()
+
+    def node_rank(self) -> int:
+        return environment.node_rank()
+
+    def teardown(self) -> None:
+        pass
+
+
+def _call_closure_first(_: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+    """Run Lightning's closure before Paceline's step hooks, so that they see a plain step with final gradients."""
+    closure = keywords.get("closure")
+    if closure is None:
+        return None
+    with torch.enable_grad():
+        closure()
+    return arguments, {**keywords, "closure": None}
+
+
+def _clip_gradients(
+    original: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = GradClipAlgorithmType.NORM
+) -> None:
+    """Clip the norm of the workers' mean gradient, also where only the servers know it."""
+    if clip_val <= 0:
+        return
+    parameters = trained_parameters(optimizer)
+    is_norm = gradient_clip_algorithm == GradClipAlgorithmType.NORM
+    if not (is_norm and environment.training().backend.clip_on_servers(parameters, clip_val)):
+        original(optimizer, clip_val, gradient_clip_algorithm)

@@ -1,0 +1,67 @@
+"""Track the position of a loader that Accelerate has sharded."""
+
+from collections.abc import Callable, Generator
+from typing import Any
+
+from accelerate.data_loader import SeedableRandomSampler, get_sampler, skip_first_batches
+from torch.utils.data import IterableDataset
+
+from paceline.data.datasets import DataSets
+from paceline.data.loader_kinds import nothing
+from paceline.data.remainder import WHOLE, Remainder
+from paceline.data.sampling import mix
+from paceline.data.sharded_loader import RunningTraining, ShardedLoader
+from paceline.integrations.accelerate_base import order_by_epoch
+
+
+class PreparedBatches:
+    """The BatchSource of a prepared loader. `has_seed` is True if the script has set `data_seed`."""
+
+    items = None  # Accelerate shards the data.
+    is_rereadable = True
+
+    def __init__(self, loader: Any, data_sets: DataSets, has_seed: bool) -> None:
+        self._loader = loader
+        self._has_seed = has_seed
+        self.data_set = data_sets.get(loader, "a prepared loader", loader.generator, loader)
+        self.skipped = 0  # The batches that the script skips in the next iteration.
+
+    def __len__(self) -> int:
+        return len(self._loader) - self.skipped
+
+    def passes(self, epoch: int) -> None:
+        """Do nothing, because the order depends only on the epoch."""
+
+    def batches(
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
+    ) -> Generator[Any]:
+        """Yield an epoch's batches after the first `before`. Those of a map-style dataset are skipped unread."""
+        del rest
+        loader = self._loader
+        seed = self.data_set.seed()
+        sampler = None if isinstance(loader.dataset, IterableDataset) else get_sampler(loader)
+        if isinstance(sampler, SeedableRandomSampler) and not self._has_seed:
+            sampler.initial_seed = seed
+        order_by_epoch(loader, mix(seed, self.data_set.number), epoch)
+        loader.set_epoch(epoch)
+        skipped = before + self.skipped
+        if skipped:
+            loader = skip_first_batches(loader, skipped)
+        on_start()
+        try:
+            yield from loader
+        finally:
+            self.skipped = 0
+
+
+class PreparedLoader(ShardedLoader):
+    """A prepared loader that resumes at its saved position. It has the attributes of Accelerate's own."""
+
+    def __init__(self, loader: Any, source: PreparedBatches, training: RunningTraining) -> None:
+        super().__init__(loader, source, training)
+        self._prepared = source
+
+    def skip_once(self, batches: int) -> "PreparedLoader":
+        """Start the next iteration after this many batches, and return this loader."""
+        self._prepared.skipped = batches
+        return self

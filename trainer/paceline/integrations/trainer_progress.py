@@ -1,0 +1,126 @@
+"""Save and restore where a Hugging Face Trainer is in its loop."""
+
+import logging
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from transformers.trainer_callback import ExportableState
+
+from paceline.checkpoint.random_states import random_states, set_random_states
+from paceline.integrations import environment
+from paceline.integrations.accelerate_base import order_by_epoch
+from paceline.worker.framework_loop import FrameworkLoop
+
+# The fields of TrainerState that record progress. The others follow from the arguments.
+STATE_FIELDS = (
+    "epoch",
+    "global_step",
+    "num_input_tokens_seen",
+    "total_flos",
+    "log_history",
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+)
+log = logging.getLogger("paceline")
+
+
+class TrainerProgress:
+    """The progress of one call of `train`. The constructor joins the training.
+
+    `unlogged` returns the sum of the losses since the last log entry, and that entry's step.
+    """
+
+    def __init__(self, trainer: Any, name: str, unlogged: Callable[[], tuple[float, int]]) -> None:
+        self._trainer = trainer
+        self._unlogged = unlogged
+        self._epoch = 0
+        self._batches = 0  # Those of the epoch that were trained on.
+        self._random_at_epoch_start: dict[str, Any] | None = None  # Some samplers draw their order from it.
+        self._samples_per_step = trainer.get_total_train_batch_size(trainer.args)
+        self.loop = FrameworkLoop(environment.training(), name, self._capture)
+        remaining = trainer.state.max_steps - trainer.state.global_step
+        self.saved = self.loop.start(trainer.model, [trainer.optimizer], remaining)
+
+    def restore_position(self) -> tuple[int, int]:
+        """Restore the Trainer's state and callbacks, and return the epoch and batch at which it continues."""
+        saved = self.saved
+        assert saved is not None
+        trainer = self._trainer
+        vars(trainer.state).update(saved["state"])
+        for callback, attributes in zip(self._callbacks(), saved["callbacks"], strict=False):
+            vars(callback).update(attributes)
+        trainer.current_flos = saved["flos"]
+        trainer.args.eval_on_start = False
+        self._epoch = saved["epoch"]
+        self._batches = 0 if trainer.args.ignore_data_skip else self._batches_to_skip(saved["samples"])
+        self._random_at_epoch_start = saved["random"]
+        if saved["samples_per_step"] != self._samples_per_step:
+            log.warning(
+                "the checkpoint had %d samples per step and this run has %d, so the schedule and max_steps differ",
+                saved["samples_per_step"],
+                self._samples_per_step,
+            )
+        if saved["stopped_early"] or trainer.state.global_step >= trainer.state.max_steps:
+            return trainer.state.num_train_epochs, 0
+        return self._epoch, self._batches
+
+    def restore_schedule(self) -> None:
+        """Restore the scheduler and the loss scale, which the Trainer creates after it has set its position."""
+        assert self.saved is not None
+        self._trainer.lr_scheduler.load_state_dict(self.saved["scheduler"])
+        scaler = self._trainer.accelerator.scaler
+        if scaler is not None and self.saved["scaler"]:
+            scaler.load_state_dict(self.saved["scaler"])
+
+    def begin_epoch(self, loader: Any, epoch: int, skipped: int) -> None:
+        """Handle the start of an epoch, whose first `skipped` batches were trained on earlier."""
+        if self._random_at_epoch_start is not None:
+            set_random_states(self._random_at_epoch_start)
+        self._random_at_epoch_start = random_states()
+        self._epoch = epoch
+        self._batches = skipped
+        order_by_epoch(loader, self._trainer.args.seed, epoch)
+
+    def fetch(self, source: Iterator[Any], count: int) -> list[Any]:
+        """Return up to `count` batches, and start the step that trains on them."""
+        self.loop.begin_fetch()
+        batches = list(islice(source, count))
+        self.loop.end_fetch(batches)
+        if batches:
+            self.loop.begin_step()
+        self._batches += len(batches)
+        return batches
+
+    def end_epoch(self, batches_per_epoch: int) -> None:
+        """Handle the end of an epoch, or of the training within one."""
+        if self._batches >= batches_per_epoch or not self._trainer.control.should_training_stop:
+            self._epoch += 1
+            self._batches = 0
+            self._random_at_epoch_start = None
+
+    def _capture(self) -> dict[str, Any]:
+        trainer = self._trainer
+        state = trainer.state
+        scaler = trainer.accelerator.scaler
+        return {
+            "state": {name: getattr(state, name) for name in STATE_FIELDS},
+            "callbacks": [callback.state().get("attributes", {}) for callback in self._callbacks()],
+            "scheduler": trainer.lr_scheduler.state_dict(),
+            "scaler": scaler.state_dict() if scaler is not None else None,
+            "epoch": self._epoch,
+            "samples": self._batches * self._samples_per_step // trainer.args.gradient_accumulation_steps,
+            "samples_per_step": self._samples_per_step,
+            "random": self._random_at_epoch_start,
+            "unlogged": self._unlogged(),
+            "flos": trainer.current_flos,
+            "stopped_early": trainer.control.should_training_stop and state.global_step < state.max_steps,
+        }
+
+    def _batches_to_skip(self, samples: int) -> int:
+        steps: int = samples // self._samples_per_step
+        return steps * int(self._trainer.args.gradient_accumulation_steps)
+
+    def _callbacks(self) -> list[Any]:
+        return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)]

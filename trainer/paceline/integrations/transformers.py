@@ -1,0 +1,129 @@
+"""Hugging Face's Trainer on Paceline: `from paceline.integrations.transformers import Trainer`."""
+
+import logging
+import os
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import transformers
+
+from paceline.integrations import environment
+from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
+from paceline.integrations.trainer_progress import TrainerProgress
+from paceline.worker.framework_loop import StepLoss
+from paceline_core.errors import UsageError
+
+__all__ = ["Seq2SeqTrainer", "Trainer"]
+
+NAME = "paceline.integrations.transformers.Trainer"
+# The methods of transformers.Trainer that divide its loop. Older releases have one long method instead.
+LOOP_METHODS = ("_init_training_state", "_prepare_for_training", "_run_epoch", "_finalize_training")
+EVALUATION_METRIC = re.compile(r"eval_.*(?<!_per_second)(?<!time)")
+log = logging.getLogger("paceline")
+
+environment.prepare_for_accelerate()
+
+
+class Trainer(transformers.Trainer):  # type: ignore[misc]
+    """A `transformers.Trainer` that trains with the topology and strategy of its DistributedTraining.
+
+    It takes the same arguments. In a standalone run it behaves exactly like its base class. To combine it with another
+    subclass, list it first: `class MyTrainer(Trainer, trl.SFTTrainer)`.
+
+    Raises:
+        UsageError: The arguments ask for FSDP or DeepSpeed, or `train` is called twice.
+
+    Example:
+        from paceline.integrations.transformers import Trainer
+
+        Trainer(model=model, args=TrainingArguments("out"), train_dataset=data).train()
+    """
+
+    _progress: TrainerProgress | None = None  # Set once a Paceline worker trains.
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Create an Accelerator that leaves gradient averaging to Paceline."""
+        super().create_accelerator_and_postprocess()
+        if not environment.is_worker():
+            return
+        if not all(hasattr(transformers.Trainer, method) for method in LOOP_METHODS):
+            raise UsageError(f"{NAME} does not support transformers {transformers.__version__}; install 5.27 or later")
+        self.accelerator.__class__ = AcceleratorWithoutDDP  # Trainer offers no way to choose the class.
+        self.accelerator.check_setup()
+        spec = environment.training().launch.spec
+        if self.args.average_tokens_across_devices and (spec.knobs.local or not spec.knobs.waits_for_all):
+            self.args.average_tokens_across_devices = False
+            if self.args.process_index == 0:
+                log.warning("average_tokens_across_devices is off, because %s does not average each step", spec.mode)
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
+        """Fetch the batches of one step, and mark the step's start before their tokens are counted."""
+        if self._progress is not None:
+            epoch_iterator = iter(self._progress.fetch(epoch_iterator, num_batches))
+        return super().get_batch_samples(epoch_iterator, num_batches, device)
+
+    def training_step(self, *arguments: Any, **keywords: Any) -> Any:
+        """Compute one batch's gradients, and record its loss."""
+        loss = super().training_step(*arguments, **keywords)
+        if self._progress is not None:
+            self._step_loss.add(loss)
+        return loss
+
+    def log(self, logs: dict[str, float], *arguments: Any, **keywords: Any) -> None:
+        """Log as usual, and show evaluation metrics in Paceline's table."""
+        metrics = {name: value for name, value in logs.items() if EVALUATION_METRIC.fullmatch(name)}
+        if self._progress is not None and metrics:
+            environment.training().report(metrics)
+        super().log(logs, *arguments, **keywords)
+
+    def _init_training_state(
+        self, max_steps: int, steps_per_epoch: int, epochs: int, resume_from_checkpoint: str | None, trial: Any
+    ) -> Any:
+        position = super()._init_training_state(max_steps, steps_per_epoch, epochs, resume_from_checkpoint, trial)
+        if not environment.is_worker():
+            return position
+        self.create_optimizer()
+        self._progress = TrainerProgress(self, NAME, lambda: (self._tr_loss.item(), self._globalstep_last_logged))
+        self._step_loss = StepLoss(environment.training(), self.optimizer)
+        return self._progress.restore_position() if self._progress.saved else position
+
+    def _prepare_for_training(self, max_steps: int, loader: Any, resume_from_checkpoint: str | None) -> Any:
+        if self._progress is None or self._progress.saved is None:
+            return super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
+        prepared = super()._prepare_for_training(max_steps, loader, None)  # Paceline's checkpoint takes precedence.
+        self._progress.restore_schedule()
+        return prepared
+
+    def _run_epoch(self, **keywords: Any) -> None:
+        progress = self._progress
+        if progress is None:
+            super()._run_epoch(**keywords)
+            return
+        is_first = keywords["epoch"] == keywords["epochs_trained"]
+        if is_first and progress.saved is not None:
+            # Trainer skips batches only if it has a folder to resume from. It finds no random state in this one.
+            keywords["resume_from_checkpoint"] = os.devnull
+            unlogged_loss, self._globalstep_last_logged = progress.saved["unlogged"]
+            self._tr_loss += unlogged_loss
+        skipped = keywords["steps_trained_in_current_epoch"] if is_first else 0
+        progress.begin_epoch(keywords["train_dataloader"], keywords["epoch"], skipped)
+        super()._run_epoch(**keywords)
+        progress.end_epoch(keywords["steps_in_epoch"])
+
+    def _maybe_log_save_evaluate(self, *arguments: Any, **keywords: Any) -> None:
+        if self._progress is not None:
+            if self.control.should_evaluate or self.control.should_save:
+                self._progress.loop.request_snapshot()
+            self.control.should_training_stop |= environment.training().is_over()
+        super()._maybe_log_save_evaluate(*arguments, **keywords)
+
+    def _finalize_training(self, *arguments: Any, **keywords: Any) -> Any:
+        if self._progress is not None:
+            self._progress.loop.end()
+        return super()._finalize_training(*arguments, **keywords)
+
+
+class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):  # type: ignore[misc]
+    """A `transformers.Seq2SeqTrainer` that trains like this module's `Trainer`."""

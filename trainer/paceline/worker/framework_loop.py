@@ -1,0 +1,147 @@
+"""The interface through which a framework that owns the training loop tells Paceline where it is."""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from paceline.checkpoint import state_values
+from paceline.checkpoint.snapshot import WorkerSnapshot
+from paceline.control.collectives.all_gather import all_gather
+from paceline.data.sharded_loader import samples_in
+from paceline.recovery import framework_progress
+from paceline.recovery.framework_progress import FrameworkProgress
+from paceline.worker.training import Training
+from paceline_core.errors import UsageError
+from paceline_core.launch import Slowed
+
+log = logging.getLogger("paceline")
+
+
+class FrameworkLoop:
+    """One training loop of a framework, which shards its own data and skips to its own saved position.
+
+    The framework calls `start`, then fetches and calls `begin_step` for each optimizer step, and finally `end`.
+    """
+
+    def __init__(self, training: Training, framework: str, capture: Callable[[], Mapping[str, Any]]) -> None:
+        self._training = training
+        self._progress = FrameworkProgress(framework, capture)
+
+    def start(
+        self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], total_steps: int | None
+    ) -> Mapping[str, Any] | None:
+        """Join the training, and return the framework's state to resume from, or None in a fresh run."""
+        training = self._training
+        name = self._progress.framework
+        if training.backend.groups or not training.script.loop.data_sets.is_empty:
+            raise UsageError(
+                f"{name} joins the training and shards the data by itself, once per script; remove "
+                "paceline.distribute(), paceline.shard() and any second training"
+            )
+        training.script.follow(self._progress)
+        for optimizer in optimizers:
+            training.distribute(model, optimizer, total_steps)
+            join_framework(training, optimizer)
+        snapshot = training.backend.resume.snapshot
+        if snapshot is None:
+            return None
+        if snapshot.objects.get(framework_progress.NAME, {}).get("framework") != name:
+            raise UsageError(
+                f"the checkpoint was not saved by {name}, so it lacks the framework's progress; resume with the script "
+                "that saved it, or load its weights from `paceline checkpoint export` into a new run"
+            )
+        if not training.launch.spec.knobs.waits_for_all and training.launch.incarnation == 0:
+            snapshot = training.backend.resume.snapshot = self._aligned(snapshot)
+        state: Mapping[str, Any] = snapshot.objects[framework_progress.NAME]["state"]
+        return state
+
+    def begin_fetch(self) -> None:
+        """Start the data phase."""
+        self._training.clock.enter("data")
+        self._training.injected_delay.pause(Slowed.DATA)
+
+    def end_fetch(self, batches: Iterable[Any]) -> None:
+        """End the data phase, which has produced these batches."""
+        for batch in batches:
+            self._training.count_samples(samples_in(batch))
+        self._training.clock.enter("other")
+
+    def begin_step(self) -> None:
+        """Mark the point between two steps, after fetching data and before any computation or collective.
+
+        Snapshots are captured here, and a resumed run gets its random state and optimizer settings back here.
+        """
+        self._training.backend.resume.batch_requested(0, None)
+        self._progress.steps += 1
+
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        """Return a context that counts as the forward phase, for a framework that may not call the model itself."""
+        clock = self._training.clock
+        before = clock.last_forward
+        clock.enter("forward")
+        yield
+        if clock.last_forward == before:
+            self._training.injected_delay.pause(Slowed.COMPUTE)
+
+    def request_snapshot(self) -> None:
+        """Keep a replacement from replaying what just happened, such as saving or evaluating, with later weights."""
+        self._training.backend.resume.request_snapshot()
+
+    def end(self) -> None:
+        """Mark the end of the last step. With local steps, this merges the workers' models."""
+        self._training.backend.loop_ended()
+
+    def _aligned(self, own: WorkerSnapshot) -> WorkerSnapshot:
+        """Take the progress of the worker that is furthest behind, so that all make the same collective calls."""
+        data = state_values.encode([own.objects, own.param_groups])
+        found = all_gather([own.objects[framework_progress.NAME]["steps"], len(data)], self._training.store_client)
+        behind = min(range(len(found)), key=lambda rank: found[rank][0])
+        is_behind = behind == self._training.launch.ordinal
+        shared = bytearray(data if is_behind else found[behind][1])
+        dist.broadcast(torch.frombuffer(shared, dtype=torch.uint8), behind)
+        objects, param_groups = state_values.decode(bytes(shared))
+        return replace(own, objects=objects, param_groups=param_groups)
+
+
+class StepLoss:
+    """The sum of the losses that make up one optimizer step, which is reported after the step."""
+
+    def __init__(self, training: Training, optimizer: torch.optim.Optimizer) -> None:
+        self._training = training
+        self._total: torch.Tensor | None = None
+        optimizer.register_step_post_hook(self._report)
+
+    def add(self, loss: torch.Tensor) -> None:
+        """Add a loss that is already scaled for gradient accumulation."""
+        loss = loss.detach().float().mean()
+        self._total = loss if self._total is None else self._total + loss
+
+    def _report(self, *_: Any) -> None:
+        if self._total is not None:
+            self._training.report({"loss": self._total})
+        self._total = None
+
+
+def join_framework(training: Training, optimizer: torch.optim.Optimizer) -> None:
+    """Adapt the training to a framework's optimizer, whose workers must all make the same steps and collectives."""
+    knobs = training.launch.spec.knobs
+    if training.recomputes:
+        training.recomputes = False
+        log.warning("onStale: Recompute has no effect with paceline.integrations: a rejected gradient is dropped")
+    if knobs.local is not None and knobs.waits_for_all:
+        # A replacement would start with an empty optimizer, and a full restart is exact.
+        optimizer.register_step_post_hook(lambda *_: training.script.forbid_replay() if optimizer.state else None)
+
+
+def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
+    """Clip the workers' mean gradient, and return the norm of this worker's `.grad`."""
+    parameters = list(parameters)
+    if max_norm > 0 and training.backend.clip_on_servers(parameters, max_norm):
+        return torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None])
+    return torch.nn.utils.clip_grad_norm_(parameters, max_norm)
