@@ -53,7 +53,8 @@ def complete(observed: Observed) -> Decision:
             f"all scripts finished, but {names} did not exit within {limit:g} s: the weights may not have been written"
         )
         return finish(observed, "Failed", "ServersNotEnded", message)
-    message = f"all scripts finished, but no worker joined {names}: check that the script calls paceline.distribute()"
+    calls = "init_process_group() or paceline.distribute()" if observed.spec.ring else "paceline.distribute()"
+    message = f"all scripts finished, but no worker joined {names}: check that the script calls {calls}"
     return finish(observed, "Failed", "NeverJoined", message)
 
 

@@ -91,9 +91,7 @@ def _phase(
     was_training = before.get("reason") == "Training" and state.attempt == before.get("attempt", 0)
     # An operator that has just started has not polled yet, so it relies on the previous status.
     if not (progress.training if progress else was_training):
-        return CurrentPhase(
-            "Running", "WorkersJoining", "all pods are running; waiting for every worker to call paceline.distribute()"
-        )
+        return CurrentPhase("Running", "WorkersJoining", "all pods are running; waiting for every worker to join")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline_core import metric_series, validation
+from paceline_core import command_variables, metric_series, validation
 from paceline_core.launch import NEWEST, PREFIX, Launch, Role
 from paceline_core.pod_template import GPU, GRACE_SECONDS, TRAINER_CONTAINER
 from paceline_core.spec import Level, TrainingSpec, Transport
@@ -209,6 +209,8 @@ def _container(subject: Subject, container: Mapping[str, Any], launch: Launch) -
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": str(_threads(container, subject.spec)),
     } | launch.to_environment()
+    if launch.role is Role.WORKER:
+        environment |= command_variables.templates([*command, *container.get("args", ())])
     own = {e["name"] for e in container.get("env", ())}
     out = {
         **container,

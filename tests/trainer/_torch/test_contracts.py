@@ -12,7 +12,9 @@ from torch.utils.data import DataLoader
 
 from paceline._torch import (
     autograd,
+    collective_waits,
     compat,
+    ddp,
     grad_scaler,
     introspection,
     module_hooks,
@@ -43,6 +45,8 @@ def an_optimizer(kind=torch.optim.SGD):
         autograd.WILL_EXECUTE,
         *process_groups.REBUILD_APIS,
         *module_hooks.SKIP_FRAME_APIS,
+        collective_waits.GROUPS,
+        *(f"{owner}.{name}" for owner, names in collective_waits.WAITS.items() for name in names),
         "torch:Tensor._version",
         "torch:_foreach_copy_",
         "torch:_foreach_mul_",
@@ -52,6 +56,20 @@ def an_optimizer(kind=torch.optim.SGD):
 )
 def test_this_torch_has_the_private_api(name):
     assert compat.find(name) is not None
+
+
+def test_process_groups_count_their_operations_and_ddp_shows_join():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        before = collective_waits.operation_count()
+        dist.all_reduce(torch.ones(1), group=dist.new_group([0]))
+        assert collective_waits.operation_count() > before
+        wrapper = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        assert not ddp.allows_uneven_inputs(wrapper)
+        with wrapper.join():
+            assert ddp.allows_uneven_inputs(wrapper)
+    finally:
+        dist.destroy_process_group()
 
 
 def test_a_renamed_api_or_module_is_not_found():

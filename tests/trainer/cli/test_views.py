@@ -261,7 +261,7 @@ def test_a_run_that_waits_for_its_workers_says_for_whom(tmp_path: Path) -> None:
     with serving({"/status": (200, a_status(version=0, missing=[1, 3]))}) as address:
         snapshot = a_run(tmp_path, endpoints={"status": f"{address}/status"}).snapshot()
     assert snapshot.phase == "Starting"
-    assert snapshot.message == "waiting for worker-1, worker-3 to call paceline.distribute()"
+    assert snapshot.message == "waiting for worker-1, worker-3 to join"
 
 
 def test_a_run_whose_processes_begin_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -151,7 +151,7 @@ def test_whoever_does_not_come_is_named() -> None:
     together.ask("0", asker(0), {})
     together.ask("1", asker(1), {})
     for error in together.ended().values():
-        assert "for worker-2 to call paceline.distribute()" in str(error)
+        assert "for worker-2 to join" in str(error)
 
 
 @pytest.mark.parametrize("first", [True, False])

@@ -35,6 +35,23 @@ def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
     _register(module, "_forward_hooks", _never_compiled(after))
 
 
+class FirstTrainedModule:
+    """A search for the model: the first module with trainable parameters that is called with gradients enabled."""
+
+    def __init__(self) -> None:
+        self.found: torch.nn.Module | None = None
+        self._handle = torch.nn.modules.module.register_module_forward_pre_hook(_never_compiled(self._called))
+
+    def stop(self) -> None:
+        """Remove the hook, which runs for every module."""
+        self._handle.remove()
+
+    def _called(self, module: torch.nn.Module, _: Any) -> None:
+        if torch.is_grad_enabled() and any(parameter.requires_grad for parameter in module.parameters()):
+            self.found = module
+            self.stop()
+
+
 def _register(module: torch.nn.Module, table: str, hook: Hook) -> None:
     attributes = vars(module)  # A compiled module forwards getattr and setattr to the module that it wraps.
     hooks = original = attributes[table]

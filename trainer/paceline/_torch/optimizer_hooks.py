@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from paceline._torch.introspection import callers
 from paceline.model.description import ADDED_LATE
@@ -25,10 +26,12 @@ def on_step(optimizer: Optimizer, before: StepHook, after: StepHook) -> None:
     optimizer.register_step_post_hook(_outermost(after, optimizer))
 
 
-def on_any_step(before: StepHook, after: StepHook) -> None:
+def on_any_step(before: StepHook, after: StepHook) -> list[RemovableHandle]:
     """Call the hooks around each step of any optimizer, except one that another wraps, as ZeRO does."""
-    register_optimizer_step_pre_hook(_outermost(before, None))
-    register_optimizer_step_post_hook(_outermost(after, None))
+    return [
+        register_optimizer_step_pre_hook(_outermost(before, None)),
+        register_optimizer_step_post_hook(_outermost(after, None)),
+    ]
 
 
 def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:

@@ -77,6 +77,17 @@ def gloo_group(store: Any, rank: int, size: int, host: str, connect_timeout: tim
     return group
 
 
+def unregistered_group(
+    backend: str, store: Any, rank: int, size: int, connect_timeout: timedelta, timeout: timedelta
+) -> Any:
+    """Create a gloo or NCCL group that does not depend on torch's default group."""
+    if backend == "nccl":
+        return nccl_group(store, rank, size, timeout)
+    group: Any = dist.distributed_c10d.ProcessGroupGloo(store, rank, size, connect_timeout)
+    group._set_default_timeout(timeout)
+    return group
+
+
 def nccl_group(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
     """Create an NCCL group that is not registered with torch.distributed."""
     options = dist.ProcessGroupNCCL.Options()

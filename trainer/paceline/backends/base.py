@@ -42,9 +42,11 @@ class Backend(ResumeHost):
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         """Start training a model, by hooking into its optimizer's steps."""
-        raise UsageError(
-            "the script has initialized torch.distributed itself; remove that call or the paceline.distribute() call"
-        )
+        raise NotImplementedError
+
+    def hand_over(self) -> Any:
+        """Give way to the backend of paceline.distribute(), and return the store if one is already open."""
+        return None
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Return a context in which gradients accumulate locally."""
@@ -68,7 +70,10 @@ class Backend(ResumeHost):
 
     def torch_store(self) -> Any:
         """Return the store for the script's own call of init_process_group."""
-        raise UsageError("paceline.distribute() has already initialized torch.distributed; remove init_process_group()")
+        raise UsageError(
+            "the default process group cannot be created again after paceline.distribute(); move "
+            "destroy_process_group() to the end of the script, and remove this init_process_group()"
+        )
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         """Handle a DistributedDataParallel that the script has created."""

@@ -84,7 +84,7 @@ class Keys:
                 self._awaited -= Counter(keys)
         if not is_ready:
             missing = worker_names(self._membership.never_connected()) or "another worker"
-            raise PeerLost(f"waited {limits.words(timeout)} for {missing} to call paceline.distribute()")
+            raise PeerLost(f"waited {limits.words(timeout)} for {missing} to join")
         for key in keys:
             self._check_current(key)
 

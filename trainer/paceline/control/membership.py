@@ -120,14 +120,17 @@ class Membership:
 
     def agree(self, worker: int, signature: Signature, peer: Channel, group: int = 0) -> Signature:
         """Wait for worker 0's model signature and check this worker's against it. Raises ModelMismatch, PeerLost."""
+        if self._in_ring and not signature.parameters:  # The script divides its model between the workers itself.
+            return signature
         with self.changed:
             if worker == 0:
                 self.signatures.setdefault(group, signature)
                 self.changed.notify_all()
             if not self.wait_or_fail(lambda: group in self.signatures, self.timeout, peer):
                 which = f" a {_ordinal(group + 1)} time" if group else ""
+                never = "set up its model" if self._in_ring else "called paceline.distribute()"
                 waited = f"waited {limits.words(self.timeout)} for worker-0"
-                raise PeerLost(f"{waited}, which never called paceline.distribute(){which}")
+                raise PeerLost(f"{waited}, which never {never}{which}")
             agreed = self.signatures[group]
             difference = agreed.difference(signature)
         if difference:

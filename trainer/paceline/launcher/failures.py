@@ -8,7 +8,7 @@ from paceline.launcher.restarts import killed
 from paceline_core import restart_policy
 
 
-def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
+def root_cause(replicas: Sequence[Replica], retry_errors: bool = False) -> dict[str, Any] | None:
     """Return the earliest failure that no other failure caused, with the other failed replicas as its victims."""
     failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
     failures = [(r, r.failure()) for r in failed if not r.stopped_by_runner]
@@ -24,7 +24,7 @@ def root_cause(replicas: Sequence[Replica]) -> dict[str, Any] | None:
         "traceback": failure["traceback"],
         "victims": [r.name for r in replicas if r is not replica and r.code() != 0],
         "kind": kind,
-        "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=False),
+        "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=retry_errors),
     }
 
 

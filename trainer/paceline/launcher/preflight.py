@@ -3,7 +3,7 @@
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -61,17 +61,26 @@ class Request:
 
     @property
     def command(self) -> list[str]:
-        """Return the program and its arguments, with variables expanded."""
+        """Return the program and its arguments, with the manifest's variables expanded."""
+        return self.command_of({})
+
+    def command_of(self, own: Mapping[str, str]) -> list[str]:
+        """Return the command of the worker that has these variables, such as RANK, besides the manifest's."""
         inherited = {name: os.environ[name] for name in self.unknown_variables if name in os.environ}
-        return [expanded(text, inherited | self.variables) for text in (*self.container.command, *self.container.args)]
+        variables = {**own, **inherited, **self.variables_of(own)}
+        return [expanded(text, variables) for text in (*self.container.command, *self.container.args)]
 
     @property
     def variables(self) -> dict[str, str]:
         """Return the environment variables that the manifest sets for workers, except those that use `valueFrom`."""
+        return self.variables_of({})
+
+    def variables_of(self, own: Mapping[str, str]) -> dict[str, str]:
+        """Return the manifest's variables for the worker that has these variables of its own."""
         values: dict[str, str] = {}
         for variable in self.container.env:
             if variable.name not in self.unknown_variables:
-                values[variable.name] = expanded(variable.value, values)
+                values[variable.name] = expanded(variable.value, {**own, **values})
         return values
 
     @property
@@ -128,7 +137,7 @@ def cluster_only(request: Request) -> list[str]:
     ignored = []
     policy = spec.run_policy.model_fields_set
     for name, field_name in (
-        *([] if spec.checkpoint or spec.replaces_alone else [("backoff_limit", "backoffLimit")]),
+        *([] if spec.checkpoint or spec.replaces_alone or spec.ring else [("backoff_limit", "backoffLimit")]),
         ("ttl_seconds_after_finished", "ttlSecondsAfterFinished"),
         ("clean_pod_policy", "cleanPodPolicy"),
         ("managed_by", "managedBy"),

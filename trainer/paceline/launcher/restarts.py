@@ -2,6 +2,9 @@
 
 An error in the script fails the run, because it would recur. A kill by a signal or a lost peer may be transient. A
 worker that was quarantined, or declared lost while still alive, is replaced alone or else fails the run.
+
+A script that uses torch.distributed itself keeps its own checkpoints, so it is restarted without `spec.checkpoint`. If
+the manifest sets `backoffLimit`, its errors are retried too, as in a cluster.
 """
 
 import os
@@ -54,7 +57,7 @@ class RunHistory:
     def __init__(self, request: Request) -> None:
         self.request = request
         self._spec = request.training.spec
-        self._can_resume = self._spec.checkpoint is not None and request.replay is None
+        self.is_native = False  # The script uses torch.distributed itself.
         # True if a killed worker is replaced without restarting the others.
         self._replaces_alone = (
             self._spec.replaces_alone and self._spec.run_policy.backoff_limit > 0 and request.replay is None
@@ -70,6 +73,20 @@ class RunHistory:
         self._counted = 0  # Restarts that count against the limit.
         # (total, productive, lost by reason) seconds of each earlier attempt.
         self._spent: list[tuple[float, float, dict[str, float]]] = []
+
+    def observe(self, status: Mapping[str, Any] | None) -> None:
+        """Learn from a status what kind of script runs. A replacement coordinator does not know."""
+        if status is not None and status.get("native") is not None:
+            self.is_native = bool(status["native"])
+
+    @property
+    def retries_errors(self) -> bool:
+        """Return True if an error in the script leads to a restart."""
+        return self.is_native and "backoff_limit" in self._spec.run_policy.model_fields_set
+
+    @property
+    def _can_resume(self) -> bool:
+        return (self._spec.checkpoint is not None or self.is_native) and self.request.replay is None
 
     def _may_restart(self, kind: str = "") -> bool:
         """Return True if another restart is allowed after a failure of this kind."""
@@ -176,7 +193,7 @@ class RunHistory:
         corrupt.
         """
         self._enable_dry_run(failure["kind"])
-        newest = lookup.newest(checkpoints_of(self.request))
+        newest = None if self.is_native else lookup.newest(checkpoints_of(self.request))
         if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
             newest = None
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
@@ -189,6 +206,7 @@ class RunHistory:
         )
         self._attempt += 1
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
+        origin = "the start of the script" if self.is_native else origin
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
         return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
 

@@ -35,6 +35,11 @@ UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 NEVER_JOINED = "exited without calling paceline.distribute(): add the call to the script"
+NEVER_JOINED_RING = (
+    "exited without joining the other workers, so they did not train together: a script joins through "
+    "torch.distributed.init_process_group() with the env:// rendezvous, or through paceline.distribute(). On CPUs, "
+    "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
+)
 EXIT_NOT_REPORTED = (
     "exited with code 0 without reporting that it finished: os._exit() and os.exec*() skip Python's exit handlers; "
     "let the script return, or call sys.exit()"
@@ -97,7 +102,7 @@ class RunMonitor:
             self._display.note(
                 "saving a checkpoint after the next update, then stopping; press Ctrl-C again to stop immediately"
             )
-        self._processes.stop(self._interrupts, saves)
+        self._processes.stop(self._interrupts, saves, self._history.is_native)
 
     def prepare_restart(self) -> bool:
         """Prepare a full restart and return True, or return False if there will be no further attempt."""
@@ -249,7 +254,8 @@ class RunMonitor:
         for replica in replicas:
             if replica.code():
                 replica.drain(1)
-        return root_cause(replicas)
+        self._history.observe(self._last_status())
+        return root_cause(replicas, self._history.retries_errors)
 
     def _check_run(self) -> dict[str, Any] | None:
         replicas = self._processes.replicas
@@ -286,7 +292,8 @@ class RunMonitor:
             if state == "waiting" and self._processes.in_place:
                 continue  # It reported to the previous coordinator.
             if state != "finished":
-                return runner_failure(replica.name, NEVER_JOINED if state == "waiting" else EXIT_NOT_REPORTED)
+                never_joined = NEVER_JOINED_RING if self._request.training.spec.ring else NEVER_JOINED
+                return runner_failure(replica.name, never_joined if state == "waiting" else EXIT_NOT_REPORTED)
         return None
 
     def _servers_linger(self) -> dict[str, Any] | None:
@@ -329,6 +336,7 @@ class RunMonitor:
                 continue  # The workers will reconnect soon or have already exited.
             self._status = status
             self._polled = requested_at
+            self._history.observe(status)
             if status["version"]:
                 self._history.kills.updated()
             self._show_progress(status)

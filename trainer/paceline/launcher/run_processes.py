@@ -22,7 +22,7 @@ from paceline.launcher import ports, watchdog
 from paceline.launcher.certificates import RunCertificates
 from paceline.launcher.preflight import ARRIVALS, Request, search_path
 from paceline.launcher.replica import Replica, ShowLine, Start
-from paceline_core import limits
+from paceline_core import command_variables, limits
 from paceline_core.errors import BatchNeeded, SpecError
 from paceline_core.launch import SUPERVISOR, Launch, Role, replicas
 from paceline_core.spec import Transport
@@ -120,20 +120,22 @@ class RunProcesses:
         """Renew the certificates if that is due. Return an error message on failure."""
         return self._certificates.renew() if self._certificates else None
 
-    def stop(self, interrupts: "Interrupts", saves: bool = False) -> None:
+    def stop(self, interrupts: "Interrupts", saves: bool = False, native: bool = False) -> None:
         """Stop the workers and then the servers, which write their state. A second Ctrl-C kills them immediately.
 
         If `saves` is True, SIGTERM goes only to the main processes, because DataLoader workers must keep running until
         the checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers
         may need time to write large weights, or to save a lost server's shard that they replicate.
+
+        A `native` script, which uses torch.distributed itself, may save in its own handler, even after a peer has exited.
         """
         can_save = interrupts.count or not any(r.code() for r in self.replicas)
-        worker_timeout = self._grace if saves and can_save else self.request.timeouts.worker_exit
+        worker_timeout = self._grace if native or can_save else self.request.timeouts.worker_exit
         server_timeout = max(self.request.timeouts.server_exit, self._grace)
         for is_worker, limit in ((True, worker_timeout), (False, server_timeout)):
             group = [r for r in self.replicas if r.is_worker is is_worker and r.code() is None]
             for replica in group:
-                replica.signal(signal.SIGTERM, alone=saves)
+                replica.signal(signal.SIGTERM, alone=saves or native)
             deadline = time.monotonic() + limit
             while time.monotonic() < deadline and not interrupts.twice() and any(r.code() is None for r in group):
                 time.sleep(0.05)
@@ -202,14 +204,16 @@ class RunProcesses:
         worker = role is Role.WORKER
         own = ",".join(gpus_of(ordinal, self.spec.world_size, self._gpus)) if worker else ""
         own_gpus = {"CUDA_VISIBLE_DEVICES": own} if own else {}
+        launch = self._launch(role, ordinal, failure).to_environment()
+        command = [sys.executable, "-P", "-m", "paceline.server"]
+        variables = {}
+        if worker:
+            command = request.command_of(command_variables.of_worker(self.spec, launch))
+            variables = request.variables_of(launch)
         return Start(
             name,
-            request.command if worker else [sys.executable, "-P", "-m", "paceline.server"],
-            startup.environment(
-                self._environment(role, self._threads)
-                | own_gpus
-                | self._launch(role, ordinal, failure).to_environment()
-            ),
+            command,
+            startup.environment(self._environment(self._threads) | variables | own_gpus | launch),
             request.working_folder,
             request.folder / "logs" / f"{name}.log",
             failure,
@@ -217,12 +221,12 @@ class RunProcesses:
             self._umask if worker else -1,
         )
 
-    def _environment(self, role: Role, threads: int) -> dict[str, str]:
+    def _environment(self, threads: int) -> dict[str, str]:
         """Return the runner's environment with its Python first on PATH, unbuffered UTF-8 output and a thread limit."""
         output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
         own = {"PATH": search_path(), "OMP_NUM_THREADS": str(threads), SUPERVISOR: str(os.getpid())} | output
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
-        return inherited | own | (self.request.variables if role is Role.WORKER else {})
+        return inherited | own
 
     def _launch(self, role: Role, ordinal: int, failure: Path) -> Launch:
         name = f"{role}-{ordinal}"

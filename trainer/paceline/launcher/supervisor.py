@@ -19,6 +19,7 @@ from pathlib import Path
 from paceline._torch import startup
 from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, command_pid
 from paceline.telemetry import failure
+from paceline_core import command_variables
 from paceline_core.errors import LaunchError, ProcessStopped
 from paceline_core.launch import PREFIX, SUPERVISOR, local_environments
 from paceline_core.spec import TrainingSpec
@@ -60,10 +61,8 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
         signal.signal(number, forward)
     try:
         for environment in environments:
-            supervisor_variable = {SUPERVISOR: str(os.getpid())}
-            child = subprocess.Popen(
-                command, env={**startup.environment(os.environ), **environment, **supervisor_variable}
-            )
+            variables = {**startup.environment(os.environ), **environment, SUPERVISOR: str(os.getpid())}
+            child = subprocess.Popen(command_variables.for_process(command, variables), env=variables)
             children[child.pid] = child
             for early in tuple(received):  # Forward the signals that arrived while the child was starting.
                 _send_signal([child.pid], early)

@@ -76,7 +76,7 @@ class StartBarrier:
             if not over:
                 missing = worker_names(membership.members.keys() - self._arrived.keys())
                 waited = f"waited {limits.words(self._timeout)} for {missing or 'another worker'}"
-                raise PeerLost(f"{waited} to call paceline.distribute()")
+                raise PeerLost(f"{waited} to join")
 
     def end(self) -> None:
         """Open the barrier, because all workers have arrived, here or at a previous coordinator."""

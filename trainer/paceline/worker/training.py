@@ -16,7 +16,7 @@ import torch
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
 from paceline.backends.base import Backend, WorkerContext
-from paceline.backends.native.backend import NativeBackend
+from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
 from paceline.data.datasets import DataSet, DataSets
@@ -36,6 +36,7 @@ from paceline.worker import script_end
 from paceline.worker.preemption import Preemption
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError
 from paceline_core.launch import Launch, Slowed
+from paceline_core.modes import WITHOUT_SERVERS
 
 ENDED_EARLY = (
     "the script ended before it reached the checkpoint's data position, so it trained nothing. Code that counts "
@@ -44,6 +45,10 @@ ENDED_EARLY = (
 COUNTS_BATCHES = (
     "the script requested more batches than remain in the resumed epoch; loop with `for x, y in batches` instead of "
     "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`"
+)
+NEEDS_RING = (
+    f"torch.distributed needs topology {WITHOUT_SERVERS}; set spec.topology to that, or remove init_process_group() "
+    "from the script and use paceline.mean() and paceline.all_gather() for its collectives"
 )
 log = logging.getLogger("paceline")
 
@@ -66,6 +71,8 @@ class Training:
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
         self._has_joined = False
+        self.has_distributed = False
+        self._has_own_group = False  # The script called init_process_group before paceline.distribute().
         self._has_read_data = False
         self._has_failed = False
         self._has_ended = False
@@ -90,20 +97,30 @@ class Training:
             raise UsageError("the optimizer has no parameters to train")
         warn_of_modules_outside(model, optimizer)
         self._script.loaded.watch(optimizer)
-        if self._has_joined:
+        if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
             return
-        self.backend = factory.connect(self._context, model, optimizer, total_steps)
+        self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
         self._has_joined = True
+        self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.backend.abort)
 
     def torch_store(self) -> Any:
         """Return the store for a script that initializes torch.distributed itself. The first call joins."""
+        if not self.launch.spec.ring:
+            raise UsageError(NEEDS_RING)
         if not self._has_joined:
             self.backend = NativeBackend(self._context)
             self._has_joined = True
+            self._has_own_group = True
         return self.backend.torch_store()
+
+    def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
+        """Handle a DistributedDataParallel that the script has created."""
+        if self._has_own_group and self.has_distributed:
+            raise UsageError(REDUCED_TWICE)
+        self.backend.observe_ddp(wrapper)
 
     def shard(self, loader: Any) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
@@ -229,6 +246,8 @@ class Training:
                 self.backend.leave()
             except OSError as problem:
                 self._fail_at_exit(problem, f"the weights could not be written: {problem}")
+            except UsageError as problem:
+                self._fail_at_exit(problem, str(problem))
         self.store_client.close(leave=not self._has_joined and not self._has_failed)
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
             log.warning("--slow data had no effect, because the data did not come through paceline.shard()")

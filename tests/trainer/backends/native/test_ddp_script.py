@@ -120,12 +120,12 @@ def test_both_ways_in_one_script_are_refused(run: Run) -> None:
     script = """
     import torch, paceline, torch.distributed as dist
     dist.init_process_group("gloo")
-    model = torch.nn.Linear(2, 2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
     paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
     """
     outcome = run(script, strategy="AllReduce")
     assert outcome.code == 1, outcome.output
-    assert "the script has initialized torch.distributed itself" in outcome.output
+    assert "uses both DistributedDataParallel and paceline.distribute()" in outcome.output
 
 
 @pytest.mark.real_start

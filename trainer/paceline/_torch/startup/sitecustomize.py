@@ -4,16 +4,18 @@ The garbage collector is paused while torch is imported, and the imported object
 again, even at exit. A process that only imports torch takes 1.2 s instead of 1.8 s (medians of 3, 2 CPUs). torch's
 compiler is loaded only if the script uses it.
 
-In a ring, the hooks let a plain DDP script run unchanged: torch's env:// rendezvous uses the coordinator's
-authenticated store instead of an open port, and the steps of a DistributedDataParallel are measured.
+In a ring, the hooks let a torch.distributed script run unchanged: torch's env:// rendezvous uses the coordinator's
+authenticated store instead of an open port, and the script's steps are measured. A launcher such as torchrun is
+replaced with one that starts no further processes.
 """
 
 import gc
 import importlib.util
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from functools import wraps
+from functools import partial, wraps
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
@@ -24,6 +26,13 @@ import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is nex
 Run = Callable[[ModuleType], None]
 TORCH = "torch"
 DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
+USE_CPU = "ACCELERATE_USE_CPU"
+# The start of a Python command line that runs a launcher, as a script or as a module. Words end with NUL.
+LAUNCHER = re.compile(
+    r"(?:-[XW]\0[^\0]*\0|-[^cm\0][^\0]*\0)*"
+    r"(?:(?:[^\0]*/)?(torchrun|accelerate\0launch|accelerate-launch)"
+    r"|-m\0?(torch\.distributed\.(?:run|launch)|accelerate\.commands\.(?:launch|accelerate_cli\0launch)))\0"
+)
 
 
 class _Finder(MetaPathFinder):
@@ -44,6 +53,27 @@ class _Finder(MetaPathFinder):
         return spec
 
 
+class _CpuDefault(MetaPathFinder):
+    """A watcher of imports that sets ACCELERATE_USE_CPU on a machine without an accelerator.
+
+    Without it, Accelerate and Trainer ignore the other workers there. A script that imports Paceline is left alone,
+    because it may call paceline.distribute() and rely on that.
+    """
+
+    def __init__(self) -> None:
+        self._has_set = False
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
+        if name == "accelerate.state" and "paceline" not in sys.modules and USE_CPU not in os.environ:
+            accelerator = importlib.import_module(TORCH).accelerator
+            if not accelerator.device_count() or accelerator.current_accelerator().type == "mps":
+                os.environ[USE_CPU] = "true"
+                self._has_set = True
+        elif name == "paceline" and self._has_set and not _joining:
+            self._has_set = False
+            os.environ.pop(USE_CPU, None)
+
+
 def _without_collecting(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         was_enabled = gc.isenabled()
@@ -62,13 +92,16 @@ def _without_collecting(run: Run) -> Run:
 def _with_our_rendezvous(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         run(module)
-        _measure(module.DistributedDataParallel)
+        if IN_RING:
+            _measure(module.DistributedDataParallel)
+            _allow_init_after_distribute(sys.modules["torch.distributed"])
         # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
         handlers = getattr(sys.modules["torch.distributed.rendezvous"], "_rendezvous_handlers", None)
         if handlers is None:
             print("paceline: this torch has no _rendezvous_handlers, so DDP scripts cannot join", file=sys.stderr)
         else:
-            handlers["env"] = _rendezvous
+            handlers["env"] = partial(_rendezvous, handlers["env"])
+            handlers["tcp"] = partial(_rendezvous, handlers["tcp"])
 
     return exec_module
 
@@ -79,8 +112,18 @@ def _training() -> Any:
     return paceline._training()
 
 
-def _rendezvous(url: str, timeout: Any = None, **_: Any) -> Iterator[tuple[Any, int, int]]:
-    del url, timeout
+def _is_ours(url: str) -> bool:
+    """Return False for a rendezvous at an address of the script's own choice."""
+    if url.startswith("env:"):
+        return IN_RING or "MASTER_ADDR" not in os.environ
+    return IN_RING and url.partition("?")[0] == COORDINATOR
+
+
+def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Iterator[tuple[Any, int, int]]:
+    if not _is_ours(url):
+        yield from original(url, **options)
+        return
+    _joining.append(url)
     training = _training()
     yield training.torch_store(), training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
@@ -93,9 +136,32 @@ def _measure(ddp_class: Any) -> None:
     def init(self: Any, *arguments: Any, **keywords: Any) -> None:
         original_init(self, *arguments, **keywords)
         if (training := _training()) is not None:
-            training.backend.observe_ddp(self)
+            training.observe_ddp(self)
 
     ddp_class.__init__ = init
+
+
+def _allow_init_after_distribute(dist: Any) -> None:
+    """Make init_process_group accept the default group that paceline.distribute() has created."""
+    original = dist.init_process_group
+
+    @wraps(original)
+    def init_process_group(*arguments: Any, **keywords: Any) -> None:
+        if not (dist.is_initialized() and "paceline" in sys.modules and _training().has_distributed):
+            original(*arguments, **keywords)
+
+    dist.init_process_group = init_process_group
+
+
+def _replace_launcher() -> None:
+    """If this process is about to run a launcher, run paceline.launcher.pasted_launchers instead."""
+    words = "".join(f"{word}\0" for word in sys.orig_argv[1:])
+    if match := LAUNCHER.match(words):
+        name = match[1] or match[2]
+        launcher = "accelerate" if name.startswith("accelerate") else name
+        arguments = words[match.end() :].split("\0")[:-1]
+        command = [sys.executable, "-P", "-m", "paceline.launcher.pasted_launchers", launcher, *arguments]
+        os.execv(sys.executable, command)  # noqa: S606 - this interpreter
 
 
 def _run_the_hidden_one() -> None:
@@ -106,9 +172,16 @@ def _run_the_hidden_one() -> None:
         spec.loader.exec_module(importlib.util.module_from_spec(spec))
 
 
+_joining: list[str] = []  # It is not empty once the script has called init_process_group.
+IN_RING = "MASTER_ADDR" in os.environ
+COORDINATOR = f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
 if os.environ.get("PACELINE_ROLE") == "worker":
+    _replace_launcher()
     ways: dict[str, Callable[[Run], Run]] = {TORCH: _without_collecting}
-    if "MASTER_ADDR" in os.environ and "TORCHELASTIC_RUN_ID" not in os.environ:  # torchrun has its own rendezvous.
+    # An elastic agent that the script starts itself has its own run ID and rendezvous.
+    if os.environ.get("TORCHELASTIC_RUN_ID") in (None, os.environ.get("PACELINE_TRAINING_ID")):
         ways[DDP] = _with_our_rendezvous
+    if IN_RING:
+        sys.meta_path.insert(0, _CpuDefault())
     sys.meta_path.insert(0, _Finder(ways))
 _run_the_hidden_one()

@@ -13,6 +13,7 @@ from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
+from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.signature import Signature
 from paceline.recovery.dry_run import DryRun, dry_run
@@ -31,7 +32,12 @@ class AllReduceBackend(Backend):
     """One worker of a ring. The constructor forms the ring; the first model must then be passed to `add` too."""
 
     def __init__(
-        self, context: WorkerContext, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None
+        self,
+        context: WorkerContext,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        total_steps: int | None,
+        store: RendezvousStore | None = None,
     ) -> None:
         super().__init__(context)
         launch = self.launch
@@ -54,6 +60,7 @@ class AllReduceBackend(Backend):
             telemetry,
             gradient_bytes(parameters),
             total_steps,
+            store,
             generation=lambda: self._recovery.generation(),  # It is created below.
         )
         self._store = self._member.store

@@ -88,7 +88,7 @@ class Coordinator(ServerShell):
 
     def _handlers(self) -> dict[str, Handler]:
         """Return the handler for each kind of connection."""
-        operations = self.checkpoints.operations | {"broken": self._broken, "meet": self.first_meeting.meet}
+        operations = self.checkpoints.operations | {"broken": self._broken, "meet": self._meet}
         if self.snapshots is not None:
             operations |= {
                 "gradients": self.gradients.report,
@@ -188,6 +188,10 @@ class Coordinator(ServerShell):
         self.first_meeting.end()
         self.regrouping.restore(0)
         self.training_status.resumed()
+
+    def _meet(self, requester: Requester, ask: dict[str, Any]) -> None:
+        self.training_status.native = ask.get("native") is True
+        self.first_meeting.meet(requester, ask)
 
     def _is_replacement(self, requester: Requester, ask: dict[str, Any]) -> bool:
         takes = self.regrouping.is_replacement(requester, ask)

@@ -187,8 +187,8 @@ class RingMember:
         return self.number + 1 if self.waiting.active else 0
 
 
-def meet(launch: Launch, store: RendezvousStore) -> None:
+def meet(launch: Launch, store: RendezvousStore, native: bool = False) -> None:
     """Wait until every worker has reached the coordinator. Raises PeerLost."""
     if launch.servers[0].startswith("127.0.0.1:"):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    store.meet()
+    store.meet(native)

@@ -1,69 +1,99 @@
-"""The backend for a script that uses torch's DistributedDataParallel. It only provides the rendezvous and measures."""
+"""The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
+import time
+from collections.abc import Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from paceline._torch import autograd
 from paceline._torch.gloo_sockets import connections_since, sockets
-from paceline._torch.introspection import is_called_from
+from paceline._torch.module_hooks import FirstTrainedModule
 from paceline._torch.optimizer_hooks import on_any_step
-from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.native.replicated_model import ReplicatedModel
+from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
-from paceline.model.description import gradient_bytes, model_alone
+from paceline.model.description import gradient_bytes, model_alone, trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.errors import UsageError
+from paceline_core.launch import Slowed
 
 SAVES_ITSELF = (
-    "spec.checkpoint and --resume need a script that calls paceline.distribute(); a script that uses "
-    "DistributedDataParallel must save and resume by itself, so remove them"
+    "spec.checkpoint and --resume cannot save or restore a model that torch.distributed trains, as with DDP or FSDP; "
+    "the script must save and resume by itself, so remove them"
 )
-PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
+REDUCED_TWICE = (
+    "the script uses both DistributedDataParallel and paceline.distribute(), which would each average the gradients; "
+    "remove one of them. Trainer, Accelerate and Lightning add that wrapper themselves: see paceline.integrations"
+)
+STEPPED_EARLY = "an optimizer has already made a step; call paceline.distribute() before the first optimizer.step()"
+TRAINED_ALONE = (
+    "{name} made {steps} steps without communicating with another worker, so each worker trained a model of its own; "
+    "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients"
+)
+NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
 
 
 class NativeBackend(Backend):
-    """One worker of a DDP script. Its steps are those of the optimizers that update the first DDP model."""
+    """One worker of a torch.distributed script.
+
+    Measuring starts with the first DDP model, or else with the first optimizer step. Steps are those of the optimizers
+    that update the same parameters.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
-        if self.launch.spec.checkpoint is not None or self.launch.resume is not None:
-            raise UsageError(SAVES_ITSELF)
         self._store = RendezvousStore(self.launch)
-        meet(self.launch, self._store)
+        meet(self.launch, self._store, native=True)
         self._other_sockets = sockets()
         self._member: RingMember | None = None
-        self._model = torch.nn.Module()
-        self._trains_model: dict[int, bool] = {}  # By the optimizer's id.
-        self._weights_should_agree = True
+        self._waits: CollectiveWaits | None = None
+        self._replicated: ReplicatedModel | None = None
+        self._first_module = FirstTrainedModule()
+        self._parameters: Sequence[torch.Tensor] = ()
+        self._gradient_bytes = 0
+        self._trains_model = WeakKeyDictionary[torch.optim.Optimizer, bool]()
+        self._early_values: dict[str, Any] = {}  # Reported before measuring started.
+        self._step_hooks = on_any_step(self._before_step, self._after_step)
+        self.telemetry.clock.end_step()
 
     def torch_store(self) -> RendezvousStore:
         """Return the coordinator's store."""
         return self._store
 
-    def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
+    def hand_over(self) -> RendezvousStore:
+        """Stop observing, because the script calls paceline.distribute(), and return the store."""
+        if self._member is not None:
+            raise UsageError(STEPPED_EARLY if self._replicated is None else REDUCED_TWICE)
+        self._first_module.stop()
+        for hook in self._step_hooks:
+            hook.remove()
+        return self._store
+
+    def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
         """Measure the steps of the first DDP model."""
         if self._member is not None:
             return
-        self._model = model = wrapper.module
-        self._named = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._parameters = list(self._named.values())
-        self._gradient_bytes = gradient_bytes(self._parameters)
-        connections = connections_since(self._other_sockets)
-        member = self._create_member(model_alone(model))
-        member.join(connections, self._parameters[0].device, torch.distributed.get_backend())
-        for parameter in self._parameters:
+        self._replicated = replicated = ReplicatedModel(wrapper)
+        signature = model_alone(replicated.module) if replicated.is_whole else NO_MODEL
+        member = self._start(replicated.module, replicated.parameters, signature)
+        for parameter in replicated.parameters:
             parameter.register_post_accumulate_grad_hook(member.waiting.gradient_ready)
-        self._since_step = TensorWatcher.quick(self._parameters)
-        on_any_step(self._before_step, self._after_step)
         self.telemetry.clock.end_step()
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
-        self._joined().reporter.report(values)
+        if self._member is None:
+            self._early_values |= values
+        else:
+            self._member.reporter.report(values)
 
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
@@ -79,60 +109,82 @@ class NativeBackend(Backend):
             self._member.reporter.abort()
 
     def leave(self) -> None:
-        """Write the weights on worker 0, and disconnect."""
-        member = self._joined()
-        if member.number:
-            if self.launch.ordinal == 0:
-                member.save([self._model])
-            if self._weights_should_agree and member.ends_uncompared() and not self._since_step.has_changed():
-                member.report_checksums(0, list(self._named), self._parameters)
+        """Write a DDP model's weights, and disconnect. Raises UsageError if this worker trained alone."""
+        member = self._member or self._start(None, (), NO_MODEL)
+        if self._replicated is not None and member.number:
+            self._replicated.training_ended(member)
+        elif self.launch.world_size > 1 and member.number > 1 and self._waits and not self._waits.has_communicated:
+            raise UsageError(TRAINED_ALONE.format(name=self.launch.name, steps=member.number))
         member.leave()
 
-    def _joined(self) -> RingMember:
-        """Return the ring member. A script that calls the collectives itself joins without a model."""
-        if self._member is not None:
-            return self._member
-        member = self._create_member(Signature("", (), (), (), (), (), (), {}))
-        member.join((), torch.device("cpu"), "")
-        return member
-
-    def _create_member(self, signature: Signature) -> RingMember:
-        parameters: list[torch.Tensor] = [*self._model.parameters()]
-        parameters = parameters or [torch.empty(0, dtype=torch.float32, device="cpu")]
+    def _start(
+        self, model: torch.nn.Module | None, parameters: Sequence[torch.Tensor], signature: Signature
+    ) -> RingMember:
+        """Join the ring and start measuring. A script that never steps does so only when it ends."""
+        if self.launch.spec.checkpoint is not None or self.launch.resume is not None:
+            raise UsageError(SAVES_ITSELF)
+        self._first_module.stop()
+        self._parameters = parameters
+        self._gradient_bytes = gradient_bytes(parameters)
+        connections = connections_since(self._other_sockets) if parameters else {}
+        timed = parameters or [torch.empty(0, dtype=torch.float32, device="cpu")]
         telemetry = self.telemetry
         on_backward = self._backward_started if autograd.can_time_backward() else None
-        observer = Observer(self._model, parameters, telemetry.clock, telemetry.injected_delay, on_backward)
-        nbytes = gradient_bytes(parameters)
-        self._member = RingMember(self.launch, observer, signature, telemetry, nbytes, None, self._store)
-        return self._member
+        module = torch.nn.Module() if model is None else model
+        observer = Observer(module, timed, telemetry.clock, telemetry.injected_delay, on_backward)
+        member = RingMember(self.launch, observer, signature, telemetry, self._gradient_bytes, None, self._store)
+        member.join(connections, timed[0].device, dist.get_backend() if dist.is_initialized() else "")
+        member.reporter.report(self._early_values)
+        self._member = member
+        if parameters:
+            self._waits = CollectiveWaits(telemetry.clock, member.waiting)
+        return member
 
     def _backward_started(self) -> None:
         autograd.after_backward(self._gradients_computed)
 
     def _gradients_computed(self) -> None:
-        """Time DDP's own callback, which is queued after this one and waits for the other workers."""
-        if autograd.current_node() is None:
-            self._joined().waiting.begin()
-            autograd.after_backward(self._joined().waiting.end)
+        if self._member is None or autograd.current_node() is not None:
+            return
+        if self._replicated is not None:  # DDP's callback is queued after this one, and waits for the other workers.
+            self._member.waiting.begin()
+            autograd.after_backward(self._member.waiting.end)
+        else:  # The gradients were reduced during backward, and those waits count as latency.
+            clock = self.telemetry.clock
+            clock.last_gradient = time.perf_counter() - clock.waited
+            clock.enter("other")
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        self._weights_should_agree = self._weights_should_agree and not is_called_from(PERIODIC_AVERAGING)
+        member = self._member or self._start(self._first_module.found, trained_parameters(optimizer), NO_MODEL)
+        if self._replicated is not None:
+            self._replicated.step_begins()
         if self._is_model_step(optimizer):
-            member = self._joined()
             member.waiting.script_ended()
-            member.steps.sample_norm(self._parameters)
+            if self._replicated is not None:  # The norm of sharded gradients would need a collective.
+                member.steps.sample_norm(self._parameters)
             member.clock.enter("apply")
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._is_model_step(optimizer):
-            member = self._joined()
-            self._since_step.reset()
-            member.step_ended(self._gradient_bytes)
-            if self._weights_should_agree and member.weights_due():
-                member.report_checksums(0, list(self._named), self._parameters)
+        if self._member is None or self._waits is None or not self._is_model_step(optimizer):
+            return
+        self._member.step_ended(self._gradient_bytes)
+        self._waits.step_ended()
+        if self._replicated is not None:
+            self._replicated.step_ended(self._member)
+        self._inject_delay()
+
+    def _inject_delay(self) -> None:
+        """Apply the part of --slow that has no hook of its own: the script's loader, or a model that is no module."""
+        delay = self.telemetry.injected_delay
+        if delay.part is Slowed.DATA:
+            self.telemetry.clock.enter("data")
+            delay.pause(Slowed.DATA)
+            self.telemetry.clock.enter("other")
+        elif self._replicated is None and self._first_module.found is None:
+            delay.pause(Slowed.COMPUTE)
 
     def _is_model_step(self, optimizer: torch.optim.Optimizer) -> bool:
-        if id(optimizer) not in self._trains_model:
-            trained = {parameter for group in optimizer.param_groups for parameter in group["params"]}
-            self._trains_model[id(optimizer)] = not trained.isdisjoint(self._parameters)
-        return self._trains_model[id(optimizer)]
+        if optimizer not in self._trains_model:
+            trained = set(map(id, trained_parameters(optimizer)))
+            self._trains_model[optimizer] = not trained.isdisjoint(map(id, self._parameters))
+        return self._trains_model[optimizer]

@@ -50,6 +50,10 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
             found += self._ask({"op": "get", "keys": list(keys[len(found) :]), "timeout": self._seconds})
         return [base64.b64decode(value) for value in found]
 
+    def clone(self) -> "RendezvousStore":
+        """Return this store, which is thread-safe. torch clones a store when it splits a process group."""
+        return self
+
     def has_extended_api(self) -> bool:
         """Return True, so that gloo uses `multi_get`."""
         return True
@@ -80,12 +84,12 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         """Return the number of keys."""
         return int(self._ask({"op": "count"}))
 
-    def meet(self) -> None:
+    def meet(self, native: bool = False) -> None:
         """Wait for all workers within the start timeout, which is longer than torch's.
 
-        Raises PeerLost, naming those that are missing.
+        `native` means that the script uses torch.distributed itself. Raises PeerLost, naming those that are missing.
         """
-        self._ask({"op": "meet"})
+        self._ask({"op": "meet", "native": native})
         self._connection.journal.answered({"op": "met"}, None)
 
     def broken(self, step: int, too_late: bool) -> None:

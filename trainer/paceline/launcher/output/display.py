@@ -116,7 +116,7 @@ class TextDisplay:
         except SpecError:
             return  # A display problem must not fail the run.
         joined = len(parsed.workers) - len(parsed.missing)
-        starting = f"{joined} of {len(parsed.workers)} workers have called paceline.distribute()"
+        starting = f"{joined} of {len(parsed.workers)} workers have joined"
         starting += "" if parsed.missing else "; waiting for the first step"
         is_starting = bool(parsed.missing) and not parsed.finished
         if self._live:

@@ -12,7 +12,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from paceline._torch.gloo_sockets import connections_since, sockets
 from paceline._torch.gloo_work import RingWork, Transfer
-from paceline._torch.process_groups import DefaultGroup, lazy_connections
+from paceline._torch.process_groups import DefaultGroup, lazy_connections, unregistered_group
 from paceline.backends.all_reduce.direct_sum import Star, connect, is_small
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline_core.errors import PacelineError
@@ -120,6 +120,9 @@ class GroupMaker:
 
     If a worker dies while connecting, gloo waits for five times the timeout and cannot be woken. Workers that have just
     met therefore get a shorter timeout for connecting, and `limit` afterwards.
+
+    A default group that already exists belongs to the script or to an integration. It is left alone, and the ring's
+    groups are then not registered with torch.distributed.
     """
 
     def __init__(self, launch: Launch, store: RendezvousStore, backend: str, limit: timedelta) -> None:
@@ -131,10 +134,13 @@ class GroupMaker:
         self.members = list(range(launch.world_size))  # In rank order.
         self._host: str | None = None  # gloo's local address, once it is known.
         self._default = DefaultGroup()
+        self.owns_default = not dist.is_initialized()
         store.least_wait = limit.total_seconds()  # A wait for a key ends by itself when the ring must be rebuilt.
 
     def make_default(self) -> set[int]:
         """Create torch's default group, and return the descriptors of its connections."""
+        if not self.owns_default:
+            return set()
         before = sockets()
         # After a rebuild, the script has not used the default group, and may never need its connections.
         with lazy_connections() if self.generation else nullcontext():
@@ -154,12 +160,17 @@ class GroupMaker:
         All workers create the first group right after the rendezvous; later ones depend on their scripts' timing.
         """
         before = sockets()
-        group: Any = dist.new_group(timeout=self._limit if number else self._connects())
-        dist.set_timeout(self._limit, group)
+        rank = self.members.index(self._launch.ordinal)
+        timeout = self._limit if number else self._connects()
+        if self.owns_default:
+            group: Any = dist.new_group(timeout=timeout)
+            dist.set_timeout(self._limit, group)
+        else:
+            store = PrefixStore(f"generation-{self.generation}/group-{number}", self._store)
+            group = unregistered_group(self._backend, store, rank, len(self.members), timeout, self._limit)
         connections = self._connections(str(number), before)
         star = None
         if self._backend == GLOO and len(self.members) > 1:
-            rank = self.members.index(self._launch.ordinal)
             key = f"generation-{self.generation}/first/{number}"
             connects = min(self._limit, self._connects() * GLOO_CONNECTS if self.generation else FIRST_CONNECT)
             star = connect(rank, len(self.members), self._host, self._store, key, connects, self._limit)

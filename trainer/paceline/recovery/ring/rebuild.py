@@ -36,6 +36,7 @@ from paceline_core.launch import Launch
 ALONE = -1  # The generation of a process that has not been in a ring.
 KEPT_OUT = 100  # Steps after which a warning says that a worker is still waiting to join.
 MAX_ATTEMPTS = 20  # Consecutive rendezvous that may fail to form a ring.
+CONNECTED = ("gloo", "nccl", "xccl", "mpi", "ucc")  # torch's backends, which connect the workers to each other.
 log = logging.getLogger("paceline")
 
 
@@ -260,9 +261,13 @@ class RingRecovery:
         """Return the reason why this worker's work could not be repeated in a new ring, or None."""
         if not self._able:
             return f"backend {self._backend}"
-        if process_groups.default_group_was_used():
+        if not self._maker.owns_default:
+            # A replacement cannot join the script's connections. An integration's group has none.
+            if dist.is_initialized() and any(name in dist.get_backend_config() for name in CONNECTED):
+                return "the script has called init_process_group itself"
+        elif process_groups.default_group_was_used():
             return "the script, or SyncBatchNorm, has used torch.distributed itself"
-        if process_groups.group_count() > 1 + len(self._process_groups):
+        elif process_groups.group_count() > 1 + len(self._process_groups):
             return "the script has process groups of its own"
         return next((why for recovery in self._groups if (why := recovery.obstacle())), None)
 
@@ -313,7 +318,7 @@ class RingRecovery:
     def _end_groups(self) -> None:
         for process_group in self._process_groups:
             process_group.end()
-        if dist.is_initialized():
+        if self._maker.owns_default and dist.is_initialized():
             dist.destroy_process_group()
 
     def _meet_as_replacement(self) -> Agreement:

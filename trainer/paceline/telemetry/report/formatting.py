@@ -189,4 +189,4 @@ def phase(status: Status) -> str:
 def missing(status: Status) -> str:
     """Name the workers that have not joined yet, or return "" if all have."""
     names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
-    return f"waiting for {names} to call paceline.distribute()" if names else ""
+    return f"waiting for {names} to join" if names else ""

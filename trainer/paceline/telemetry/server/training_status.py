@@ -78,6 +78,7 @@ class TrainingStatus:
         self.has_gathered = False  # Workers have made a collective call.
         self.can_replay_calls = True  # A replacement could replay those calls.
         self.servers_end = False  # A server is terminating, so the whole training will restart.
+        self.native: bool | None = None  # The script uses torch.distributed itself; None until a ring's workers meet.
         self._kept_at: dict[int, float] = {}  # When each worker's snapshot was stored.
         self.stepped = 0.0  # When a worker last reported a step.
         self._pushed = set[int]()  # Workers that have sent gradients.
@@ -304,6 +305,7 @@ class TrainingStatus:
                 "updates_a_second": self.history.updates_a_second,
                 "finished": self.finished,
                 "servers_end": self.servers_end,
+                "native": self.native,
                 "uptime_seconds": time.monotonic() - self._started,
                 "missing": [w for w, stats in self.workers.items() if stats.state == "waiting"],
                 "workers": [

@@ -33,10 +33,16 @@ class PhaseClock:
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
         self.last_forward: float | None = None  # When a model was last called with gradients enabled.
+        # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
+        self.waited = 0.0
 
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()
+        if self.waited:
+            self._marks.append(("wait", max(self._since, now - self.waited)))
+            self.waited = 0.0
+            at = None
         self._since = now if at is None else min(now, max(at, self._since))
         self.phase = phase
         self._marks.append((phase, self._since))
