@@ -45,11 +45,12 @@ class PreparedBatches:
         order_by_epoch(loader, mix(seed, self.data_set.number), epoch)
         loader.set_epoch(epoch)
         skipped = before + self.skipped
+        source = iter(skip_first_batches(loader, skipped - 1) if skipped else loader)
         if skipped:
-            loader = skip_first_batches(loader, skipped)
+            next(source, None)  # Starting draws random numbers and prefetches, which must precede `on_start`.
         on_start()
         try:
-            yield from loader
+            yield from source
         finally:
             self.skipped = 0
 
