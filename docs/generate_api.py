@@ -13,7 +13,7 @@ TARGET = Path(__file__).with_name("api.md")
 HEAD = """# Python API
 
 Everything that `paceline` exports. `make docs` generates this page from the docstrings; do not edit it.
-For a guide, see [Writing training scripts](scripts.md)."""
+For guides, see [Writing training scripts](scripts.md) and [Trainer, Accelerate and Lightning](frameworks.md)."""
 SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):\n", re.MULTILINE)
 LISTS = ("Args", "Attributes", "Raises")
 

@@ -1,4 +1,4 @@
-"""Accelerate, Hugging Face's Trainer and Lightning: as they are in a ring, with two lines of Paceline on parameter servers."""
+"""Frameworks without their integrations: unmodified in a ring, and with paceline.distribute() on parameter servers."""
 
 import re
 import shutil
@@ -12,14 +12,13 @@ from tests.trainer.conftest import run
 __all__ = ["run"]
 
 HERE = Path(__file__).parent / "frameworks"
-PAGE = (Path(__file__).parents[2] / "docs/migrating.md").read_text()
 LIBRARIES = {"accelerate_loop": "accelerate", "trainer": "transformers", "lightning_module": "lightning"}
 pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
 
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.parametrize("name", LIBRARIES)
-@pytest.mark.sweep_except("accelerate_loop-Asynchronous", "trainer-Synchronous", "lightning_module-AllReduce")
+@pytest.mark.sweep_except("accelerate_loop-Asynchronous")
 def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
     shutil.copy(HERE / "data.py", tmp_path)
     file = HERE / (f"{name}.py" if strategy == "AllReduce" else f"{name}_servers.py")
@@ -31,9 +30,29 @@ def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str
     assert "worker-1" in outcome.output
 
 
-@pytest.mark.parametrize("name", LIBRARIES)
-def test_the_page_shows_the_lines_that_are_added(name: str) -> None:
-    before, after = ((HERE / f"{name}{more}.py").read_text().splitlines() for more in ("", "_servers"))
-    added = [line.strip() for line in after if "paceline." in line and line not in before]
-    assert added
-    assert [line for line in added if line not in PAGE] == []
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("name", "old", "new", "advice"),
+    [
+        ("trainer", "", "", "paceline.integrations.transformers import Trainer"),
+        ("lightning_module", "Trainer(", "Trainer(max_steps=500, ", "PacelineStrategy"),
+        ("accelerate_loop", "optim.SGD", "optim.AdamW", "paceline.integrations.accelerate.Accelerator"),
+    ],
+)
+def test_a_recipe_that_cannot_resume_names_the_integration(run, tmp_path, name, old, new, advice):
+    shutil.copy(HERE / "data.py", tmp_path)
+    script = (HERE / f"{name}_servers.py").read_text().replace(old, new)
+    first = run(script, checkpoint={"everySteps": 50})
+    assert first.code == 0, first.output
+    assert ("average_tokens_across_devices has no effect" in first.output) == (name == "trainer")
+    resumed = run(script, "--resume", str(first.folder), checkpoint={"everySteps": 50})
+    assert resumed.code == 1
+    assert re.search(f"UsageError: .*{advice}", resumed.output), resumed.output
+
+
+@pytest.mark.sweep
+def test_the_trainer_recipe_is_refused_in_a_ring_where_the_trainer_shards_the_data_itself(run, tmp_path):
+    shutil.copy(HERE / "data.py", tmp_path)
+    outcome = run((HERE / "trainer_servers.py").read_text(), strategy="AllReduce")
+    assert outcome.code == 1
+    assert "the Trainer is already distributed" in outcome.output

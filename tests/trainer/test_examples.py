@@ -84,6 +84,19 @@ def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, st
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.cluster
+def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
+    whole = command(EXAMPLES / "lora.yaml", tmp_path / "run", "--kill", "worker-1@20s")
+    done = subprocess.run(whole, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=290)
+    assert done.returncode == 0, done.stdout
+    assert "worker-1: was killed" in done.stdout
+    before, *_, after = (float(loss) for loss in re.findall(r"'eval_loss': '([\d.]+)'", done.stdout))
+    assert after < before - 0.2
+    assert (tmp_path / "lora-adapter/adapter_model.safetensors").exists()
+
+
+@pytest.mark.slow
 def test_the_pretrained_models_example_says_what_it_needs() -> None:
     without = "import runpy, sys; sys.modules['transformers'] = None; sys.argv = ['']; "
     without += "runpy.run_module('paceline.examples.fine_tuning', run_name='__main__')"

@@ -3,6 +3,7 @@
 Its loop would start at a later epoch, Paceline would skip the completed epochs again, and training would end early.
 """
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -16,6 +17,9 @@ SAMPLE = 16  # Elements that are hashed per tensor.
 OWN_CHECKPOINT = (
     "the training resumes from its checkpoint, but the script has loaded an optimizer state from a checkpoint of its "
     "own; load that after paceline.distribute(), and only if paceline.completed_steps() is 0"
+)
+ACCELERATE = (
+    ". A plain Accelerator's prepare() also loads the state; use paceline.integrations.accelerate.Accelerator instead"
 )
 
 
@@ -68,7 +72,7 @@ class LoadedStates:
 
     def _check_same(self, number: int) -> None:
         if self.began is not None and self._now[number] not in ("", *self.began[number : number + 1]):
-            raise UsageError(OWN_CHECKPOINT)
+            raise UsageError(OWN_CHECKPOINT + (ACCELERATE if "accelerate.optimizer" in sys.modules else ""))
 
 
 def _digest(state: Mapping[Any, Mapping[str, Any]]) -> str:

@@ -33,7 +33,7 @@ from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
-from paceline.worker import script_end
+from paceline.worker import framework_recipes, script_end
 from paceline.worker.preemption import Preemption
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError
 from paceline_core.launch import Launch, Slowed
@@ -72,6 +72,7 @@ class Training:
         self.backend = Backend(self._context)
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
+        self._models: list[torch.nn.Module] = []
         self._has_joined = False
         self.has_distributed = False
         self._has_own_group = False  # The script called init_process_group before paceline.distribute().
@@ -98,6 +99,7 @@ class Training:
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
         warn_of_modules_outside(model, optimizer)
+        self._models.append(model)
         self._script.loaded.watch(optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
@@ -128,6 +130,7 @@ class Training:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
             return loader
+        framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.backend.resume.restored_steps(0) > 0)
         make_source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
@@ -197,6 +200,8 @@ class Training:
     def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
         """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         if iteration is None:
+            if not self._has_read_data and self._models and self.backend.resume.restored_steps(0):
+                framework_recipes.check_lightning_resume(self._models[0])
             self._has_read_data = True
             self._dry_run.close()
         self._data_sets.record_request(data_set.number)

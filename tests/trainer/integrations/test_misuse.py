@@ -1,0 +1,46 @@
+"""The integrations refuse what they cannot train, and say what to change."""
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.sweep]
+
+MODEL = """
+import torch, paceline
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+"""
+ACCELERATOR = "from paceline.integrations.accelerate import Accelerator\n"
+TRAINER = """
+import transformers
+from paceline.integrations.transformers import Trainer
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum()}
+trainer = Trainer(Net(2, 1), transformers.TrainingArguments("out"), train_dataset=[{"x": torch.ones(2)}] * 8)
+"""
+LIGHTNING = """
+import lightning
+from paceline.integrations.lightning import PacelineStrategy
+class Module(lightning.LightningModule):
+    def training_step(self, batch): ...
+    def configure_optimizers(self): ...
+lightning.Trainer(strategy=PacelineStrategy(), devices=2, max_epochs=1).fit(Module(), [1])
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [
+        (ACCELERATOR + "Accelerator().prepare(optimizer)", "prepare an optimizer together with its model"),
+        (ACCELERATOR + "a = Accelerator(); a.backward(a.prepare(model)(torch.ones(2)))", "pass the optimizer to"),
+        ("import accelerate; accelerate.PartialState()\n" + ACCELERATOR + "Accelerator()", "before creating"),
+        (TRAINER + "trainer.train(); trainer.train()", "once per script"),
+        (TRAINER + "paceline.distribute(model, optimizer); trainer.train()", "remove paceline.distribute()"),
+        (LIGHTNING, "one device per worker"),
+    ],
+    ids=["no-model", "no-optimizer", "late-import", "second-training", "distribute-too", "several-devices"],
+)
+def test_misuse_is_refused(run, script, advice):
+    outcome = run(MODEL + script)
+    assert outcome.code == 1
+    assert advice in outcome.output, outcome.output
