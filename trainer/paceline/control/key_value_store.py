@@ -207,6 +207,7 @@ class KeyValueStore:
             "first": self._first,
             "agree": self._compare_texts,
             "leave": self._leave,
+            "irreplaceable": lambda requester, _: membership.irreplaceable.add(requester.worker),
         }
 
     def serve(self, channel: Channel, hello: Header, _: Ask, extra: Mapping[str, Operation]) -> None:

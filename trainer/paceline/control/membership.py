@@ -67,6 +67,7 @@ class Membership:
         self._by_status = {status: set[int]() for status in Status} | {Status.AWAITED: set(self.members)}
         self.started = set[int]()  # Workers that may have done some work. In a ring, that starts once all have met.
         self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
+        self.irreplaceable = set[int]()  # Workers whose loss restarts the whole training, in any strategy.
         self.signatures: dict[int, Signature] = {}  # Worker 0's, by optimizer group.
         self.failure: Exception | None = None
         self.changed = threading.Condition()

@@ -10,7 +10,7 @@ from paceline.integrations import environment
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
 from paceline.integrations.prepared_loader import PreparedBatches, PreparedLoader
 from paceline.model.description import trained_parameters
-from paceline.worker.framework_loop import StepLoss, join_framework
+from paceline.worker.framework_loop import StepLoss, adapt_to_framework
 from paceline_core.errors import UsageError
 
 __all__ = ["Accelerator"]
@@ -63,7 +63,7 @@ class Accelerator(AcceleratorWithoutDDP):
             if not models:
                 raise UsageError("prepare an optimizer together with its model, or after it")
             training.distribute(models[0] if len(models) == 1 else torch.nn.ModuleList(models), optimizer, None)
-            join_framework(training, optimizer)
+            adapt_to_framework(training)
             self._loss = self._loss or StepLoss(training, optimizer)
         return super().prepare_optimizer(optimizer, device_placement)
 

@@ -10,7 +10,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 
 from paceline.data.sampling import mix
 from paceline.integrations import environment
-from paceline.worker.framework_loop import clip_grad_norm
+from paceline.worker.framework_loop import clip_grad_norm, restart_all_on_loss
 from paceline_core.errors import UsageError
 
 
@@ -62,4 +62,4 @@ def order_by_epoch(loader: Any, seed: int, epoch: int) -> None:
         generator.manual_seed(mix(seed, epoch))
         loader.rng_types = [kind for kind in loader.rng_types or () if kind != "generator"]
     if type(loader) is DataLoaderDispatcher or getattr(loader, "rng_types", None):
-        environment.training().script.forbid_replay()  # It broadcasts from worker 0, also while it skips batches.
+        restart_all_on_loss(environment.training())  # It broadcasts from worker 0, also while it skips batches.

@@ -46,10 +46,6 @@ class ScriptState:
         self.objects[framework_progress.NAME] = progress
         self.loaded.stop_watching()
 
-    def forbid_replay(self) -> None:
-        """Make the loss of this worker restart the whole training."""
-        self.is_replayable = False
-
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
         for name, value in objects.items():

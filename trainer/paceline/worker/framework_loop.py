@@ -46,7 +46,7 @@ class FrameworkLoop:
         training.script.follow(self._progress)
         for optimizer in optimizers:
             training.distribute(model, optimizer, total_steps)
-            join_framework(training, optimizer)
+        adapt_to_framework(training)
         snapshot = training.backend.resume.snapshot
         if snapshot is None:
             return None
@@ -102,6 +102,8 @@ class FrameworkLoop:
         data = state_values.encode([own.objects, own.param_groups])
         found = all_gather([own.objects[framework_progress.NAME]["steps"], len(data)], self._training.store_client)
         behind = min(range(len(found)), key=lambda rank: found[rank][0])
+        if len({steps for steps, _ in found}) == 1:
+            return own
         is_behind = behind == self._training.launch.ordinal
         shared = bytearray(data if is_behind else found[behind][1])
         dist.broadcast(torch.frombuffer(shared, dtype=torch.uint8), behind)
@@ -128,15 +130,24 @@ class StepLoss:
         self._total = None
 
 
-def join_framework(training: Training, optimizer: torch.optim.Optimizer) -> None:
-    """Adapt the training to a framework's optimizer, whose workers must all make the same steps and collectives."""
-    knobs = training.launch.spec.knobs
+def adapt_to_framework(training: Training) -> None:
+    """Adapt the training to a framework, whose workers must all make the same steps and collective calls."""
+    launch = training.launch
+    knobs = launch.spec.knobs
     if training.recomputes:
         training.recomputes = False
-        log.warning("onStale: Recompute has no effect with paceline.integrations: a rejected gradient is dropped")
-    if knobs.local is not None and knobs.waits_for_all:
-        # A replacement would start with an empty optimizer, and a full restart is exact.
-        optimizer.register_step_post_hook(lambda *_: training.script.forbid_replay() if optimizer.state else None)
+        if launch.ordinal == 0:
+            log.warning("onStale: Recompute has no effect with paceline.integrations: a rejected gradient is dropped")
+    if knobs.local is not None and (knobs.quorum or 0) >= len(knobs.members(launch.world_size)):
+        # The others would continue only to the framework's next collective, and a full restart is exact.
+        restart_all_on_loss(training)
+
+
+def restart_all_on_loss(training: Training) -> None:
+    """Make the loss of this worker restart the whole training from its newest checkpoint."""
+    if training.script.is_replayable:
+        training.script.is_replayable = False
+        training.store_client.declare_irreplaceable()
 
 
 def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:

@@ -73,6 +73,11 @@ class StoreClient:
             found = self._ask({"op": "agree", "name": name, "text": text})
             return None if found is None else int(found)
 
+    def declare_irreplaceable(self) -> None:
+        """Have the whole training restart if this worker is lost, even where the others could continue."""
+        with self._lock:
+            self._ask({"op": "irreplaceable"})
+
     def ending(self, checkpoint: int, ends: bool) -> tuple[bool, int]:
         """Return whether there is no checkpoint left to wait for, and the newest complete one (0 for none).
 

@@ -294,7 +294,8 @@ class ParameterService(ServerShell):
             self.fail(lost(worker))
 
     def _on_lost(self, worker: int) -> None:
-        if not self.knobs.replaces_alone or (self.knobs.waits_for_all and not self.training_status.replaceable(worker)):
+        is_replaceable = self.knobs.replaces_alone and worker not in self.membership.irreplaceable
+        if not is_replaceable or (self.knobs.waits_for_all and not self.training_status.replaceable(worker)):
             self.fail(lost(worker))
             return
         self._record_lost(worker)
@@ -324,7 +325,9 @@ class ParameterService(ServerShell):
 
     def _snapshot_of(self, worker: int) -> bytes | None:
         """Return the snapshot that a worker would resume from."""
-        return self.snapshots.newest(worker, self._decided_steps(worker)) if self.snapshots else None
+        if self.snapshots is None or worker in self.membership.irreplaceable:
+            return None
+        return self.snapshots.newest(worker, self._decided_steps(worker))
 
     def _decided_steps(self, worker: int) -> int:
         return sum(self.ordering.decided_steps(worker))
