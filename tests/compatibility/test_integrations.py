@@ -146,4 +146,6 @@ def test_local_steps_with_one_worker_equal_one_process(tmp_path, integration, un
 def test_the_other_strategies_train_replace_and_resume(tmp_path, integration, mode):
     trained = train(tmp_path / "first", integration, mode, "--slow", "worker-0=20ms", KILL="1")
     check_complete(trained, integration)
-    check_complete(train(tmp_path / "again", integration, mode, "--resume", str(middle_checkpoint(trained))), integration)
+    check_complete(
+        train(tmp_path / "again", integration, mode, "--resume", str(middle_checkpoint(trained))), integration
+    )

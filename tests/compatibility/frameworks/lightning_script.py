@@ -55,4 +55,6 @@ sampler = None if trainer.world_size > 1 else torch.utils.data.DistributedSample
 train = DataLoader(data, common.BATCH, shuffle=sampler is None, sampler=sampler)
 trainer.fit(module, train, DataLoader(common.points(8, seed=2), common.BATCH), ckpt_path=common.OWN_CHECKPOINT)
 found = trainer.callback_metrics
-common.finish(module, steps=trainer.global_step, evaluated=found["val_rows"].item(), metrics=[found["val_logit"].item()])
+common.finish(
+    module, steps=trainer.global_step, evaluated=found["val_rows"].item(), metrics=[found["val_logit"].item()]
+)

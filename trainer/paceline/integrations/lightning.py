@@ -60,7 +60,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         return {"num_replicas": self.world_size, "rank": self.global_rank}
 
     def setup_environment(self) -> None:
-        """Select the device. Lightning calls `prepare_data` next, and would create a gloo group if it found a default."""
+        """Select the device, and drop the default group, for which `prepare_data` would create a gloo group."""
         if self.is_distributed and (len(self.parallel_devices) > 1 or self._layer_sync is not None):
             raise UsageError(
                 "PacelineStrategy uses one device per worker and no SyncBatchNorm; remove `devices` and "

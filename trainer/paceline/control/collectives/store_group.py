@@ -1,8 +1,8 @@
 """A torch.distributed process group whose collectives go through server 0 or the coordinator.
 
 Frameworks use torch.distributed for barriers, metrics and token counts. Unlike gloo or NCCL, this group needs no
-connections between workers, survives the loss of one, and lets the strategies know who is waiting. It is meant for small
-tensors: every collective is an all-gather of bytes on the host.
+connections between workers, survives the loss of one, and lets the strategies know who is waiting. It is meant for
+small tensors: every collective is an all-gather of bytes on the host.
 """
 
 import base64

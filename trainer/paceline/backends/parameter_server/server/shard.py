@@ -5,8 +5,8 @@ bucket by bucket, so that a bucket is still in the CPU cache for the next pass. 
 tensor, so every kernel sees what it would see in a single process.
 """
 
-import threading
 import math
+import threading
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
