@@ -4,7 +4,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from benchmarks.runs import environment, last_json, train
@@ -55,7 +55,7 @@ def rows() -> Iterator[str]:
     yield "|---|---|---|---|---|---|"
     for name, wrap in WRAPPERS.items():
         script = SCRIPT.format(wrap=wrap, seconds=SECONDS)
-        times: dict[object, list[float]] = {_under_torchrun: [], _under_paceline: []}
+        times: dict[Callable[[str], float], list[float]] = {_under_torchrun: [], _under_paceline: []}
         for repeat in range(REPEATS):
             for run in (_under_torchrun, _under_paceline)[:: -1 if repeat % 2 else 1]:
                 times[run].append(run(script))

@@ -24,7 +24,7 @@ GROUPS = f"{C10D}:_world"
 
 
 def observe(begin: Callable[[], bool], end: Callable[[], None]) -> None:
-    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True and it succeeded."""
+    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True."""
     for owner, names in WAITS.items():
         for name in names:
             method = compat.optional(f"{owner}.{name}", "waits in FSDP and tensor parallelism are not measured")
@@ -37,9 +37,10 @@ def _observed(method: Callable[..., Any], begin: Callable[[], bool], end: Callab
     def wait(*arguments: Any, **keywords: Any) -> Any:
         if torch.compiler.is_compiling() or not begin():
             return method(*arguments, **keywords)
-        result = method(*arguments, **keywords)
-        end()
-        return result
+        try:
+            return method(*arguments, **keywords)
+        finally:
+            end()
 
     return wait
 

@@ -149,7 +149,7 @@ def main(launcher: str, *arguments: str) -> int:
             script = of_torchrun(arguments, launch, is_legacy=launcher == "torch.distributed.launch")
         for warning in script.warnings if launch.ordinal == 0 else ():
             print(f"paceline: {warning}", file=sys.stderr, flush=True)
-        os.execvpe(script.command[0], script.command, script.environment)  # noqa: S606 - the user's own command
+        os.execvpe(script.command[0], script.command, script.environment)
     except (UsageError, ValueError, OSError) as error:
         refusal = error if isinstance(error, UsageError) else UsageError(f"{launcher} cannot run its script: {error}")
         failure.write(refusal, launch.termination_log)

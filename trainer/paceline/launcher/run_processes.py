@@ -127,7 +127,7 @@ class RunProcesses:
         the checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers
         may need time to write large weights, or to save a lost server's shard that they replicate.
 
-        A `native` script, which uses torch.distributed itself, may save in its own handler, even after a peer has exited.
+        A `native` script uses torch.distributed itself. It may save in its own handler, even after a peer has failed.
         """
         can_save = interrupts.count or not any(r.code() for r in self.replicas)
         worker_timeout = self._grace if native or can_save else self.request.timeouts.worker_exit

@@ -25,7 +25,7 @@ from paceline.data.loader_kinds import batch_source
 from paceline.data.loop_inference import LoopTracker
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
-from paceline.model.description import warn_of_modules_outside
+from paceline.model.description import trained_parameters, warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
@@ -72,7 +72,7 @@ class Training:
         self._dry_run = ExitStack()
         self._has_joined = False
         self.has_distributed = False
-        self._has_own_group = False  # The script called init_process_group before paceline.distribute().
+        self._optimizers: list[torch.optim.Optimizer] = []
         self._has_read_data = False
         self._has_failed = False
         self._has_ended = False
@@ -97,6 +97,7 @@ class Training:
             raise UsageError("the optimizer has no parameters to train")
         warn_of_modules_outside(model, optimizer)
         self._script.loaded.watch(optimizer)
+        self._optimizers.append(optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
             return
@@ -113,12 +114,12 @@ class Training:
         if not self._has_joined:
             self.backend = NativeBackend(self._context)
             self._has_joined = True
-            self._has_own_group = True
         return self.backend.torch_store()
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         """Handle a DistributedDataParallel that the script has created."""
-        if self._has_own_group and self.has_distributed:
+        distributed = {id(parameter) for optimizer in self._optimizers for parameter in trained_parameters(optimizer)}
+        if not distributed.isdisjoint(map(id, wrapper.parameters())):
             raise UsageError(REDUCED_TWICE)
         self.backend.observe_ddp(wrapper)
 
@@ -137,7 +138,8 @@ class Training:
 
     def completed_steps(self) -> int:
         """Return the restored step count."""
-        if not self._has_joined:
+        may_resume = self.launch.spec.checkpoint is not None or self.launch.resume is not None
+        if not self._has_joined or (may_resume and not self.has_distributed):
             raise UsageError("call paceline.distribute() before paceline.completed_steps()")
         return self.backend.resume.completed_steps()
 

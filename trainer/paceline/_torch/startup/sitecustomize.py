@@ -64,6 +64,7 @@ class _CpuDefault(MetaPathFinder):
         self._has_set = False
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
+        del path, target
         if name == "accelerate.state" and "paceline" not in sys.modules and USE_CPU not in os.environ:
             accelerator = importlib.import_module(TORCH).accelerator
             if not accelerator.device_count() or accelerator.current_accelerator().type == "mps":
@@ -161,7 +162,7 @@ def _replace_launcher() -> None:
         launcher = "accelerate" if name.startswith("accelerate") else name
         arguments = words[match.end() :].split("\0")[:-1]
         command = [sys.executable, "-P", "-m", "paceline.launcher.pasted_launchers", launcher, *arguments]
-        os.execv(sys.executable, command)  # noqa: S606 - this interpreter
+        os.execv(sys.executable, command)
 
 
 def _run_the_hidden_one() -> None:

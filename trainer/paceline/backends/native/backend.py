@@ -18,6 +18,7 @@ from paceline.backends.base import Backend, WorkerContext
 from paceline.backends.native.replicated_model import ReplicatedModel
 from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.control.own_process import OwnProcess
 from paceline.model.description import gradient_bytes, model_alone, trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -52,6 +53,7 @@ class NativeBackend(Backend):
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
+        self._own = OwnProcess()
         self._other_sockets = sockets()
         self._member: RingMember | None = None
         self._waits: CollectiveWaits | None = None
@@ -155,6 +157,8 @@ class NativeBackend(Backend):
             clock.enter("other")
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if not self._own:  # A DataLoader worker inherits the hooks.
+            return
         member = self._member or self._start(self._first_module.found, trained_parameters(optimizer), NO_MODEL)
         if self._replicated is not None:
             self._replicated.step_begins()
@@ -165,10 +169,12 @@ class NativeBackend(Backend):
             member.clock.enter("apply")
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._member is None or self._waits is None or not self._is_model_step(optimizer):
+        if self._member is None or self._waits is None or not self._own:
+            return
+        self._waits.step_ended()
+        if not self._is_model_step(optimizer):
             return
         self._member.step_ended(self._gradient_bytes)
-        self._waits.step_ended()
         if self._replicated is not None:
             self._replicated.step_ended(self._member)
         self._inject_delay()
