@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
@@ -46,6 +47,10 @@ COUNTS_BATCHES = (
     "the script requested more batches than remain in the resumed epoch; loop with `for x, y in batches` instead of "
     "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`"
 )
+NEVER_DISTRIBUTED = (
+    "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
+    "call paceline.distribute(model, optimizer) before the training loop"
+)
 NEEDS_RING = (
     f"torch.distributed needs topology {WITHOUT_SERVERS}; set spec.topology to that, or remove init_process_group() "
     "from the script and use paceline.mean() and paceline.all_gather() for its collectives"
@@ -73,6 +78,8 @@ class Training:
         self._has_joined = False
         self.has_distributed = False
         self._optimizers: list[torch.optim.Optimizer] = []
+        self._has_stepped_alone = False
+        self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
         self._has_read_data = False
         self._has_failed = False
         self._has_ended = False
@@ -102,7 +109,7 @@ class Training:
             self.backend.add(model, optimizer, total_steps)
             return
         self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
-        self._has_joined = True
+        self._joined()
         self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.backend.abort)
@@ -113,7 +120,7 @@ class Training:
             raise UsageError(NEEDS_RING)
         if not self._has_joined:
             self.backend = NativeBackend(self._context)
-            self._has_joined = True
+            self._joined()
         return self.backend.torch_store()
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
@@ -206,6 +213,14 @@ class Training:
         """Handle the end of an iteration."""
         self.backend.resume.iteration_ended(iteration)
 
+    def _joined(self) -> None:
+        self._has_joined = True
+        self._has_stepped_alone = False
+        self._watch_for_steps.remove()
+
+    def _stepped_alone(self, *_: Any) -> None:
+        self._has_stepped_alone = self.launch.world_size > 1
+
     def _position_reached(self) -> None:
         self.backend.resume.position_reached()
 
@@ -242,6 +257,8 @@ class Training:
             self._fail(error)
         elif self._has_ended_early():
             self._fail_at_exit(UsageError(ENDED_EARLY), ENDED_EARLY)
+        elif self._has_stepped_alone and not self._has_failed:
+            self._fail_at_exit(UsageError(NEVER_DISTRIBUTED), NEVER_DISTRIBUTED)
         if self._has_joined and not self._has_failed:
             self._write_trace()
             try:

@@ -94,6 +94,16 @@ def test_waits_within_a_phase_become_one_wait() -> None:
     assert sum(step.phases().values()) == pytest.approx(step.wall)
 
 
+ONLY_SHARDS = """
+import torch, paceline
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for x in paceline.shard(torch.utils.data.DataLoader(torch.ones(32, 4), 4)):
+    model(x).sum().backward()
+    optimizer.step()
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.sweep_except("joined")
 @pytest.mark.parametrize(
@@ -105,6 +115,7 @@ def test_waits_within_a_phase_become_one_wait() -> None:
         pytest.param(
             "import torch, time; time.sleep(1)", "exited without joining the other workers", id="never-joined"
         ),
+        pytest.param(ONLY_SHARDS, "made optimizer steps without joining the other workers", id="only-shards"),
     ],
 )
 def test_workers_that_train_alone_fail(run: Run, script: str, message: str) -> None:

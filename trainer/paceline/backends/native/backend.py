@@ -37,7 +37,8 @@ REDUCED_TWICE = (
 STEPPED_EARLY = "an optimizer has already made a step; call paceline.distribute() before the first optimizer.step()"
 TRAINED_ALONE = (
     "{name} made {steps} steps without communicating with another worker, so each worker trained a model of its own; "
-    "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients"
+    "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients. On CPUs, "
+    "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
 )
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
 
@@ -64,7 +65,6 @@ class NativeBackend(Backend):
         self._trains_model = WeakKeyDictionary[torch.optim.Optimizer, bool]()
         self._early_values: dict[str, Any] = {}  # Reported before measuring started.
         self._step_hooks = on_any_step(self._before_step, self._after_step)
-        self.telemetry.clock.end_step()
 
     def torch_store(self) -> RendezvousStore:
         """Return the coordinator's store."""
@@ -88,7 +88,6 @@ class NativeBackend(Backend):
         member = self._start(replicated.module, replicated.parameters, signature)
         for parameter in replicated.parameters:
             parameter.register_post_accumulate_grad_hook(member.waiting.gradient_ready)
-        self.telemetry.clock.end_step()
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
@@ -138,6 +137,7 @@ class NativeBackend(Backend):
         member.join(connections, timed[0].device, dist.get_backend() if dist.is_initialized() else "")
         member.reporter.report(self._early_values)
         self._member = member
+        telemetry.clock.end_step()  # The script's setup is not part of its first step.
         if parameters:
             self._waits = CollectiveWaits(telemetry.clock, member.waiting)
         return member
