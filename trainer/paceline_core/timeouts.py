@@ -20,7 +20,7 @@ class Timeouts:
     stopped: float = 5.0  # A process that stays stopped (SIGSTOP) for this long is killed.
     settle: float = 1.5  # After the first failure, the runner waits for other processes to fail by themselves.
     coordinator_exit: float = 10.0  # After SIGTERM, the coordinator waits for workers that are terminating too.
-    worker_exit: float = 5.0  # The runner kills a worker this long after SIGTERM, unless it is saving a checkpoint.
+    worker_exit: float = 5.0  # After a failure, the runner kills the other workers this long after SIGTERM.
     server_exit: float = 10.0  # The least time that the runner gives a server after SIGTERM.
 
     def to_environment(self) -> dict[str, str]:
