@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
@@ -25,7 +26,7 @@ from paceline.data.loader_kinds import batch_source
 from paceline.data.loop_inference import LoopTracker
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
-from paceline.model.description import warn_of_modules_outside
+from paceline.model.description import trained_parameters, warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.recovery.resume import UNRESTORED
 from paceline.recovery.script_state import ScriptState
@@ -46,6 +47,10 @@ ENDED_EARLY = (
 COUNTS_BATCHES = (
     "the script requested more batches than remain in the resumed epoch; loop with `for x, y in batches` instead of "
     "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`"
+)
+NEVER_DISTRIBUTED = (
+    "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
+    "call paceline.distribute(model, optimizer) before the training loop"
 )
 NEEDS_RING = (
     f"torch.distributed needs topology {WITHOUT_SERVERS}; set spec.topology to that, or remove init_process_group() "
@@ -75,7 +80,9 @@ class Training:
         self._models: list[torch.nn.Module] = []
         self._has_joined = False
         self.has_distributed = False
-        self._has_own_group = False  # The script called init_process_group before paceline.distribute().
+        self._optimizers: list[torch.optim.Optimizer] = []
+        self._has_stepped_alone = False
+        self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
         self._has_read_data = False
         self._has_failed = False
         self._has_ended = False
@@ -101,11 +108,12 @@ class Training:
         warn_of_modules_outside(model, optimizer)
         self._models.append(model)
         self._script.loaded.watch(optimizer)
+        self._optimizers.append(optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
             return
         self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
-        self._has_joined = True
+        self._joined()
         self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.backend.abort)
@@ -116,13 +124,13 @@ class Training:
             raise UsageError(NEEDS_RING)
         if not self._has_joined:
             self.backend = NativeBackend(self._context)
-            self._has_joined = True
-            self._has_own_group = True
+            self._joined()
         return self.backend.torch_store()
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         """Handle a DistributedDataParallel that the script has created."""
-        if self._has_own_group and self.has_distributed:
+        distributed = {id(parameter) for optimizer in self._optimizers for parameter in trained_parameters(optimizer)}
+        if not distributed.isdisjoint(map(id, wrapper.parameters())):
             raise UsageError(REDUCED_TWICE)
         self.backend.observe_ddp(wrapper)
 
@@ -142,7 +150,8 @@ class Training:
 
     def completed_steps(self) -> int:
         """Return the restored step count."""
-        if not self._has_joined:
+        may_resume = self.launch.spec.checkpoint is not None or self.launch.resume is not None
+        if not self._has_joined or (may_resume and not self.has_distributed):
             raise UsageError("call paceline.distribute() before paceline.completed_steps()")
         return self.backend.resume.completed_steps()
 
@@ -211,6 +220,14 @@ class Training:
         """Handle the end of an iteration."""
         self.backend.resume.iteration_ended(iteration)
 
+    def _joined(self) -> None:
+        self._has_joined = True
+        self._has_stepped_alone = False
+        self._watch_for_steps.remove()
+
+    def _stepped_alone(self, *_: Any) -> None:
+        self._has_stepped_alone = self.launch.world_size > 1
+
     def _position_reached(self) -> None:
         self.backend.resume.position_reached()
 
@@ -250,6 +267,8 @@ class Training:
             self._fail(error)
         elif self._has_ended_early():
             self._fail_at_exit(UsageError(ENDED_EARLY), ENDED_EARLY)
+        elif self._has_stepped_alone and not self._has_failed:
+            self._fail_at_exit(UsageError(NEVER_DISTRIBUTED), NEVER_DISTRIBUTED)
         if self._has_joined and not self._has_failed:
             self._write_trace()
             try:

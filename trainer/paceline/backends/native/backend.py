@@ -18,6 +18,7 @@ from paceline.backends.base import Backend, WorkerContext
 from paceline.backends.native.replicated_model import ReplicatedModel
 from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.control.own_process import OwnProcess
 from paceline.model.description import gradient_bytes, model_alone, trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -36,7 +37,8 @@ REDUCED_TWICE = (
 STEPPED_EARLY = "an optimizer has already made a step; call paceline.distribute() before the first optimizer.step()"
 TRAINED_ALONE = (
     "{name} made {steps} steps without communicating with another worker, so each worker trained a model of its own; "
-    "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients"
+    "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients. On CPUs, "
+    "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
 )
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
 
@@ -52,6 +54,7 @@ class NativeBackend(Backend):
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
+        self._own = OwnProcess()
         self._other_sockets = sockets()
         self._member: RingMember | None = None
         self._waits: CollectiveWaits | None = None
@@ -62,7 +65,6 @@ class NativeBackend(Backend):
         self._trains_model = WeakKeyDictionary[torch.optim.Optimizer, bool]()
         self._early_values: dict[str, Any] = {}  # Reported before measuring started.
         self._step_hooks = on_any_step(self._before_step, self._after_step)
-        self.telemetry.clock.end_step()
 
     def torch_store(self) -> RendezvousStore:
         """Return the coordinator's store."""
@@ -86,7 +88,6 @@ class NativeBackend(Backend):
         member = self._start(replicated.module, replicated.parameters, signature)
         for parameter in replicated.parameters:
             parameter.register_post_accumulate_grad_hook(member.waiting.gradient_ready)
-        self.telemetry.clock.end_step()
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
@@ -136,6 +137,7 @@ class NativeBackend(Backend):
         member.join(connections, timed[0].device, dist.get_backend() if dist.is_initialized() else "")
         member.reporter.report(self._early_values)
         self._member = member
+        telemetry.clock.end_step()  # The script's setup is not part of its first step.
         if parameters:
             self._waits = CollectiveWaits(telemetry.clock, member.waiting)
         return member
@@ -155,6 +157,8 @@ class NativeBackend(Backend):
             clock.enter("other")
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if not self._own:  # A DataLoader worker inherits the hooks.
+            return
         member = self._member or self._start(self._first_module.found, trained_parameters(optimizer), NO_MODEL)
         if self._replicated is not None:
             self._replicated.step_begins()
@@ -165,10 +169,12 @@ class NativeBackend(Backend):
             member.clock.enter("apply")
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._member is None or self._waits is None or not self._is_model_step(optimizer):
+        if self._member is None or self._waits is None or not self._own:
+            return
+        self._waits.step_ended()
+        if not self._is_model_step(optimizer):
             return
         self._member.step_ended(self._gradient_bytes)
-        self._waits.step_ended()
         if self._replicated is not None:
             self._replicated.step_ended(self._member)
         self._inject_delay()
