@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from multiprocessing import parent_process
 from types import TracebackType
 from typing import Any, NoReturn
@@ -23,6 +24,7 @@ from paceline.data.datasets import DataSet, DataSets
 from paceline.data.legacy_shard import legacy_batch_source
 from paceline.data.loader_kinds import batch_source
 from paceline.data.loop_inference import LoopTracker
+from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import warn_of_modules_outside
@@ -59,7 +61,7 @@ class Training:
         self.recomputes = launch.spec.knobs.repeats
         self.needs_dry_runs = launch.needs_dry_runs
         self.store_client = StoreClient(launch, call_site=self._collective_called)
-        self._data_sets = DataSets(self.store_client, self._position_reached)
+        self._data_sets = DataSets(self.store_client, self._position_reached, DataPolicy.of(launch))
         self._script = ScriptState(LoopTracker(self._data_sets, self.clock))
         self._context = WorkerContext(launch, telemetry, self._script, self._hold)
         self.backend = Backend(self._context)
@@ -105,11 +107,13 @@ class Training:
             self._has_joined = True
         return self.backend.torch_store()
 
-    def shard(self, loader: Any) -> ShardedLoader:
+    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
             return loader
-        make_source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
+        make_source = (
+            legacy_batch_source if is_legacy_replay(self.launch) else partial(batch_source, presharded=presharded)
+        )
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
 
