@@ -105,7 +105,7 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     return model, optimizer
 
 
-def shard(loader: Iterable[Any]) -> Any:
+def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
     """Return this worker's share of a loader's batches, to iterate once per epoch.
 
     Call this on every worker with the same unsharded loaders in the same order, either once or in each epoch. Iterate
@@ -116,8 +116,10 @@ def shard(loader: Iterable[Any]) -> Any:
     dropped with `drop_last`, so that all workers make the same number of steps. The order depends on the epoch and on
     worker 0's `torch.manual_seed` or loader generator. A DistributedSampler for this worker's rank is respected.
 
-    For an IterableDataset or another iterable of batches, every worker reads the whole stream and takes every
-    `world_size`-th batch; a remainder is dropped. A warning is logged if the stream differs between workers.
+    For an IterableDataset, a DataLoader subclass or another iterable of batches, every worker reads the whole stream
+    and takes every `world_size`-th batch; a remainder is dropped. A Hugging Face iterable dataset is split by its
+    shards instead, if their number is a multiple of `world_size`. A loader with `state_dict()` and `load_state_dict()`
+    resumes through them.
 
     An iteration counts as an epoch only if it includes an optimizer step, so evaluating or peeking at a batch does not
     change the order. `set_epoch(n)` on the result sets the number of the next epoch.
@@ -127,21 +129,25 @@ def shard(loader: Iterable[Any]) -> Any:
 
     Args:
         loader: A DataLoader or another iterable of batches. It is not modified.
+        presharded: True if the loader yields only this worker's share. Where each step needs all workers, one whose
+            share is shorter reads it again until the longest ends. False if it is the same stream on every worker,
+            which is then neither compared nor split by shards. By default, its first batch must be equal on all.
 
     Returns:
         An iterable with the loader's `dataset`, `sampler`, `batch_size` and `len`. A standalone run gets the loader.
 
     Raises:
         UsageError: The input cannot be sharded: a dataset without a loader, a data pipe, an iterator that is read
-            twice, a sampler whose order differs between workers, another rank's DistributedSampler, or an epoch
-            without a full batch. Some of these are detected when iteration starts.
+            twice, a sampler or stream whose order differs between workers, another rank's DistributedSampler, or an
+            epoch without a full batch. Some of these are detected when iteration starts. It is also raised when a
+            library builds a new DataLoader from the result.
         PeerLost: Worker 0 did not shard this dataset.
 
     Example:
         batches = paceline.shard(DataLoader(dataset, batch_size=32, shuffle=True))
     """
     training = _training()
-    return loader if training is None else training.shard(loader)
+    return loader if training is None else training.shard(loader, presharded)
 
 
 def epochs(batches: Any, count: int) -> Sequence[int]:

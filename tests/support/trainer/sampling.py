@@ -13,8 +13,11 @@ from torch.utils.data import (
 
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.loader_kinds import batch_source
+from paceline.data.policy import DataPolicy
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.telemetry.worker.step_metrics import LastStep
+
+SAVES = DataPolicy(saves_checkpoints=True)
 
 
 class Told:
@@ -83,11 +86,12 @@ class Worker:
 
     def __init__(self, rank: int, world_size: int, said: dict[str, Any], on_position_reached=lambda: None) -> None:
         self.rank, self.world_size = rank, world_size
-        self.sets, self.training = DataSets(Told(rank, world_size, said), on_position_reached), Nothing()
+        self.sets, self.training = DataSets(Told(rank, world_size, said), on_position_reached, SAVES), Nothing()
         self.training.sets = self.sets
 
-    def shard(self, loader: Any) -> ShardedLoader:
-        return ShardedLoader(loader, batch_source(loader, self.sets, self.rank, self.world_size), self.training)
+    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
+        source = batch_source(loader, self.sets, self.rank, self.world_size, presharded)
+        return ShardedLoader(loader, source, self.training)
 
     def step(self) -> None:
         self.sets._stepped()

@@ -576,10 +576,17 @@ def test_other_iterables_of_batches() -> None:
     assert len(workers(2)[0].shard([1, 2, 3])) == 1
 
 
-def test_a_stream_that_is_divided_already_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    for w in workers(2):
-        w.epoch(w.shard(Batches(6, unlike=100 * w.rank)))
-    assert [m for m in caplog.messages if "starts with different batches on worker-1 and worker-0" in m]
+def test_a_stream_that_differs_between_workers_is_refused_unless_the_script_says_why() -> None:
+    def read(presharded: bool | None) -> list[list[int]]:
+        parts = [w.epoch(w.shard(Batches(4, unlike=100 * w.rank), presharded)) for w in workers(2)]
+        return [[int(batch["x"][0]) for batch in part] for part in parts]
+
+    with pytest.raises(UsageError, match=r"starts with different batches on worker-1 and worker-0.*presharded=True"):
+        read(None)
+    assert read(True) == [[0, 1, 2, 3], [100, 101, 102, 103]]
+    assert read(False) == [[0, 2], [101, 103]]
+    with pytest.raises(UsageError, match="starts with different batches"):
+        [w.epoch(w.shard([np.full(2, w.rank)] * 2)) for w in workers(2)]
 
 
 def test_an_iterator_is_read_once_or_refused() -> None:

@@ -88,11 +88,16 @@ SEQUENCES: dict[
 
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    from paceline.data.policy import DataPolicy
     from paceline.data.position import Iteration
     from paceline.data.remainder import Division
 
     class Sets:
         rank, world_size, division, ended = 0, 1, Division(0, 1), ()
+        policy = DataPolicy()
+
+        def loader_states(self, positions: object) -> dict[int, Any]:
+            return {}
 
         def knows_prefetch_depth(self) -> bool:
             return True

@@ -31,6 +31,7 @@ class WorkerSnapshot:
     between_iterations: bool = False
     positions: dict[int, DataPosition]
     discarded: list[Run] = field(default_factory=list)  # The final positions of datasets that the script dropped.
+    loader_states: dict[int, list[dict[str, Any]]] | None = None  # Per dataset with a stateful loader; see LoaderState.
     worker_progress: dict[int, list[Progress]] | None = None  # Per dataset and worker; set by `merge`.
 
     random: dict[str, Any] = field(default_factory=dict)
@@ -98,6 +99,7 @@ STORED_KEYS = {
     "between_iterations": "begins",
     "positions": "data",
     "discarded": "ended",
+    "loader_states": "loader_states",
     "worker_progress": "places",
     "random": "random",
     "random_at_epoch_end": "at_end",

@@ -68,6 +68,7 @@ class Tensors(dict[str, torch.Tensor]):
 
 class _NoTensors(Tensors):
     def keep(self, tensor: torch.Tensor) -> str:
+        del tensor
         return ""
 
 

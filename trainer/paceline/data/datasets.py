@@ -3,7 +3,8 @@
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Protocol
@@ -12,6 +13,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.data.epochs import Epochs
+from paceline.data.loader_state import LoaderStates
+from paceline.data.policy import DataPolicy
 from paceline.data.position import DataPosition, Iteration, Run, add_discarded
 from paceline.data.random_state import CommonRandom
 from paceline.data.remainder import Division, Remainder
@@ -41,6 +44,9 @@ class CommonStore(Protocol):
     def differs_from(self, name: str, text: str) -> int | None:
         """Return a worker that stored another text under this name, or None."""
 
+    def gather(self, what: str, value: str) -> list[str]:
+        """Return every worker's value."""
+
 
 class DataSet:
     """One dataset. Its number and its description, `about`, are the same on all workers."""
@@ -53,8 +59,10 @@ class DataSet:
         epochs: Epochs,
         store: CommonStore,
         division: Callable[[], Division],
+        loader_states: LoaderStates,
     ) -> None:
         self.epochs = epochs
+        self.loader_states = loader_states
         self._division = division
         self.rank = store.rank
         self.world_size = store.world_size
@@ -148,25 +156,36 @@ class DataSet:
             )
 
     def check_stream(self, epoch: int, text: str) -> None:
-        """Compare a stream's first batch. Only warn, because it may be the same samples with random augmentation."""
+        """Compare a stream's first batch. Raises UsageError if it differs, because sharding would lose samples."""
         other = self.differs_from(epoch, text)
-        if other is not None:
-            log.warning(
-                "%s starts with different batches on worker-%d and worker-%d; paceline.shard() gives each worker "
-                "every %d-th batch of a stream that must be the same on all, so do not pass it one that is already "
-                "sharded",
-                self._about,
-                self.rank,
-                other,
-                self.division.workers,
+        if other is not None and other != self.rank:  # A replacement may be compared with its predecessor.
+            raise UsageError(
+                f"the stream {self._about} starts with different batches on worker-{self.rank} and worker-{other}, so "
+                "sharding it would lose samples. If each worker reads only its own share, call "
+                "paceline.shard(loader, presharded=True). If all read the same samples in the same order, and only "
+                "their random augmentation differs, pass presharded=False. Otherwise shuffle with a fixed seed"
             )
+
+    def any_worker_has_data(self, has_data: bool) -> bool:
+        """Wait for all workers, and return True if one of them has another batch of its own."""
+        return "1" in self._store.gather("shard", str(int(has_data)))
 
 
 class DataSets:
     """The datasets of a training, numbered in the order of their first use. They are referenced weakly."""
 
-    def __init__(self, store: CommonStore, on_position_reached: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        store: CommonStore,
+        on_position_reached: Callable[[], None] = lambda: None,
+        policy: DataPolicy | None = None,
+    ) -> None:
         self._store = store
+        self.policy = policy or DataPolicy()
+        self.has_epoch_loop = False  # The script's loop starts at the restored epoch, as with paceline.epochs().
+        self._loader_states: dict[int, LoaderStates] = {}
+        self._saved_loader_states: dict[int, Sequence[Mapping[str, Any]]] = {}  # Until their datasets exist.
+        self._stateful_loaders = weakref.WeakValueDictionary[int, Any]()  # By id.
         self._steps = 0
         self._count = 0
         self.rank = store.rank
@@ -196,7 +215,8 @@ class DataSets:
             epochs = Epochs(
                 lambda: self._steps, self._epochs.values, partial(self._has_reached, self._count), self._abandon_others
             )
-            found = DataSet(self._count, about, generator, epochs, self._store, lambda: self.division)
+            states = self._loader_states[self._count] = LoaderStates(self.policy.saves_checkpoints)
+            found = DataSet(self._count, about, generator, epochs, self._store, lambda: self.division, states)
             known.append(found)
             self._epochs[self._count] = found.epochs
             self._send(self._count)
@@ -213,6 +233,7 @@ class DataSets:
                 self._gone.append(number)
                 continue
             position = self._epochs.pop(number).position()
+            del self._loader_states[number]
             if position is not None:
                 add_discarded(self.ended, number, asdict(position))
             if number in self._read:
@@ -222,6 +243,24 @@ class DataSets:
         """Return the position of each live dataset that was trained on."""
         found = {number: epochs.position() for number, epochs in self._epochs.items()}
         return {number: position for number, position in found.items() if position is not None}
+
+    def loader_states(self, positions: Mapping[int, DataPosition]) -> dict[int, list[dict[str, Any]]]:
+        """Return the states from which stateful loaders can reach these positions."""
+        found = {number: self._loader_states[number].stored(position) for number, position in positions.items()}
+        return {number: states for number, states in found.items() if states}
+
+    def restore_loader_states(self, states: Mapping[int, Sequence[Mapping[str, Any]]]) -> None:
+        """Give the loaders the result of `loader_states` at the next call of `seek`."""
+        self._saved_loader_states = dict(states)
+
+    def add_stateful_loader(self, loader: object) -> None:
+        """Record a loader whose state is saved with its position."""
+        with suppress(TypeError):  # It cannot be referenced weakly.
+            self._stateful_loaders[id(loader)] = loader
+
+    def saves_state_of(self, value: object) -> bool:
+        """Return True if an object is a sharded loader whose state is saved with its position."""
+        return id(value) in self._stateful_loaders
 
     def position_label(self) -> tuple[str, bool]:
         """Return a label for the script's position that changes with each batch, and whether it is within an epoch.
@@ -316,6 +355,8 @@ class DataSets:
 
     def _send(self, number: int) -> None:
         """Pass a dataset its saved position, if it has one."""
+        if number in self._saved_loader_states:
+            self._loader_states[number].restore(self._saved_loader_states.pop(number))
         if number in self._goals and self._goals[number].is_drawn:
             self._epochs[number].draw_after(self._goals.pop(number).epoch)
         elif number in self._goals:
@@ -342,6 +383,7 @@ class DataSets:
 
         A checkpoint between two epochs has completed the epoch in every dataset.
         """
+        self.has_epoch_loop = True
         is_over = all(position.given is None for position in self._goals.values())
         for number, position in [*self._goals.items()]:
             if number in self._epochs:

@@ -216,6 +216,11 @@ class Epochs:
         """Return True until the saved position is reached."""
         return self._goal is not None
 
+    @property
+    def goal(self) -> DataPosition | None:
+        """Return the saved position, until it is reached."""
+        return self._goal
+
     def next_epoch(self) -> int:
         """Return the epoch of the next iteration, assuming no step comes before it."""
         self._count()

@@ -1,7 +1,9 @@
 """Shard each kind of loader: by index, by batch, or not at all if the script has sharded it."""
 
 import hashlib
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from itertools import chain, islice
 from typing import Any, Protocol
 
@@ -18,8 +20,12 @@ from torch.utils.data import (
 )
 
 from paceline._torch.introspection import copy_loader
+from paceline.data import hugging_face
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.drawn_items import DrawnItems
+from paceline.data.loader_processes import surviving_sigterm
+from paceline.data.loader_state import LoaderStates, is_stateful
+from paceline.data.policy import DataPolicy
 from paceline.data.random_state import owners_of
 from paceline.data.remainder import WHOLE, Remainder
 from paceline.data.sampling import fingerprint
@@ -38,6 +44,14 @@ READ_ONCE = (
 EMPTY_AGAIN = (
     "a stream yielded no batches when it was read again; make its __iter__ start from the beginning, for example by "
     "opening its file there"
+)
+EMPTY_SHARE = (
+    "worker-{rank}'s share of a stream has no batches in epoch {epoch}, but each step needs all workers; give every "
+    "worker data, and make the stream's __iter__ start from the beginning"
+)
+CANNOT_PAD = (
+    "worker-{rank}'s share of a stream is shorter than another worker's and cannot be read again, but each step needs "
+    "all workers; make the stream's __iter__ start from the beginning, or give all workers equally many batches"
 )
 
 
@@ -66,13 +80,18 @@ class BatchSource(Protocol):
         """
 
 
-def batch_source(loader: Any, sets: DataSets, rank: int, world_size: int) -> BatchSource:
-    """Choose how to shard a loader. Raises UsageError if it cannot be sharded."""
+def batch_source(
+    loader: Any, sets: DataSets, rank: int, world_size: int, presharded: bool | None = None
+) -> BatchSource:
+    """Choose how to shard a loader; see paceline.shard for `presharded`. Raises UsageError if it cannot be sharded."""
+    if presharded not in (None, True, False):
+        raise UsageError(f"paceline.shard(presharded=...) takes True, False or None, not {presharded!r}")
+    if is_stateful(loader):
+        sets.add_stateful_loader(loader)
     if not isinstance(loader, DataLoader):
         _check_yields_batches(loader)
-        return Stream(
-            loader, sets.get(loader, _name(loader), None, None if _is_weakly_referenceable(loader) else loader)
-        )
+        data_set = sets.get(loader, _name(loader), None, None if _is_weakly_referenceable(loader) else loader)
+        return _stream_source(loader, data_set, sets.policy, presharded)
     if isinstance(loader.dataset, IterDataPipe | MapDataPipe):
         raise UsageError(
             "paceline.shard() cannot shard a torch data pipe, because DataLoader shards it too in some modes; make "
@@ -87,9 +106,18 @@ def batch_source(loader: Any, sets: DataSets, rank: int, world_size: int) -> Bat
     if divided is not None:
         _check_division(divided, rank, world_size)
         return Divided(loader, data_set)
-    if isinstance(loader.dataset, IterableDataset) or type(loader).__iter__ is not DataLoader.__iter__:
-        return Stream(loader, data_set)
+    is_custom = type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
+    if presharded or is_custom or isinstance(loader.dataset, IterableDataset):
+        return _stream_source(loader, data_set, sets.policy, presharded)
     return Indexed(loader, data_set)
+
+
+def _stream_source(loader: Any, data_set: DataSet, policy: DataPolicy, presharded: bool | None) -> BatchSource:
+    if presharded:
+        return Divided(loader, data_set, pads=policy.pads_streams)
+    if presharded is None and policy.splits_by_shards and hugging_face.can_split(loader, data_set.world_size):
+        return SplitByShards(loader, data_set, pads=policy.pads_streams)
+    return Stream(loader, data_set, compares=presharded is None)
 
 
 class Indexed:
@@ -127,7 +155,8 @@ class Indexed:
         loader = copy_loader(self._loader, persistent_workers=False) if self._open else self._loader
         self._open += 1
         try:
-            source = iter(loader)
+            with surviving_sigterm(loader):
+                source = iter(loader)
             on_start()
             yield from source
         finally:
@@ -147,12 +176,18 @@ class Indexed:
 
 
 class Divided:
-    """A loader that the script has sharded itself. Its sampler, seed and `set_epoch` are left alone."""
+    """A loader that the script has sharded itself. Its sampler, seed and `set_epoch` are left alone.
 
-    def __init__(self, loader: Any, data_set: DataSet) -> None:
+    If `pads` is True, the workers' shares may differ in length. Once an iteration has made a step, they agree before
+    each batch on whether the epoch continues, and a worker whose share has ended reads it again.
+    """
+
+    def __init__(self, loader: Any, data_set: DataSet, pads: bool = False) -> None:
         self._loader = loader
+        self._pads = pads
+        self._used = False
         self.data_set = data_set
-        self.is_rereadable = True
+        self.is_rereadable = not _is_iterator(loader)
 
     @property
     def items(self) -> int | None:
@@ -168,35 +203,114 @@ class Divided:
     def batches(
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
-        """Yield the loader's batches. Skipped ones are still read."""
-        del epoch, rest  # The sampler has its own epoch.
-        source = iter(self._loader)
-        for _ in islice(source, before):
-            pass
-        on_start()
-        yield from source
+        """Yield the loader's batches. Skipped ones are still read, unless the loader has a state to resume from."""
+        del rest  # Only the script could reshard them.
+        if self._used and not self.is_rereadable:
+            raise UsageError(READ_ONCE)
+        self._used = True
+        states = self.data_set.loader_states
+        with closing(states.read(self._loader, epoch, before, share=self.data_set.division)) as source:
+            on_start()
+            yield from self._padded(source, epoch, before) if self._pads else source
+
+    def _padded(self, source: Iterator[Any], epoch: int, given: int) -> Iterator[Any]:
+        """Yield the rest of this worker's batches after `given`, and more for as long as another worker has any."""
+        epochs = self.data_set.epochs
+        iteration = next(iter(epochs.open()))
+
+        def is_training() -> bool:
+            return iteration.steps > 0 and not epochs.is_seeking()  # One worker alone may evaluate or peek.
+
+        for batch in source:
+            if is_training():
+                self.data_set.any_worker_has_data(True)
+            given += 1
+            yield batch
+        if not given and not iteration.steps and torch.is_grad_enabled():
+            raise UsageError(EMPTY_SHARE.format(rank=self.data_set.rank, epoch=epoch))
+        padding = islice(self._repeated(), max(0, given - self.data_set.loader_states.last_length), None)
+        while is_training() and self.data_set.any_worker_has_data(False):
+            yield next(padding)
+
+    def _repeated(self) -> Iterator[Any]:
+        while True:
+            is_empty = True
+            for batch in LoaderStates(is_enabled=False).read(self._loader, 0, 0):
+                is_empty = False
+                yield batch
+            if is_empty:
+                raise UsageError(CANNOT_PAD.format(rank=self.data_set.rank))
+
+
+class SplitByShards:
+    """A Hugging Face iterable dataset, or a loader of one, of which each worker reads only its own shards.
+
+    A run whose checkpoint counts batches of the whole stream continues to shard it as a Stream.
+    """
+
+    is_rereadable = True
+
+    def __init__(self, loader: Any, data_set: DataSet, pads: bool) -> None:
+        self._loader = loader
+        self._pads = pads
+        self._stream: Stream | None = None
+        self._has_compared = False
+        self.data_set = data_set
+
+    @property
+    def items(self) -> int | None:
+        """Return None, because the dataset shards itself, or 1 if it is read as a Stream."""
+        saved = self.data_set.epochs.goal
+        if self._stream is None and saved is not None and saved.size is not None:
+            self._stream = Stream(self._loader, self.data_set)
+        return None if self._stream is None else self._stream.items
+
+    def __len__(self) -> int:
+        return len(self._loader) // self.data_set.world_size
+
+    def passes(self, epoch: int) -> None:
+        """Do nothing, because a stream is not read in a skipped epoch."""
+
+    def batches(
+        self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
+    ) -> Generator[Any]:
+        """Yield the batches of this worker's shards. Raises UsageError if the script has already split the dataset."""
+        if self._stream is not None:
+            return self._stream.batches(epoch, before, on_start, rest)
+        _set_epoch(self._loader, epoch)
+        if not self._has_compared:
+            self._has_compared = True
+            with self.data_set.random(epoch, ()).drawing():
+                first = next(iter(hugging_face.dataset_of(self._loader)), None)
+            self.data_set.check_stream(epoch, _digest(first))
+        own = hugging_face.split(self._loader, self.data_set.rank, self.data_set.world_size)
+        return Divided(own, self.data_set, self._pads).batches(epoch, before, on_start)
 
 
 class Stream:
     """An iterable of batches. Every worker reads all of them, and takes every `world_size`-th.
 
-    A remainder is dropped, so that all workers make the same number of steps.
+    A remainder is dropped, so that all workers make the same number of steps. If `compares` is True, the first batch
+    must be the same on all workers.
     """
 
-    def __init__(self, loader: Any, data_set: DataSet) -> None:
+    def __init__(self, loader: Any, data_set: DataSet, compares: bool = True) -> None:
         if getattr(loader, "num_workers", 0) > 1 and not getattr(loader, "in_order", True):
             raise UsageError(
                 "paceline.shard() cannot shard a stream from a DataLoader with in_order=False, because each worker "
                 "would see a different order; set in_order=True"
             )
-        plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+        plain = (
+            isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__ and not is_stateful(loader)
+        )
         # Persistent worker processes would keep the random state of the previous iteration.
         self._loader = copy_loader(loader, persistent_workers=False) if plain else loader
-        # A custom object may restart in __iter__ and return itself, but a built-in iterator cannot.
-        is_iterator = type(loader).__module__ in ("builtins", "itertools") and iter(loader) is loader
-        self._once = is_iterator
+        self._once = _is_iterator(loader)
         self._used = False
-        self._owners = [loader, *(owners_of(loader.dataset) if hasattr(loader, "dataset") else ())]
+        self._compares = compares
+        self._owners = [self._loader, *(owners_of(loader.dataset) if hasattr(loader, "dataset") else ())]
+        if isinstance(loader, DataLoader):
+            self._owners += owners_of(_drawn_by(loader))
         self.data_set = data_set
         self.is_rereadable = not self._once
 
@@ -214,7 +328,7 @@ class Stream:
     def batches(
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
-        """Yield an epoch's batches. Skipped ones are still read.
+        """Yield an epoch's batches. Skipped ones are still read, unless the loader has a state to resume from.
 
         Raises UsageError if there are too few batches, or the stream cannot be read again.
         """
@@ -225,17 +339,19 @@ class Stream:
         division = self.data_set.division
         rank = division.index
         world_size = division.workers
-        given = 0
-        source = enumerate(rest.of(self._read(epoch)))
-        if before:
-            given = sum(1 for _ in islice(source, before * world_size)) // world_size
-        on_start()
-        for number, batch in source:
-            if number % world_size == rank:
-                own = batch
-            if number % world_size == world_size - 1:
-                given += 1
-                yield own
+        given = before
+        is_contiguous = not rest.missed and rest.uneven is None
+        with closing(self._read(epoch, rest.base + before * world_size if is_contiguous else 0)) as stream:
+            source = stream if is_contiguous else rest.of(stream)
+            if not is_contiguous:
+                deque(islice(source, before * world_size), maxlen=0)
+            on_start()
+            for number, batch in enumerate(source):
+                if number % world_size == rank:
+                    own = batch
+                if number % world_size == world_size - 1:
+                    given += 1
+                    yield own
         if again and not given and not rest and iter(self._loader) is self._loader:
             raise UsageError(READ_ONCE)
         if not given and not rest and world_size > 1:
@@ -245,20 +361,26 @@ class Stream:
                 f"a stream yielded fewer batches than there are workers ({world_size}); use smaller batches"
             )
 
-    def _read(self, epoch: int) -> Iterator[Any]:
+    def _read(self, epoch: int, skip: int) -> Generator[Any]:
+        def compare(batch: Any) -> None:
+            if self._compares:
+                self.data_set.check_stream(epoch, _digest(batch))
+
         common = self.data_set.random(epoch, self._owners)
-        end = object()
-        set_epoch = getattr(self._loader, "set_epoch", None)
-        if set_epoch is not None:  # It would otherwise count its own iterations, which a replacement has not made.
-            set_epoch(epoch)
-        with common.drawing():
-            source = iter(self._loader)
-            batch = next(source, end)
-        self.data_set.check_stream(epoch, _digest(batch))
-        while batch is not end:
-            yield batch
-            with common.drawing():
-                batch = next(source, end)
+        _set_epoch(self._loader, epoch)
+        return self.data_set.loader_states.read(self._loader, epoch, skip, common, on_first_batch=compare)
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Set a loader's epoch. It would otherwise count its own iterations, which a replacement has not made."""
+    set_epoch = getattr(loader, "set_epoch", None)
+    if set_epoch is not None:
+        set_epoch(epoch)
+
+
+def _is_iterator(loader: Any) -> bool:
+    """Return True for a built-in iterator. A custom object may restart in __iter__ and return itself."""
+    return type(loader).__module__ in ("builtins", "itertools") and iter(loader) is loader
 
 
 def _is_weakly_referenceable(data: object) -> bool:
@@ -307,7 +429,7 @@ def _size(value: Any) -> str:
 
 
 def _digest(batch: Any) -> str:
-    """Hash a batch. Of values that are not tensors, numbers or strings, only the type counts."""
+    """Hash a batch. Of values that are not tensors, arrays, numbers or strings, only the type counts."""
     digest = hashlib.blake2b(digest_size=16)
     for part in _parts(batch):
         digest.update(part)
@@ -318,6 +440,8 @@ def _parts(batch: Any) -> Iterator[bytes]:
     if isinstance(batch, torch.Tensor) and batch.layout == torch.strided:
         part = batch.detach().flatten()[: HASHED_BYTES // batch.element_size()].cpu()
         yield f"{batch.dtype}{tuple(batch.shape)}{part.tolist()}".encode()
+    elif type(batch).__module__ == "numpy" and not batch.dtype.hasobject:
+        yield batch.reshape(-1)[:HASHED_BYTES].tobytes()
     elif isinstance(batch, Mapping):
         yield from chain.from_iterable(_parts(v) for v in batch.values())
     elif isinstance(batch, Sequence) and not isinstance(batch, str | bytes):

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,6 +42,19 @@ class CommonRandom:
         finally:
             self._states = [g.get() for g in self._generators]
             self._put(own)
+
+    def kept(self) -> Callable[[], None]:
+        """Return a function that resets the generators to their current states."""
+        return partial(self._put, [g.get() for g in self._generators])
+
+    def state(self) -> list[Any]:
+        """Return the common states, outside `drawing`."""
+        return list(self._states)
+
+    def load_state(self, states: list[Any]) -> None:
+        """Continue from the result of `state`, unless it is for other generators."""
+        if len(states) == len(self._states):
+            self._states = list(states)
 
     def _put(self, states: list[Any]) -> None:
         for generator, state in zip(self._generators, states, strict=True):

@@ -12,17 +12,25 @@ import torch
 
 from paceline._torch.introspection import is_held_by_cycle
 from paceline.data.datasets import DataSet
-from paceline.data.loader_kinds import BatchSource, nothing
+from paceline.data.loader_kinds import BatchSource, Divided, nothing
 from paceline.data.position import Iteration
 from paceline.data.random_state import kept
 from paceline.data.remainder import Remainder
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.step_metrics import LastStep
+from paceline_core.errors import UsageError
 from paceline_core.events import GONE
 from paceline_core.launch import Slowed
 
 RECOMPUTED_REASONS = "stale", GONE  # GONE means that the worker was cut off for so long that it was declared lost.
+# A library that builds a new DataLoader from an existing one copies this option, which has no other use.
+CONSTRUCTOR_OPTION = "multiprocessing_context"
+REBUILT = (
+    "a library is building a new DataLoader from the result of paceline.shard(), as Accelerate's skip_first_batches "
+    "and Trainer's resume_from_checkpoint do; it would give every worker the same batches. Use the Trainer or "
+    "Accelerator of paceline.integrations, resume with spec.checkpoint, or shard the rebuilt loader"
+)
 
 
 class RunningTraining(Protocol):
@@ -74,7 +82,14 @@ class ShardedLoader:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # These are this object's own, and are missing while it is being copied.
             raise AttributeError(name)
+        if name == CONSTRUCTOR_OPTION and self._source.data_set.world_size > 1 and self._is_sharded_here():
+            raise UsageError(REBUILT)
         return getattr(self._loader, name)
+
+    @property
+    def unsharded(self) -> Any:
+        """Return the loader that was passed to paceline.shard()."""
+        return self._loader
 
     def __len__(self) -> int:
         """Return the number of batches per epoch, or of those that remain in a resumed one."""
@@ -136,6 +151,10 @@ class ShardedLoader:
             self._left_out = 0
             epochs.end(iteration)
             self._training.iteration_ended(iteration)
+
+    def _is_sharded_here(self) -> bool:
+        """Return True if the loader itself has the data of all workers."""
+        return not isinstance(self._source, Divided)
 
     def _is_at_its_end(self, before: int, iteration: Iteration) -> bool:
         """Return True if the resumed epoch is known to have no batches left."""

@@ -71,8 +71,8 @@ def main() -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(0.05, 1 - step / steps))
     paceline.state(schedule=schedule)
 
-    loss = torch.tensor(torch.nan)  # After a resume, completed epochs yield no batches but still print the loss.
-    for epoch in range(options.epochs):
+    loss = torch.tensor(torch.nan)  # A resumed epoch may have no batches left, but still prints the loss.
+    for epoch in paceline.epochs(batches, options.epochs):
         for images, labels in batches:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(model(images), labels)

@@ -96,8 +96,11 @@ def main() -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
     # The scheduler also serves as the step counter, because a plain variable would restart at 0 after a resume.
     paceline.state(schedule=schedule)
-    while schedule.last_epoch < options.steps:
+    loss = torch.tensor(torch.nan)  # A run that resumes after its last step computes none.
+    for _ in paceline.epochs(batches, math.ceil(options.steps / len(batches))):
         for window in batches:
+            if schedule.last_epoch >= options.steps:
+                break
             optimizer.zero_grad()
             logits = model(window[:, :-1])
             loss = nn.functional.cross_entropy(logits.flatten(0, 1), window[:, 1:].flatten())
@@ -109,8 +112,6 @@ def main() -> None:
             step = schedule.last_epoch
             if paceline.rank() == 0 and (step % 10 == 0 or step == 1):
                 print(f"step {step}: {loss.item() / math.log(2):.3f} bits per byte")
-            if step >= options.steps:
-                break
     if paceline.rank() == 0:
         paceline.report(bits_per_byte=loss.item() / math.log(2))
         if options.save:

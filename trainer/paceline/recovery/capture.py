@@ -29,11 +29,13 @@ class DataState:
     random: dict[str, Any]
     objects: dict[str, Any]
     positions: dict[int, DataPosition]
+    loader_states: dict[int, list[dict[str, Any]]]
 
     @classmethod
     def capture(cls, script: ScriptState) -> "DataState":
         """Copy the current state."""
-        return cls(random_states(), script.data_states(), script.loop.positions())
+        positions = script.loop.positions()
+        return cls(random_states(), script.data_states(), positions, script.loop.data_sets.loader_states(positions))
 
 
 class PendingSnapshot:
@@ -91,6 +93,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         dataset=loop.dataset,
         between_iterations=loop.between_iterations,
         positions=data.positions,
+        loader_states=data.loader_states or None,
         discarded=loop.data_sets.ended,
         random=data.random,
         random_at_epoch_end=script.random_at_epoch_end,

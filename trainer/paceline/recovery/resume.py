@@ -18,6 +18,7 @@ from paceline.recovery.capture import (
     capture_for_checkpoint,
 )
 from paceline.recovery.host import ResumeHost
+from paceline.recovery.learning_rates import LearningRateCheck
 from paceline.recovery.script_state import ScriptState
 from paceline.recovery.snapshot_schedule import SnapshotSchedule
 from paceline_core.errors import ModelMismatch, PeerLost
@@ -36,6 +37,10 @@ OWN_COUNT = "resuming after step %d; if the script counts its steps, start the c
 SCHEDULE = (
     "the learning rate schedule restarts, because the scheduler is not in the checkpoint; call "
     "paceline.state(scheduler=scheduler) before the loop"
+)
+EPOCHS_REPEAT = (
+    "after a resume, a loop over range(n) runs the code between its completed epochs again, such as evaluating and "
+    "saving, with the newest weights; loop with `for epoch in paceline.epochs(batches, n)` to skip those epochs"
 )
 log = logging.getLogger("paceline")
 
@@ -72,6 +77,7 @@ class Resume:
         self._script_counts_steps = False
         self._pending: PendingSnapshot | None = None
         self._data_at_step_end: DataState | None = None
+        self._learning_rates = LearningRateCheck()
         self._warnings: set[str] = set()
 
     @property
@@ -109,6 +115,7 @@ class Resume:
             self._phase = Phase.AWAITING_ITERATION
         else:
             self._phase = Phase.SEEKING if self._has_position else Phase.RESTORING
+        self._loop.data_sets.restore_loader_states(snapshot.loader_states or {})
         self._loop.data_sets.seek(positions, leading)
 
     def restored_steps(self, group: int) -> int:
@@ -167,6 +174,8 @@ class Resume:
             self._restore(self.snapshot)
         elif request.is_for_training and self._phase not in UNRESTORED:
             self._host.training_batch_requested()
+        if request.is_for_training and iteration is not None:
+            self._warn_if_epochs_repeat(iteration)
         if request.is_for_training:
             sent = self._send_pending()
             self._publish(request.stepped_groups, force=sent is not None)
@@ -197,6 +206,8 @@ class Resume:
             self._warn_once(STEPS_EARLY)
         else:
             self._phase = Phase.LIVE
+            if self.snapshot is not None and group < len(self._host.groups):
+                self._learning_rates.step_started(group, self._host.groups[group].optimizer.param_groups)
         if sent := self._send_pending():
             self._hold(sent.checkpoint, sent.is_last)
         self._loop.step_started()
@@ -232,12 +243,23 @@ class Resume:
         self._script.load(snapshot.objects)
         if not self._script.may_hold_schedule() and self._learning_rate_differs(snapshot):
             log.warning(SCHEDULE)
+        elif self._loop.data_sets.rank == 0 and any(snapshot.steps):
+            # A scheduler that restarts overwrites the restored rate only after the first step.
+            self._learning_rates = LearningRateCheck(snapshot.param_groups, 1 if self._script.has_scheduler() else 2)
         if self._completed_steps() and not self._script_counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
         self._host.load_local_state(snapshot)
         self.snapshot = snapshot.without_local_state()
         apply_to_model(snapshot, self._host)
         apply_random_state(snapshot, self._script)
+
+    def _warn_if_epochs_repeat(self, iteration: Iteration) -> None:
+        """Warn after the first step. A script that counts steps may have no epochs, so wait for its second one."""
+        data_sets = self._loop.data_sets
+        if not data_sets.policy.saves_checkpoints or data_sets.has_epoch_loop or data_sets.rank != 0:
+            return
+        if iteration.is_rereadable and (iteration.epoch > 0 or not self._script_counts_steps):
+            self._warn_once(EPOCHS_REPEAT)
 
     def _learning_rate_differs(self, snapshot: WorkerSnapshot) -> bool:
         current = (settings for group in self._host.groups for settings in group.optimizer.param_groups)

@@ -8,9 +8,11 @@ from typing import Any, Protocol
 import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.data import DataLoader
 
 from paceline.checkpoint import state_values
 from paceline.data.loop_inference import LoopTracker
+from paceline.data.sharded_loader import ShardedLoader
 from paceline.recovery.loaded_states import LoadedStates
 from paceline_core.errors import UsageError
 
@@ -32,9 +34,17 @@ class ScriptState:
 
     def __init__(self, loop: LoopTracker) -> None:
         self.loop = loop
-        self.objects: dict[str, Stateful] = {}
+        self._registered: dict[str, Stateful] = {}
         self.loaded = LoadedStates()
         self.random_at_epoch_end: dict[str, Any] | None = None
+
+    @property
+    def objects(self) -> dict[str, Stateful]:
+        """Return the registered objects, except for sharded loaders, which are restored with their data position."""
+        return {name: value for name, value in self._registered.items() if not self._is_sharded_loader(value)}
+
+    def _is_sharded_loader(self, value: object) -> bool:
+        return self.loop.data_sets.saves_state_of(value.unsharded if isinstance(value, ShardedLoader) else value)
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
@@ -45,10 +55,11 @@ class ScriptState:
                     "load_state_dict()"
                 )
             try:
-                state_values.encode(value.state_dict())
+                if not isinstance(value, DataLoader | ShardedLoader):  # Their state_dict() may start an iteration.
+                    state_values.encode(value.state_dict())
             except TypeError as error:
                 raise UsageError(f"paceline.state({name}=...): its state_dict(){error}") from None
-            self.objects[name] = value
+            self._registered[name] = value
 
     def modules(self) -> dict[str, torch.nn.Module]:
         """Return the registered objects that are modules."""
@@ -70,6 +81,10 @@ class ScriptState:
     def may_hold_schedule(self) -> bool:
         """Return True if a registered object could hold a learning rate schedule."""
         return any(not isinstance(value, GradScaler | torch.nn.Module) for value in self.objects.values())
+
+    def has_scheduler(self) -> bool:
+        """Return True if one of torch's learning rate schedulers is registered."""
+        return any(isinstance(value, LRScheduler) for value in self.objects.values())
 
     def depends_on_weights(self, excluded: Iterable[object]) -> bool:
         """Return True if an object follows losses or weights, so that a replay would give it a different state.

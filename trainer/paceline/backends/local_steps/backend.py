@@ -15,6 +15,7 @@ from paceline.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.backends.parameter_server.client.session import ServerSession
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.model.description import refuse_modules, trained_parameters
+from paceline.recovery.learning_rates import warn_if_overridden
 from paceline_core.errors import UsageError
 
 UNMERGED = (
@@ -68,6 +69,8 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         exchange = self.exchanges[0]
         with self.script.loaded.restoring():
             optimizer_state.restore(exchange.optimizer, snapshot.local_optimizer)
+        if self.launch.ordinal == 0:  # The servers compare only the outer optimizer's settings.
+            warn_if_overridden(exchange.optimizer.param_groups, snapshot.param_groups[0])
         if snapshot.local_round is not None:
             exchange.resume_round(snapshot.local_round)
 

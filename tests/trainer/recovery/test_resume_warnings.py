@@ -1,0 +1,62 @@
+"""Warnings about loops that repeat their per-epoch code, and about learning rates that differ after a resume."""
+
+import pytest
+
+from paceline.recovery.learning_rates import warn_if_overridden
+from paceline.recovery.resume import EPOCHS_REPEAT
+from tests.support.trainer.resume_data_position import Counter, Script, shuffled
+from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 - a fixture
+
+
+@pytest.mark.parametrize(
+    ("loop", "epochs", "warnings"), [("range", 1, 1), ("epochs", 2, 0), ("counts steps", 1, 0), ("counts steps", 2, 1)]
+)
+def test_a_loop_that_would_repeat_its_epochs_is_warned_once(
+    loop: str, epochs: int, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    script = Script(0, {}, b"", ())
+    batches = script.shard(shuffled())
+    if loop == "counts steps":
+        script.own.completed_steps()
+    for _ in batches.epochs(epochs) if loop == "epochs" else range(epochs):
+        for (x,) in batches:
+            script.step(x)
+    assert caplog.messages.count(EPOCHS_REPEAT) == warnings
+
+
+@pytest.mark.parametrize(
+    ("schedule", "warning"),
+    [
+        ("registered", ""),
+        ("before each step", "step 1 after the resume uses the learning rate 1, but the checkpoint has 0.333333"),
+        ("after each step", "step 2 after the resume uses the learning rate 1, but the checkpoint has 0.333333"),
+    ],
+)
+def test_a_learning_rate_that_differs_is_reported(
+    schedule: str, warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def train(script: Script) -> None:
+        script.state(other=script.scheduler if schedule == "registered" else Counter())
+        (group,) = script.optimizer.param_groups
+        batches = script.shard(shuffled(60))
+        for count, (x,) in enumerate(batches, start=1):
+            if schedule == "before each step":
+                group["lr"] = 1 / count
+            script.step(x)
+            if schedule == "after each step":
+                group["lr"] = 1 / count
+            if schedule == "registered":
+                script.scheduler.step()
+
+    whole = Script(0, {}, b"", (3,))
+    train(whole)
+    train(Script(0, {}, whole.states[3], ()))
+    assert caplog.text.count("learning rate") == bool(warning)
+    assert warning in caplog.text
+
+
+def test_a_rate_that_the_checkpoint_overrides_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    warn_if_overridden([{"lr": 0.1, "initial_lr": 0.1}], [{"lr": 0.05, "initial_lr": 0.1}])
+    assert not caplog.text
+    warn_if_overridden([{"lr": 0.2}], [{"lr": 0.1}])
+    assert "sets the learning rate 0.2, but the checkpoint's 0.1 is used" in caplog.text

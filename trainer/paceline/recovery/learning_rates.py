@@ -1,0 +1,47 @@
+"""Report a resumed run whose learning rate differs from its checkpoint's."""
+
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+Groups = Sequence[Mapping[str, Any]]  # An optimizer's parameter groups, or their saved settings.
+DIFFERS = (
+    "step %d after the resume uses the learning rate %.6g, but the checkpoint has %.6g. If that is not intended, pass "
+    "the scheduler to paceline.state(), or compute the rate from a count that starts at paceline.completed_steps()"
+)
+OVERRIDDEN = (
+    "the script sets the learning rate %.6g, but the checkpoint's %.6g is used; to change it, set it in the loop"
+)
+log = logging.getLogger("paceline")
+
+
+class LearningRateCheck:
+    """A comparison of each optimizer's first `steps` steps after a resume with its saved settings. It warns once."""
+
+    def __init__(self, saved: Sequence[Groups] = (), steps: int = 0) -> None:
+        self._saved = saved
+        self._steps = steps
+        self._made = [0] * len(saved)
+
+    def step_started(self, number: int, groups: Groups) -> None:
+        """Compare the rates with which optimizer `number` is about to step."""
+        if number >= len(self._saved) or self._made[number] >= self._steps:
+            return
+        self._made[number] += 1
+        if rates := _first_difference(groups, self._saved[number]):
+            self._steps = 0
+            log.warning(DIFFERS, self._made[number], *rates)
+
+
+def warn_if_overridden(groups: Groups, saved: Groups) -> None:
+    """Warn if restoring the saved settings replaces the script's rate, or its scheduler's initial one."""
+    key = "initial_lr" if all("initial_lr" in group for group in (*groups, *saved)) else "lr"
+    if rates := _first_difference(groups, saved, key):
+        log.warning(OVERRIDDEN, *rates)
+
+
+def _first_difference(groups: Groups, saved: Groups, key: str = "lr") -> tuple[float, float] | None:
+    pairs = ((now.get(key), then.get(key)) for now, then in zip(groups, saved, strict=False))
+    rates = ((float(now), float(then)) for now, then in pairs if now is not None and then is not None)
+    return next((pair for pair in rates if not math.isclose(*pair, rel_tol=1e-6)), None)
