@@ -106,7 +106,9 @@ LOADERS: dict[str, Callable[[], Any]] = {
     "restarting": Restarting,
     "map with processes": lambda: StatefulDataLoader(Augmented(), 2, shuffle=True, num_workers=2),
     "iterable with processes": lambda: StatefulDataLoader(Resumable(), 2, num_workers=2),
-    "persistent": lambda: StatefulDataLoader(Augmented(), 2, shuffle=True, num_workers=1, persistent_workers=True),
+    "persistent processes": lambda: StatefulDataLoader(
+        Augmented(), 2, shuffle=True, num_workers=1, persistent_workers=True
+    ),
 }
 
 
@@ -121,12 +123,13 @@ def train(script: Script, loader: Any, loop: str) -> None:
                 break
 
 
-@pytest.mark.parametrize("loop", ["epochs", "range", "break", "registered"])
 @pytest.mark.parametrize(
-    "name",
+    ("name", "loop"),
     [
-        pytest.param(name, marks=[pytest.mark.sweep] if "processes" in name or name == "persistent" else [])
+        pytest.param(name, loop, marks=[pytest.mark.sweep] if "processes" in name else [])
         for name in LOADERS
+        for loop in ("epochs", "range", "break", "registered")
+        if (name, loop) != ("restarting", "break")  # Its state cannot say that the loop has left the iteration.
     ],
 )
 def test_a_resumed_script_gets_the_same_batches(name: str, loop: str) -> None:
