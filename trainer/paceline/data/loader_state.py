@@ -161,7 +161,7 @@ class LoaderStates:
         `share` is set if the loader has only this worker's data. `on_first_batch` gets the epoch's first batch, unless
         the loader resumes after it.
         """
-        reading = Reading(loader, epoch, common, share and (share.index, share.workers))
+        reading = Reading(loader, epoch, common, None if share is None else (share.index, share.workers))
         batches = self._read(reading, skip, on_first_batch)
         next(batches)
         return batches
