@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from multiprocessing import parent_process
 from types import TracebackType
 from typing import Any, NoReturn
@@ -24,6 +25,7 @@ from paceline.data.datasets import DataSet, DataSets
 from paceline.data.legacy_shard import legacy_batch_source
 from paceline.data.loader_kinds import batch_source
 from paceline.data.loop_inference import LoopTracker
+from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import trained_parameters, warn_of_modules_outside
@@ -70,10 +72,9 @@ class Training:
         self.recomputes = launch.spec.knobs.repeats
         self.needs_dry_runs = launch.needs_dry_runs
         self.store_client = StoreClient(launch, call_site=self._collective_called)
-        self._data_sets = DataSets(self.store_client, self._position_reached)
-        self._script = ScriptState(LoopTracker(self._data_sets, self.clock))
-        self.script = self._script
-        self._context = WorkerContext(launch, telemetry, self._script, self._hold)
+        self._data_sets = DataSets(self.store_client, self._position_reached, DataPolicy.of(launch))
+        self.script = ScriptState(LoopTracker(self._data_sets, self.clock))
+        self._context = WorkerContext(launch, telemetry, self.script, self._hold)
         self.backend = Backend(self._context)
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
@@ -107,7 +108,7 @@ class Training:
             raise UsageError("the optimizer has no parameters to train")
         warn_of_modules_outside(model, optimizer)
         self._models.append(model)
-        self._script.loaded.watch(optimizer)
+        self.script.loaded.watch(optimizer)
         self._optimizers.append(optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
@@ -134,18 +135,20 @@ class Training:
             raise UsageError(REDUCED_TWICE)
         self.backend.observe_ddp(wrapper)
 
-    def shard(self, loader: Any) -> ShardedLoader:
+    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
             return loader
         framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.backend.resume.restored_steps(0) > 0)
-        make_source = legacy_batch_source if is_legacy_replay(self.launch) else batch_source
+        make_source = (
+            legacy_batch_source if is_legacy_replay(self.launch) else partial(batch_source, presharded=presharded)
+        )
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots."""
-        self._script.register(objects)
+        self.script.register(objects)
         self.backend.resume.object_added()
 
     def completed_steps(self) -> int:
@@ -169,7 +172,7 @@ class Training:
 
     def count_samples(self, count: int) -> None:
         """Record the size of the batch that the script receives."""
-        self._script.loop.batch_size = count
+        self.script.loop.batch_size = count
         self._telemetry.metrics.add(metrics.SAMPLES, count)
 
     def is_over(self) -> bool:
@@ -233,7 +236,7 @@ class Training:
 
     def _collective_called(self) -> CallSite:
         resume = self.backend.resume
-        if (framework := self._script.framework) is not None:
+        if (framework := self.script.framework) is not None:
             is_early = resume.phase in UNRESTORED
             return CallSite(f"step {framework.steps}" if framework.steps else "", framework.steps > 0, is_early)
         position, in_epoch = self._data_sets.position_label()
