@@ -41,7 +41,8 @@ class Module(lightning.LightningModule):
 module = Module()
 trainer = lightning.Trainer(
     strategy=PacelineStrategy(),
-    max_steps=24,
+    max_epochs=4,
+    max_steps=-1 if common.OWN_CHECKPOINT else 24,  # With it, Lightning's own resume fails in EarlyStopping.
     accumulate_grad_batches=common.ACCUMULATE,
     gradient_clip_val=0.3,
     callbacks=[EarlyStopping("val_rows", patience=2), ModelCheckpoint("out", "{epoch}", save_top_k=-1)],

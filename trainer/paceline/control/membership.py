@@ -289,6 +289,10 @@ class Membership:
         """Return the workers that have left or are currently lost, which nobody needs to wait for now."""
         return self._with_status(Status.LEFT, Status.LOST)
 
+    def dispensable(self) -> set[int]:
+        """Return the absent workers without which a checkpoint may be completed."""
+        return self.left | (self.lost - self.irreplaceable)
+
     def drop_lost(self, minimum: int, seconds: float, ready: Collection[int] = ()) -> list[tuple[int, int]]:
         """Drop workers that have been lost for `seconds`, while `minimum` remain. Returns (worker, incarnation) tuples.
 

@@ -25,15 +25,22 @@ def surviving_sigterm(loader: Any) -> Iterator[None]:
     if not isinstance(loader, DataLoader) or not loader.num_workers or not callable(signal.getsignal(signal.SIGTERM)):
         yield
         return
-    context = loader.multiprocessing_context or multiprocessing
-    if context.get_start_method() == "forkserver":  # Its children exit when it does.
-        add_preload("paceline.worker.forkserver_signals")
     original = loader.worker_init_fn
-    loader.worker_init_fn = _Initializer(original, _exit_flag(os.getpid()))
+    survive_sigterm(loader)
     try:
         yield
     finally:
         loader.worker_init_fn = original
+
+
+def survive_sigterm(loader: DataLoader[Any]) -> None:
+    """Make all processes that a loader starts from now on outlive SIGTERM."""
+    if not loader.num_workers or isinstance(loader.worker_init_fn, _Initializer):
+        return
+    context = loader.multiprocessing_context or multiprocessing
+    if context.get_start_method() == "forkserver":  # Its children exit when it does.
+        add_preload("paceline.worker.forkserver_signals")
+    loader.worker_init_fn = _Initializer(loader.worker_init_fn, _exit_flag(os.getpid()))
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ import accelerate
 import torch
 from accelerate.data_loader import DataLoaderDispatcher
 
+from paceline.data.loader_processes import survive_sigterm
 from paceline.data.sampling import mix
 from paceline.integrations import environment
 from paceline.worker.framework_loop import clip_grad_norm, restart_all_on_loss
@@ -40,6 +41,13 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
         """Wrap a distributed optimizer. Placing its state would fetch it from the servers and load it again."""
         del device_placement
         return super().prepare_optimizer(optimizer, device_placement=False)
+
+    def prepare_data_loader(self, data_loader: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Shard a loader. Its processes outlive SIGTERM, so that the worker can still reach a checkpoint."""
+        prepared = super().prepare_data_loader(data_loader, *arguments, **keywords)
+        if environment.training().launch.spec.checkpoint is not None:
+            survive_sigterm(prepared.base_dataloader)
+        return prepared
 
     @contextmanager
     def no_sync(self, model: Any) -> Iterator[None]:

@@ -1,5 +1,6 @@
 """Lightning on Paceline: `Trainer(strategy=PacelineStrategy())`."""
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -7,13 +8,16 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from lightning.fabric.utilities.seed import pl_worker_init_function
 from lightning.pytorch.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.utilities import GradClipAlgorithmType, rank_zero_only
+from torch.utils.data import DataLoader
 
 import paceline
 from paceline._torch import lightning_loop
 from paceline.control.collectives import store_group
+from paceline.data.loader_processes import survive_sigterm
 from paceline.integrations import environment
 from paceline.integrations.lightning_progress import LightningProgress
 from paceline.model.description import trained_parameters
@@ -100,6 +104,16 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
                 reduce_op = getattr(dist.ReduceOp, "AVG" if reduce_op == "mean" else reduce_op.upper())
             dist.all_reduce(tensor, dist.ReduceOp.SUM if reduce_op is None else reduce_op, group)
         return tensor
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Let a loader's processes outlive SIGTERM, so that the worker can still reach a checkpoint."""
+        is_saved = self.is_distributed and environment.training().launch.spec.checkpoint is not None
+        if is_saved and isinstance(dataloader, DataLoader):
+            if dataloader.worker_init_fn is None and os.environ.get("PL_SEED_WORKERS") == "1":
+                # Lightning would add this afterwards, but only to a loader without such a function.
+                dataloader.worker_init_fn = partial(pl_worker_init_function, rank=self.global_rank)
+            survive_sigterm(dataloader)
+        return dataloader
 
     def on_train_start(self) -> None:
         """Join the training, after Lightning has restored a checkpoint of its own, if any."""

@@ -22,6 +22,9 @@ class LightningProgress(Callback):  # type: ignore[misc]
         self._trainer = trainer
         self.loop = FrameworkLoop(environment.training(), NAME, self._capture)
         self._has_ended = False
+        self._metrics: dict[
+            str, Any
+        ] = {}  # As of the last validation. Callbacks and schedulers may monitor them later.
         self._random_at_epoch_start: dict[str, Any] | None = None  # Some samplers draw their order from it.
         self._resumed_loop: dict[str, Any] | None = None  # Until the first batch after a resume.
 
@@ -43,6 +46,8 @@ class LightningProgress(Callback):  # type: ignore[misc]
                 owner.load_state_dict(saved["objects"][name])
         lightning_loop.load_loop_state(trainer, saved["loop"])
         trainer.should_stop = saved["should_stop"]
+        self._metrics = saved["metrics"]
+        trainer.callback_metrics.update(saved["metrics"])
         self._resumed_loop = saved["loop"]
         self._random_at_epoch_start = saved["random"]
         if saved["random"] is not None:
@@ -69,8 +74,8 @@ class LightningProgress(Callback):  # type: ignore[misc]
     def on_validation_end(self, trainer: Any, _: Any) -> None:
         """Show the validation metrics in Paceline's table."""
         self.loop.request_snapshot()
-        metrics = trainer.callback_metrics.items()
-        environment.training().report({name: value for name, value in metrics if name.startswith("val")})
+        self._metrics = dict(trainer.callback_metrics)
+        environment.training().report({name: each for name, each in self._metrics.items() if name.startswith("val")})
 
     def on_train_end(self, *_: Any) -> None:
         """End the loop."""
@@ -82,6 +87,7 @@ class LightningProgress(Callback):  # type: ignore[misc]
         return {
             "loop": lightning_loop.loop_state(self._trainer, is_in_batch=not self._has_ended),
             "objects": {name: owner.state_dict() for name, owner in self._stateful().items()},
+            "metrics": self._metrics,
             "random": self._random_at_epoch_start,
             "should_stop": bool(self._trainer.should_stop),
             "workers": self._trainer.world_size,

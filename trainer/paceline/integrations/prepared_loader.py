@@ -10,8 +10,9 @@ from paceline.data.datasets import DataSets
 from paceline.data.loader_kinds import nothing
 from paceline.data.remainder import WHOLE, Remainder
 from paceline.data.sampling import mix
-from paceline.data.sharded_loader import RunningTraining, ShardedLoader
+from paceline.data.sharded_loader import CONSTRUCTOR_OPTION, RunningTraining, ShardedLoader
 from paceline.integrations.accelerate_base import order_by_epoch
+from paceline_core.errors import UsageError
 
 
 class PreparedBatches:
@@ -61,6 +62,14 @@ class PreparedLoader(ShardedLoader):
     def __init__(self, loader: Any, source: PreparedBatches, training: RunningTraining) -> None:
         super().__init__(loader, source, training)
         self._prepared = source
+
+    def __getattr__(self, name: str) -> Any:
+        if name == CONSTRUCTOR_OPTION:
+            raise UsageError(
+                "a new DataLoader that is built from a prepared one would lose its device and its position; call the "
+                "method accelerator.skip_first_batches() instead of the function of that name"
+            )
+        return super().__getattr__(name)
 
     def skip_once(self, batches: int) -> "PreparedLoader":
         """Start the next iteration after this many batches, and return this loader."""

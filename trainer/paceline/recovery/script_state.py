@@ -93,8 +93,8 @@ class ScriptState:
         return any(not isinstance(value, GradScaler | torch.nn.Module) for value in self.objects.values())
 
     def has_scheduler(self) -> bool:
-        """Return True if one of torch's learning rate schedulers is registered."""
-        return any(isinstance(value, LRScheduler) for value in self.objects.values())
+        """Return True if one of torch's learning rate schedulers is registered, or a framework saves its own."""
+        return self.framework is not None or any(isinstance(value, LRScheduler) for value in self.objects.values())
 
     def depends_on_weights(self, excluded: Iterable[object]) -> bool:
         """Return True if an object follows losses or weights, so that a replay would give it a different state.

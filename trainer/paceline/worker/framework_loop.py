@@ -35,7 +35,7 @@ class FrameworkLoop:
     def start(
         self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], total_steps: int | None
     ) -> Mapping[str, Any] | None:
-        """Join the training, and return the framework's state to resume from, or None in a fresh run."""
+        """Join the training, and return the framework's state to resume from, or None if it starts as the script says."""
         training = self._training
         name = self._progress.framework
         if training.backend.groups or not training.script.loop.data_sets.is_empty:
@@ -57,8 +57,9 @@ class FrameworkLoop:
             )
         if not training.launch.spec.knobs.waits_for_all and training.launch.incarnation == 0:
             snapshot = training.backend.resume.snapshot = self._aligned(snapshot)
-        state: Mapping[str, Any] = snapshot.objects[framework_progress.NAME]["state"]
-        return state
+        progress = snapshot.objects[framework_progress.NAME]
+        # Before the first step, the framework must load its own checkpoint again, if it started from one.
+        return progress["state"] if progress["steps"] else None
 
     def begin_fetch(self) -> None:
         """Start the data phase."""

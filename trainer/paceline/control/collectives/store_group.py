@@ -53,14 +53,14 @@ class StoreGroup(dist.ProcessGroup):
     """One worker's view of the group. Each collective is complete when its method returns."""
 
     def __init__(self, rank: int, world_size: int, store: Callable[[], StoreClient]) -> None:
-        super().__init__(rank, world_size)  # type: ignore[call-overload]
+        super().__init__(rank, world_size)
         self._store = store
 
     def getBackendName(self) -> str:  # noqa: N802
         """Return the name under which the backend is registered."""
         return BACKEND
 
-    def barrier(self, opts: Any = None) -> Any:  # type: ignore[override]
+    def barrier(self, opts: Any = None) -> Any:
         """Wait for all workers."""
         del opts
         self._store().gather("torch.distributed.barrier", "")
@@ -86,7 +86,7 @@ class StoreGroup(dist.ProcessGroup):
         _fill(outputs[0], self._gather("all_gather", inputs[0]))
         return _Done()
 
-    def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, opts: Any = None) -> Any:  # type: ignore[override]
+    def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, opts: Any = None) -> Any:
         """Gather into one tensor."""
         del opts
         _fill([output], [torch.stack(self._gather("all_gather", tensor)).view(output.shape)])

@@ -56,7 +56,7 @@ class ShardCheckpoints(CheckpointController):
             store,
             record,
             parts=spec.server.replicas,
-            absent=membership.not_waited_for if self._waits else membership.absent,
+            absent=membership.not_waited_for if self._waits else membership.dispensable,
             # With local steps, workers may have made progress since the last update.
             unsaved=lambda: spec.knobs.local is not None or sum(self._versions.values()) > record.step,
             lacks_server=lacks_server,
