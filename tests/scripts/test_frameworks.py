@@ -18,11 +18,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.parametrize("name", LIBRARIES)
-@pytest.mark.sweep_except("accelerate_loop-Asynchronous")
+@pytest.mark.sweep_except("accelerate_loop-Asynchronous", "trainer-Synchronous")
 def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
     shutil.copy(HERE / "data.py", tmp_path)
     file = HERE / (f"{name}.py" if strategy == "AllReduce" else f"{name}_servers.py")
-    outcome = run(file.read_text(), strategy=strategy)
+    saved = {} if strategy == "AllReduce" else {"checkpoint": {"everySteps": 100}}
+    outcome = run(file.read_text(), strategy=strategy, **saved)
     assert outcome.code == 0, outcome.output
     results = [float(found) for found in re.findall(r"RESULT ([\d.]+)", outcome.output)]
     assert len(results) == 2

@@ -37,6 +37,8 @@ class LoaderState:
 
 def is_stateful(loader: object) -> bool:
     """Return True if an object has state_dict() and load_state_dict()."""
+    if getattr(loader, "use_stateful_dataloader", None) is False:  # Accelerate's loaders always have the methods.
+        return False
     return all(callable(getattr(loader, method, None)) for method in ("state_dict", "load_state_dict"))
 
 
@@ -216,7 +218,7 @@ class LoaderStates:
             return None
         try:
             return reading.state(has_ended)
-        except (TypeError, NotImplementedError) as error:
+        except Exception as error:  # The loader is the script's own, and resuming works without its state.
             self.is_enabled = False
             name = type(reading.loader).__qualname__
             log.warning("a resume will read the epoch's batches again, because of %s.state_dict(): %s", name, error)

@@ -35,7 +35,7 @@ class FrameworkLoop:
     def start(
         self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], total_steps: int | None
     ) -> Mapping[str, Any] | None:
-        """Join the training, and return the framework's state to resume from, or None if it starts as the script says."""
+        """Join the training, and return the framework's state to resume from, if there is one."""
         training = self._training
         name = self._progress.framework
         if training.backend.groups or not training.script.loop.data_sets.is_empty:
