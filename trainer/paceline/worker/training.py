@@ -34,6 +34,7 @@ from paceline.recovery.resume import UNRESTORED
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
+from paceline.telemetry.stalls.progress_watch import ProgressWatch
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.worker import framework_recipes, script_end
@@ -89,7 +90,9 @@ class Training:
         self._has_ended = False
         self._warned_of_fork = False
         self._own = OwnProcess()
-        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, {"/trace": telemetry.trace.to_json})
+        self._progress = ProgressWatch(launch, self.clock)
+        pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
+        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages)
         self._excepthook = sys.excepthook
         sys.excepthook = self._crashed
         self._exits = Exits()
@@ -227,6 +230,7 @@ class Training:
         self._has_joined = True
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
+        self._progress.start(native=isinstance(self.backend, NativeBackend))
 
     def _stepped_alone(self, *_: Any) -> None:
         self._has_stepped_alone = self.launch.world_size > 1

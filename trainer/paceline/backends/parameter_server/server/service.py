@@ -162,6 +162,7 @@ class ParameterService(ServerShell):
         if self.first:
             handlers |= {
                 "report": self.reports.serve,
+                "idle": self.stalls.serve,
                 "orders": self.followers.serve_orders,
                 "arrivals": self.followers.serve_arrivals,
                 "store": partial(self.store.serve, extra=self.checkpoints.operations),
