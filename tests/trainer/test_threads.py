@@ -99,6 +99,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("checkpoint/storage/object_store.py", "answer"),  # in test_object_store.py
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),
+    ("telemetry/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),

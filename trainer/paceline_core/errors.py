@@ -17,6 +17,7 @@ PacelineError
 │   ├── Unreachable      no process of this training answers at an address
 │   └── StoreUnreachable an object store does not answer, so its contents are unknown
 ├── ProcessStopped       a process stayed stopped (SIGSTOP) and was killed
+├── WorkerHung           a worker made no progress for gradients.timeoutSeconds
 ├── ReplayError          a recorded run does not match this one
 └── CheckpointDamaged    a checkpoint is corrupt
 """
@@ -70,6 +71,10 @@ class BatchNeeded(PacelineError):
 
 class ProcessStopped(PacelineError):
     """A process was stopped (SIGSTOP) and not continued, so it was killed to unblock the training."""
+
+
+class WorkerHung(PacelineError):
+    """A worker made no progress for `gradients.timeoutSeconds`."""
 
 
 class ProtocolError(PacelineError):

@@ -13,6 +13,8 @@ from paceline_operator.objects import pod_templates
 
 Object = dict[str, Any]
 DELETED = ". It is deleted "
+HELD = "waiting for "  # The start of the note about finalizers.
+STALLED = "Stalled"
 TROUBLES_SHOWN = 3
 HELD_SECONDS = 5.0  # Wait this long after a pod's grace period before blaming a finalizer.
 ENDING_SECONDS = 5.0  # Servers may take this long to exit before the status reports the wait.
@@ -88,9 +90,13 @@ def _phase(
             text_ = f"{replaced.message}. It is being replaced; the others {others}"
             return CurrentPhase("Running", replaced.reason, text_)
         return CurrentPhase("Pending", "PodsStarting", f"{begun} of {wanted} pods have started")
-    was_training = before.get("reason") == "Training" and state.attempt == before.get("attempt", 0)
     # An operator that has just started has not polled yet, so it relies on the previous status.
-    if not (progress.training if progress else was_training):
+    previous = before.get("reason") if state.attempt == before.get("attempt", 0) else None
+    if progress is None and previous == STALLED:
+        return CurrentPhase("Running", STALLED, before["message"].partition(f"; {HELD}")[0])
+    if progress is not None and progress.stall:
+        return CurrentPhase("Running", STALLED, progress.stall)
+    if not (progress.training if progress else previous == "Training"):
         return CurrentPhase("Running", "WorkersJoining", "all pods are running; waiting for every worker to join")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))
 
@@ -132,9 +138,7 @@ def _held(observed: Observed) -> str:
         return ""
     names = ", ".join(p.name for p in blocked[:TROUBLES_SHOWN]) + (", ..." if len(blocked) > TROUBLES_SHOWN else "")
     finalizers = ", ".join(sorted({name for p in blocked for name in p.finalizers})[:TROUBLES_SHOWN])
-    return (
-        f"waiting for {names} to be deleted, which is blocked by the finalizer {finalizers}: its owner must remove it"
-    )
+    return f"{HELD}{names} to be deleted, which is blocked by the finalizer {finalizers}: its owner must remove it"
 
 
 def _ending(observed: Observed) -> CurrentPhase | None:

@@ -10,6 +10,7 @@ from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
 STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
+HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the worker that it killed.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
 # Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
@@ -76,6 +77,8 @@ def _exited(pod: Pod, end: End) -> FailureCause:
         if kind in (QUARANTINED, BATCH_NEEDED):
             detail = message if kind == QUARANTINED else f"{pod.replica}: {message}"
             return FailureCause(kind, detail, counted)
+        if kind == HUNG:
+            return FailureCause(kind, message, counted, self_reported=True)
         if kind == DECLARED_LOST:
             why = "it was disconnected for so long that the other workers continued without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted)

@@ -21,6 +21,7 @@ from paceline_operator.decisions.observe import Pod
 LOST_SECONDS = 5.0  # Once a worker has been lost this long, its running pod is not about to be reported as failed.
 PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED = 20  # Maximum number of script-reported values.
+STALL_LENGTH = 1024  # characters; an event holds no more
 NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
 MAX_DONE = 65_536  # Limit on the ranks that a termination message may name, whatever the spec claims.
@@ -81,6 +82,7 @@ class TrainingProgress:
     servers_end: bool = False  # A server is terminating, which restarts the whole training.
     done: frozenset[int] = frozenset()  # Ranks whose scripts have ended, along with the rest of their pod.
     lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers lost for LOST_SECONDS
+    stall: str | None = None  # Who makes no progress, and where. Older trainers do not report it.
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any], at: float) -> "TrainingProgress":
@@ -104,6 +106,7 @@ class TrainingProgress:
             servers_end=bool(status.get("servers_end")),
             done=frozenset(_count(w["worker"]) for w in workers if w.get("done") is True),
             lost=dict(item for w in workers for item in _lost(w)),
+            stall=_stall(status.get("stall")),
         )
 
     @classmethod
@@ -127,6 +130,11 @@ def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
     lost = worker.get("lost")
     if isinstance(lost, dict) and _needed(lost["seconds"], GREATEST_SECONDS) >= LOST_SECONDS:
         yield _count(worker["worker"]), _count(lost["incarnation"])
+
+
+def _stall(report: Any) -> str | None:
+    message = report.get("message") if isinstance(report, Mapping) else None
+    return _text(message, STALL_LENGTH) or None
 
 
 def _done(written: Any, world_size: int) -> frozenset[int]:
@@ -240,14 +248,14 @@ def _checkpoint(report: Any) -> CheckpointReport | None:
             updates_since=_count_or_none(report.get("updates_since")),
             failed=_count(report.get("failed", 0)),
             resumed_from=_count_or_none(report.get("resumed_from")),
-            error=_error(report.get("error")),
+            error=_text(report.get("error"), ERROR_LENGTH),
         )
     except PARSE_ERRORS:
         return None
 
 
-def _error(value: Any) -> str | None:
-    return "".join(c for c in value[:ERROR_LENGTH] if c.isprintable()) if isinstance(value, str) else None
+def _text(value: Any, length: int) -> str | None:
+    return "".join(c for c in value[:length] if c.isprintable()) if isinstance(value, str) else None
 
 
 def _count_or_none(value: Any) -> int | None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paceline_operator.decisions import checkpoint_condition, status
+from paceline_operator.decisions.current_phase import STALLED
 
 Object = Mapping[str, Any]
 NORMAL_REASONS = (
@@ -24,7 +25,9 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
     if quarantine["status"] == "True" and quarantine["message"] != known.get("message"):
         yield "Warning", quarantine["reason"], quarantine["message"]
     is_duplicate = after["phase"] == "Running" and after["reason"] == quarantine["reason"]
-    if (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"]) and not is_duplicate:
+    has_changed = (before.get("phase"), before.get("reason")) != (after["phase"], after["reason"])
+    is_another_stall = after["reason"] == STALLED and after["message"] != before.get("message")
+    if (has_changed and not is_duplicate) or is_another_stall:
         yield "Normal" if after["reason"] in NORMAL_REASONS else "Warning", after["reason"], after["message"]
     for reason, message in checkpoint_condition.warnings(before, after):
         yield "Warning", reason, message

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from datetime import timedelta
 from itertools import cycle
+from pathlib import Path
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from paceline._torch import (
     optimizer_hooks,
     process_groups,
     tensors,
+    thread_stacks,
 )
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline_core.errors import UsageError
@@ -238,3 +240,10 @@ model(torch.ones(1))
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["before", "after"]
     assert "has no torch._C._dynamo.eval_frame.set_code_exec_strategy" in done.stderr
+
+
+def test_the_modules_that_block_on_collectives_exist():
+    root = Path(torch.__file__).parents[1]
+    assert all((root / name).is_file() for name in thread_stacks.COLLECTIVES)
+    assert thread_stacks.is_collective(dist.distributed_c10d.__file__)
+    assert collective_waits.nccl_operation_count() is None

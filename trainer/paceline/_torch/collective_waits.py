@@ -51,3 +51,12 @@ def operation_count() -> int | None:
     with suppress(AttributeError, RuntimeError):
         return sum(int(group._get_sequence_number_for_group()) for group in world.pg_map)
     return None
+
+
+def nccl_operation_count() -> int | None:
+    """Return the number of collectives that the default group has issued, or None unless it uses only NCCL."""
+    with suppress(AttributeError, RuntimeError, ValueError):
+        group: Any = torch.distributed.group.WORLD
+        if group is not None and torch.distributed.get_backend(group) in ("nccl", "cuda:nccl"):
+            return int(group._get_sequence_number_for_group())
+    return None

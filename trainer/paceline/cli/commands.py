@@ -126,6 +126,8 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
     trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
     trace.set_defaults(command=_trace)
+    stacks = commands.add_parser("stacks", parents=[selector], help="print the Python stacks of all workers")
+    stacks.set_defaults(command=_stacks)
     report = commands.add_parser("report", help="write an HTML report of a run, or compare several runs")
     report.add_argument("runs", nargs="*", metavar="RUN", help="a run folder (default: the newest in ./runs)")
     report.add_argument(
@@ -238,6 +240,14 @@ def _trace(options: argparse.Namespace) -> int:
     from paceline.telemetry.sources.selection import find
 
     trace(find(options.training, options.namespace), options.output)
+    return 0
+
+
+def _stacks(options: argparse.Namespace) -> int:
+    from paceline.cli.stacks_command import print_stacks
+    from paceline.telemetry.sources.selection import find
+
+    print_stacks(find(options.training, options.namespace, active_first=True))
     return 0
 
 

@@ -58,7 +58,7 @@ def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]
 def _fetch(process: Process) -> TraceAnswer | str:
     """Return a process's trace, or an error message."""
     try:
-        return TraceAnswer.model_validate(process.trace())
+        return TraceAnswer.model_validate(process.fetch())
     except SpecError as error:
         return f"{process.replica}: {error}"
     except ValidationError as error:

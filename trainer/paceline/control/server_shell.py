@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from paceline.checkpoint.controller import CheckpointController
 from paceline.control.acceptor import Acceptor
@@ -18,6 +19,7 @@ from paceline.telemetry.http_pages import Page, serve
 from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.telemetry.server.watch_page import WatchPage
+from paceline.telemetry.stalls.monitor import StallMonitor
 from paceline_core import metric_series
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch
@@ -41,6 +43,7 @@ class ServerShell(ABC):
         self.trace = ProcessTrace(launch.name, time.monotonic())
         self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace, in_ring)
         self.training_status = TrainingStatus(launch, self.metrics, self.membership.started)
+        self.stalls = StallMonitor(launch, self.membership, self.training_status)
         self.snapshots = SnapshotStore(in_ring or self.knobs.waits_for_all) if launch.replaced else None
         self._store_timeout = max(launch.start_limit, launch.step_limit)
 
@@ -49,7 +52,7 @@ class ServerShell(ABC):
         pages: dict[str, Page] = {"/trace": self.trace.to_json}
         if self.first:
             watch = WatchPage(self.launch, self.training_status)
-            pages |= {"/status": self.training_status.to_json, **watch.pages}
+            pages |= {"/status": self._live_status, "/stacks": self.stalls.frozen_stacks, **watch.pages}
         web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.first else lambda _: None)
         self._open()
         try:
@@ -57,6 +60,7 @@ class ServerShell(ABC):
             while not self._poll():
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
                 self.training_status.set_absent(self.membership.presence(0.0)[1])
+                self.stalls.poll()
                 self.membership.rest(TICK_SECONDS)
         finally:
             self.training_status.end()
@@ -66,6 +70,9 @@ class ServerShell(ABC):
             self._close()
             web.shutdown()
             web.server_close()
+
+    def _live_status(self) -> dict[str, Any]:
+        return self.training_status.to_json() | {"stall": self.stalls.current}
 
     def _open(self) -> None:
         """Start accepting connections."""

@@ -33,6 +33,7 @@ TEXT = "text/plain; charset=utf-8"
 PATHS = {  # Content type by path. Each process serves a subset of these.
     "/metrics": CONTENT_TYPE_LATEST,
     "/trace": "application/json",
+    "/stacks": "application/json",  # Workers, and shard 0 or the coordinator for those that cannot answer.
     "/status": "application/json",  # Shard 0 and the coordinator only.
     "/": HTML,  # Shard 0 and the coordinator only.
 }

@@ -63,6 +63,7 @@ CONNECTIONS = {
         ),
         ConnectionKind("store", WORKER, frozenset({FrameKind.STORE, FrameKind.AGAIN}), most=32),
         ConnectionKind("inquiry", WORKER, frozenset({FrameKind.WAITING}), most=16),
+        ConnectionKind("idle", WORKER, frozenset({FrameKind.REPORT}), most=4),  # From a worker's watchdog.
         ConnectionKind("orders", SERVER, frozenset(), most=16, least=1),  # The follower only receives.
         ConnectionKind(
             "arrivals",

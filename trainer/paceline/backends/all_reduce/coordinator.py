@@ -99,6 +99,7 @@ class Coordinator(ServerShell):
             "report": self.returning.after_journal(self.reports.serve),
             "store": self.returning.after_journal(partial(self.store.serve, extra=operations), waits_for_all=True),
             "inquiry": self.diagnosis.serve,
+            "idle": self.stalls.serve,
         }
 
     def _poll(self) -> bool:

@@ -13,7 +13,7 @@ MAX_ROWS = 40  # Maximum rows in the worker table.
 # Limits on the size of a response.
 MAX_WORKERS = 50_000
 MAX_NAMES = 1000
-QUARANTINE_CHARACTERS = 2000
+MESSAGE_CHARACTERS = 2000
 # Larger than any real clock or counter value in a training.
 GREATEST = 1e12
 MAX_COUNT = 2**53
@@ -25,6 +25,7 @@ def _known(value: Any) -> Any:
 
 
 Clean = Annotated[str, AfterValidator(printable)]
+Message = Annotated[str, AfterValidator(lambda text: printable(text, MESSAGE_CHARACTERS))]
 Number = Annotated[float, Field(ge=-GREATEST, le=GREATEST, allow_inf_nan=False)]
 NumberOrNone = Annotated[Number | None, BeforeValidator(_known)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
@@ -69,7 +70,13 @@ class QuarantineAnswer(Answer):
     """A worker that was quarantined and replaced because only its gradients were not finite."""
 
     worker: Count
-    message: Annotated[str, AfterValidator(lambda text: printable(text, QUARANTINE_CHARACTERS))] = ""
+    message: Message = ""
+
+
+class StallAnswer(Answer):
+    """A stall, with the workers that hang, if they are known, and their stacks."""
+
+    message: Message
 
 
 class CheckpointAnswer(Answer):
@@ -133,6 +140,7 @@ class Status(Answer):
     loss_not_finite: OddLossAnswer | None = None
     weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
     quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MAX_NAMES)  # Oldest first.
+    stall: StallAnswer | None = None
 
     @property
     def rounds(self) -> int:

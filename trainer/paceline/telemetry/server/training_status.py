@@ -337,6 +337,11 @@ class TrainingStatus:
             "done": done if len(done) <= DONE_LENGTH else "",
         }
 
+    def step_seconds(self) -> list[float]:
+        """Return the typical step time of each worker that has made a step."""
+        with self._lock:
+            return [seconds for stats in self.workers.values() if (seconds := stats.steps.wall())]
+
     def at_failure(self) -> dict[str, Any]:
         """Return the checkpoint status that a failed server adds to its error, if it has made any update."""
         with self._lock:

@@ -106,19 +106,20 @@ class ClusterTraining:
         """Return the name of the pod that serves the status: server 0 or the coordinator. Raises SpecError."""
         return self._first_pod(self._get())
 
-    def processes(self) -> Sequence[Process]:
-        """Return every process of the training."""
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return every process of the training, with its `trace` or `stacks` page."""
         body = self._get()
         resource = self._resource(body)
         if resource.phase in ENDED:
-            raise SpecError([f"{self.name}: has ended ({resource.phase}), so its traces are no longer available"])
+            what = "traces" if page == "trace" else page
+            raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
-        return [Process(f"{role}-{ordinal}", self._tracing(spec, role, ordinal)) for role, ordinal in replicas(spec)]
+        return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
 
-    def _tracing(self, spec: TrainingSpec, role: Role, ordinal: int) -> Callable[[], Any]:
+    def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[[], Any]:
         # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
         pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
-        return lambda: self._request(f"{self.training}-{role}-{pod}", process, "trace")
+        return lambda: self._request(f"{self.training}-{role}-{pod}", process, page)
 
     def _first_pod(self, body: Mapping[str, Any]) -> str:
         ring = is_ring((body.get("spec") or {}).get("topology"))

@@ -91,7 +91,8 @@ class Run:
                 return Snapshot("Starting", "its processes are listening but not responding yet")
             why = f"no response: the run is starting, is stopping or was killed ({error})"
             return Snapshot("Unknown", why, self.last_status(), lost=True)
-        return Snapshot(formatting.phase(status), "" if status.finished else formatting.missing(status), status)
+        message = status.stall.message if status.stall else formatting.missing(status)
+        return Snapshot(formatting.phase(status), "" if status.finished else message, status)
 
     def is_active(self) -> bool:
         """Return True if server 0 or the coordinator responds, or is listening and will respond."""
@@ -108,11 +109,13 @@ class Run:
         """Return the URL of the run's live page."""
         return self._endpoints().watch
 
-    def processes(self) -> Sequence[Process]:
-        """Return the processes, whose traces come over HTTP during the run and from files after it."""
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return the processes, whose pages come over HTTP during the run. Traces come from files after it."""
         if self.is_active():
-            urls = {name: url.removesuffix("/metrics") + "/trace" for name, url in self._endpoints().metrics.items()}
+            urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in self._endpoints().metrics.items()}
             return [Process(name, partial(local_process.get, url)) for name, url in urls.items()]
+        if page != "trace":
+            raise SpecError([f"{self.name}: is not running, so it has no {page}; its logs show those of any stall"])
         files = sorted((self.folder / TRACES).glob("*.json"))
         if not files:
             raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they exit"])

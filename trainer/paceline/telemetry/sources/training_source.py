@@ -1,4 +1,4 @@
-"""The interface for reading a training's current state and its processes' traces."""
+"""The interface for reading a training's current state and its processes' pages."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -22,10 +22,10 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Process:
-    """A process whose trace can be fetched. Calling `trace` can raise SpecError."""
+    """A process and one of its pages. Calling `fetch` can raise SpecError."""
 
     replica: str
-    trace: Callable[[], Any]
+    fetch: Callable[[], Any]
 
 
 class TrainingSource(Protocol):
@@ -44,5 +44,5 @@ class TrainingSource(Protocol):
     def snapshot(self) -> Snapshot:
         """Return the current state. Raises SpecError if it cannot be determined."""
 
-    def processes(self) -> Sequence[Process]:
-        """Return the processes that have a trace. Raises SpecError if there are none."""
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return the processes with their `trace` or `stacks` page. Raises SpecError if there are none."""

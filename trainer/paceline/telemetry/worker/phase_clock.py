@@ -36,6 +36,11 @@ class PhaseClock:
         # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
         self.waited = 0.0
 
+    @property
+    def since(self) -> float:
+        """Return when the current phase started."""
+        return self._since
+
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()

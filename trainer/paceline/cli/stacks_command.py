@@ -1,0 +1,48 @@
+"""`paceline stacks`: print the Python stacks of all workers, grouped by equal stack."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from paceline.telemetry.sources.training_source import Process, TrainingSource
+from paceline.telemetry.stalls import stacks
+from paceline.telemetry.stalls.stacks import Stacks
+from paceline.terminal import standard_streams
+from paceline.terminal.text import printable
+from paceline_core.errors import SpecError
+
+CONCURRENCY = 16
+SHOWN = 5  # Maximum number of problems to print.
+WORKER = "worker-"
+
+
+def print_stacks(source: TrainingSource) -> None:
+    """Print the stacks, and the workers that did not answer. Raises SpecError if none did."""
+    processes = source.processes("stacks")
+    # A worker cannot answer while a call holds the GIL, but server 0 or the coordinator then has its stacks.
+    frozen = [_fetch(process) for process in processes if process.replica in ("ps-0", "coordinator-0")]
+    found = next((answer for answer in frozen if isinstance(answer, dict)), {})
+    known = {f"{WORKER}{worker}" for worker in found}
+    asked = [process for process in processes if process.replica.startswith(WORKER) and process.replica not in known]
+    problems = []
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        for process, answer in zip(asked, pool.map(_fetch, asked), strict=True):
+            if isinstance(answer, str):
+                problems.append(answer)
+            else:
+                found |= {worker: own for worker, own in answer.items() if f"{WORKER}{worker}" == process.replica}
+    if not found:
+        raise SpecError([f"{source.name}: {problem}" for problem in problems[:SHOWN] or ["no worker has a stack"]])
+    print("\n\n".join("\n".join(stacks.lines([group])) for group in stacks.grouped(found)))
+    for problem in problems[:SHOWN]:
+        standard_streams.say(printable(f"no stack of {problem}"))
+    if len(problems) > SHOWN:
+        standard_streams.say(f"no stack of {len(problems) - SHOWN} more workers")
+
+
+def _fetch(process: Process) -> dict[int, Stacks] | str:
+    """Return the stacks that a process serves, by worker, or an error message."""
+    try:
+        return {int(worker): stacks.read(data) for worker, data in process.fetch()["workers"].items()}
+    except SpecError as error:
+        return f"{process.replica}: {error}"
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return f"{process.replica}: returned invalid stacks"

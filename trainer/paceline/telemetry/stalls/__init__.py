@@ -1,0 +1,1 @@
+"""Find the worker that has stopped making progress, and show its Python stacks."""

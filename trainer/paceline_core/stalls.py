@@ -1,0 +1,10 @@
+"""The time without progress after which a worker counts as stalled. The alert PacelineStalled uses the same limit."""
+
+MIN_SECONDS = 300.0
+STEPS = 10  # The limit is at least this many typical steps.
+NOTICE_SECONDS = 60.0  # A stall is reported this long before the timeout, but not before half of it.
+
+
+def limit(step_seconds: float, timeout: float) -> float:
+    """Return the limit in seconds, given the typical step time (0 if unknown) and `gradients.timeoutSeconds`."""
+    return min(max(MIN_SECONDS, STEPS * step_seconds), max(timeout / 2, timeout - NOTICE_SECONDS))
