@@ -257,7 +257,7 @@ def test_progress_that_cannot_be_shown_does_not_end_the_watch(tmp_path: Path) ->
         )
         display: Any = SimpleNamespace(progress=progress, note=notes.append)
         request = SimpleNamespace(folder=tmp_path, timeouts=Timeouts())
-        history: Any = SimpleNamespace(request=request, kills=PlannedKills(()))
+        history: Any = SimpleNamespace(request=request, kills=PlannedKills(()), observe=lambda _: None)
         monitor = RunMonitor(history, processes, display, Interrupts())  # type: ignore[arg-type]
         monitor._over = SimpleNamespace(wait=lambda _: len(shown) == 3)  # type: ignore[assignment]
         monitor._poll()

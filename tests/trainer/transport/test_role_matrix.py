@@ -175,10 +175,10 @@ def test_a_training_goes_on(tls: bool, credentials: Path) -> None:
             honest.steps(range(number // 2, number // 2 + 1))
         worker = stranger.name == "worker"
         for name in NAMES:
-            if not (worker and name in ("lane", "report", "store")):
+            if not (worker and name in ("lane", "report", "store", "idle")):
                 assert opened(stranger, served.address, credentials, name, **more) is None, (stranger.name, name)
                 refused += 1
-            for kind in FrameKind if worker and name in ("lane", "report", "store") else ():
+            for kind in FrameKind if worker and name in ("lane", "report", "store", "idle") else ():
                 if kind not in CONNECTIONS[str(name)].frames:
                     channel = opened(stranger, served.address, credentials, name, **more)
                     assert channel
