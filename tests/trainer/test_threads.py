@@ -99,6 +99,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("checkpoint/storage/object_store.py", "answer"),  # in test_object_store.py
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),
+    ("telemetry/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),
@@ -256,7 +257,7 @@ def test_progress_that_cannot_be_shown_does_not_end_the_watch(tmp_path: Path) ->
         )
         display: Any = SimpleNamespace(progress=progress, note=notes.append)
         request = SimpleNamespace(folder=tmp_path, timeouts=Timeouts())
-        history: Any = SimpleNamespace(request=request, kills=PlannedKills(()))
+        history: Any = SimpleNamespace(request=request, kills=PlannedKills(()), observe=lambda _: None)
         monitor = RunMonitor(history, processes, display, Interrupts())  # type: ignore[arg-type]
         monitor._over = SimpleNamespace(wait=lambda _: len(shown) == 3)  # type: ignore[assignment]
         monitor._poll()
