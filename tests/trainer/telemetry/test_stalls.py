@@ -98,6 +98,7 @@ TIMEOUTS = {  # The reports of a torch.distributed script's three workers, and w
     "a deadlock": ([WAITS, WAITS, WAITS], True),
     "all are busy": ([BUSY, BUSY, UNKNOWN], False),
     "the wait has just begun": ([replace(WAITS, still_seconds=1), BUSY, BUSY], False),
+    "one prepares data": ([WAITS, replace(BUSY, still_seconds=1), WAITS], False),
     "another is training": ([WAITS, BUSY], False),
 }
 
@@ -113,6 +114,20 @@ def test_a_native_script_ends_only_if_a_worker_waits(case: str) -> None:
     monitor.poll()
     assert monitor.current is not None
     assert (membership.failure is not None) == ends
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_a_longer_timeout_of_the_script_takes_precedence(run: Run) -> None:
+    script = """
+        import datetime, time, torch.distributed as dist
+        dist.init_process_group("gloo", timeout=datetime.timedelta(hours=2))
+        time.sleep(10 if dist.get_rank() == 0 else 0)
+        dist.barrier()
+    """
+    outcome = run(script, strategy="AllReduce", gradients={"timeoutSeconds": 4})
+    assert "worker-0 has made no progress" in outcome.output
+    assert outcome.code == 0, outcome.output
 
 
 def test_an_error_in_the_watch_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:

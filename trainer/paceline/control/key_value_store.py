@@ -207,6 +207,7 @@ class KeyValueStore:
             "first": self._first,
             "agree": self._compare_texts,
             "leave": self._leave,
+            "allow_waits": self._allow_waits,
             "irreplaceable": lambda requester, _: membership.irreplaceable.add(requester.worker),
         }
 
@@ -313,6 +314,9 @@ class KeyValueStore:
         if len(name) + len(text) > KEY_LIMIT:
             raise ValueError(f"the name and text are longer than {KEY_LIMIT} characters")
         return self.comparisons.differs_from(requester.worker, name, text)
+
+    def _allow_waits(self, _: Requester, ask: Ask) -> None:
+        self._membership.script_timeout = max(self._membership.script_timeout, float(ask["seconds"]))
 
     def _leave(self, requester: Requester, _: Ask) -> None:
         """Mark a worker as finished. This is for scripts that use the store but never distribute a model."""

@@ -68,6 +68,7 @@ class Membership:
         self.started = set[int]()  # Workers that may have done some work. In a ring, that starts once all have met.
         self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
         self.irreplaceable = set[int]()  # Workers whose loss restarts the whole training, in any strategy.
+        self.script_timeout = 0.0  # The longest timeout that a script has passed to init_process_group, in seconds.
         self.signatures: dict[int, Signature] = {}  # Worker 0's, by optimizer group.
         self.failure: Exception | None = None
         self.changed = threading.Condition()

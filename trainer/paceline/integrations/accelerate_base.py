@@ -13,6 +13,7 @@ from paceline.data.sampling import mix
 from paceline.integrations import environment
 from paceline.worker.framework_loop import clip_grad_norm, restart_all_on_loss
 from paceline_core.errors import UsageError
+from paceline_core.modes import WITHOUT_SERVERS
 
 
 class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
@@ -29,7 +30,7 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
         if not self.distributed_type.value.startswith(("MULTI_", "NO")) or self.parallelism_config is not None:
             raise UsageError(
                 "paceline.integrations needs the whole model on every worker; to use FSDP, DeepSpeed or tensor "
-                "parallelism, run the unmodified script with topology AllReduce"
+                f"parallelism, run the unmodified script with topology {WITHOUT_SERVERS}"
             )
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from functools import partial
 from multiprocessing import parent_process
 from types import TracebackType
@@ -117,18 +118,18 @@ class Training:
             self.backend.add(model, optimizer, total_steps)
             return
         self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
-        self._joined()
+        self._joined(native=False)
         self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.backend.abort)
 
-    def torch_store(self) -> Any:
+    def torch_store(self, timeout: timedelta | None) -> Any:
         """Return the store for a script that initializes torch.distributed itself. The first call joins."""
         if not self.launch.spec.ring:
             raise UsageError(NEEDS_RING)
         if not self._has_joined:
-            self.backend = NativeBackend(self._context)
-            self._joined()
+            self.backend = NativeBackend(self._context, timeout)
+            self._joined(native=True)
         return self.backend.torch_store()
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
@@ -226,11 +227,11 @@ class Training:
         """Handle the end of an iteration."""
         self.backend.resume.iteration_ended(iteration)
 
-    def _joined(self) -> None:
+    def _joined(self, native: bool) -> None:
         self._has_joined = True
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
-        self._progress.start(native=isinstance(self.backend, NativeBackend))
+        self._progress.start(native)
 
     def _stepped_alone(self, *_: Any) -> None:
         self._has_stepped_alone = self.launch.world_size > 1

@@ -126,7 +126,7 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
         return
     _joining.append(url)
     training = _training()
-    yield training.torch_store(), training.launch.ordinal, training.launch.world_size
+    yield training.torch_store(options.get("timeout")), training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
 
 

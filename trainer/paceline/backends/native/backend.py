@@ -2,11 +2,13 @@
 
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline._torch import autograd
@@ -40,6 +42,7 @@ TRAINED_ALONE = (
     "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients. On CPUs, "
     "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
 )
+TORCHS_TIMEOUTS = default_pg_timeout, default_pg_nccl_timeout  # Any other is the script's own choice.
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
 
 
@@ -50,10 +53,12 @@ class NativeBackend(Backend):
     that update the same parameters.
     """
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, timeout: timedelta | None) -> None:
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
+        if timeout and timeout not in TORCHS_TIMEOUTS and timeout.total_seconds() > self.launch.step_limit:
+            self._store.allow_waits(timeout)
         self._own = OwnProcess()
         self._other_sockets = sockets()
         self._member: RingMember | None = None

@@ -16,12 +16,13 @@ import torch.distributed as dist
 from paceline.control.collectives.store_client import StoreClient
 from paceline.transport.frames import VALUE_LIMIT
 from paceline_core.errors import UsageError
+from paceline_core.modes import WITHOUT_SERVERS
 
 BACKEND = "paceline"
 CHUNK_BYTES = VALUE_LIMIT // 2  # Per round. Base64 makes it a third larger.
 NO_GROUPS = (
     "a script that imports paceline.integrations cannot create process groups of its own; use the default group, or "
-    "run the unmodified script with topology AllReduce"
+    f"run the unmodified script with topology {WITHOUT_SERVERS}"
 )
 REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "SUM": lambda values: values.sum(0),

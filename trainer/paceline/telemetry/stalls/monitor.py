@@ -108,8 +108,11 @@ class StallMonitor:
 
     def _is_blocked(self, stall: Stall, present: int) -> bool:
         """Return True if a torch.distributed script stands still, and a worker has been in one wait for the timeout."""
-        idle = sum(report.native and report.seconds >= self._timeout for report in stall.reports.values())
-        return idle == present and any(stall.reports[w].still_seconds >= self._timeout for w in stall.waiting)
+        timeout = max(self._timeout, self._membership.script_timeout)
+        idle = sum(report.native and report.seconds >= timeout for report in stall.reports.values())
+        still = {worker for worker, report in stall.reports.items() if report.still_seconds >= timeout}
+        # A worker whose stack changes is busy, for example with preparing data for the others.
+        return idle == present and still.issuperset(stall.hung) and not still.isdisjoint(stall.waiting)
 
     def _has_steps_left(self, worker: int, present: int) -> bool:
         """Return False if a worker may be past its last step, for example uploading its results."""
