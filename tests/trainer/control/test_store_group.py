@@ -40,7 +40,13 @@ objects = [None] * 3
 dist.gather_object("x" * rank, objects if rank == 0 else None)
 assert objects == (["", "x", "xx"] if rank == 0 else [None] * 3)
 dist.barrier()
+from torch.distributed.nn.functional import all_gather
+value.requires_grad_()
+(torch.cat(all_gather(value)) @ torch.tensor([1.0, 2.0, 3.0])).backward()
+assert value.grad.item() == 3 * (rank + 1)
 
+with pytest.raises(paceline.UsageError, match="supports only barrier"):
+    dist.send(value, (rank + 1) % 3)
 with pytest.raises(paceline.UsageError, match="cannot create process groups"):
     dist.new_group(backend="gloo")
 with pytest.raises(paceline.UsageError, match="cannot reduce with BXOR"):

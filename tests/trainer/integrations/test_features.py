@@ -107,6 +107,14 @@ def test_a_disturbed_run_ends_with_the_same_weights(run, monkeypatch, tmp_path, 
     assert not re.search("learning rate|completed_steps", disturbed.output)
 
 
+def test_lightnings_loss_scale_is_removed_before_clipping_on_servers(run):
+    plugin = "lightning.pytorch.plugins.MixedPrecision('16-mixed', 'cpu', torch.amp.GradScaler('cpu', init_scale=64))"
+    script = START + LIGHTNING % (f"plugins={plugin}, gradient_clip_val=0.1, gradient_clip_algorithm='value'", "Module")
+    script = script.replace("Adam(self.parameters(), lr=0.01)", "SGD(self.parameters(), lr=0.1)")
+    on_servers, in_ring = (weights(run(script, strategy=mode, workers=1)) for mode in ("Synchronous", "AllReduce"))
+    torch.testing.assert_close(on_servers, in_ring, rtol=0, atol=1e-3)
+
+
 @pytest.mark.parametrize(("script", "updates"), [(TRAINER % ("", "ROWS"), 15), (LIGHTNING % ("", "Module"), 15)])
 def test_a_run_resumes_with_another_number_of_workers(run, script, updates):
     first = run(START + script, checkpoint={"everySteps": 9, "keep": 5})

@@ -10,6 +10,11 @@ model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 """
 ACCELERATOR = "from paceline.integrations.accelerate import Accelerator\n"
+SECOND_MODEL = """
+other = torch.nn.Linear(2, 1)
+Accelerator().prepare(model, other, optimizer)
+torch.optim.SGD(other.parameters(), lr=0.1).step()
+"""
 TRAINER = """
 import transformers
 from paceline.integrations.transformers import Trainer
@@ -24,7 +29,7 @@ from paceline.integrations.lightning import PacelineStrategy
 class Module(lightning.LightningModule):
     def training_step(self, batch): ...
     def configure_optimizers(self): ...
-lightning.Trainer(strategy=PacelineStrategy(), devices=2, max_epochs=1).fit(Module(), [1])
+lightning.Trainer(strategy=PacelineStrategy(), %s, max_epochs=1).fit(Module(), [1])
 """
 
 
@@ -32,13 +37,27 @@ lightning.Trainer(strategy=PacelineStrategy(), devices=2, max_epochs=1).fit(Modu
     ("script", "advice"),
     [
         (ACCELERATOR + "Accelerator().prepare(optimizer)", "prepare an optimizer together with its model"),
-        (ACCELERATOR + "a = Accelerator(); a.backward(a.prepare(model)(torch.ones(2)))", "pass the optimizer to"),
+        (ACCELERATOR + "a = Accelerator(); a.backward(a.prepare(model)(torch.ones(2)))", "pass each optimizer to"),
+        (ACCELERATOR + SECOND_MODEL, "pass each optimizer to"),
         ("import accelerate; accelerate.PartialState()\n" + ACCELERATOR + "Accelerator()", "before creating"),
         (TRAINER + "trainer.train(); trainer.train()", "once per script"),
         (TRAINER + "paceline.distribute(model, optimizer); trainer.train()", "remove paceline.distribute()"),
-        (LIGHTNING, "one device per worker"),
+        (LIGHTNING % "devices=2", "one device per worker"),
+        (
+            LIGHTNING % "callbacks=lightning.pytorch.callbacks.LearningRateFinder()",
+            "run the search in a standalone run",
+        ),
     ],
-    ids=["no-model", "no-optimizer", "late-import", "second-training", "distribute-too", "several-devices"],
+    ids=[
+        "no-model",
+        "no-optimizer",
+        "second-model",
+        "late-import",
+        "second-training",
+        "distribute-too",
+        "several-devices",
+        "tuner",
+    ],
 )
 def test_misuse_is_refused(run, script, advice):
     outcome = run(MODEL + script)

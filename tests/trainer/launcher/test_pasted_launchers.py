@@ -42,6 +42,11 @@ def test_torchrun_becomes_its_script(arguments: str, expected: list[str]) -> Non
     assert script.warnings == []
 
 
+def test_a_launcher_of_one_process_runs_as_this_worker_with_a_warning() -> None:
+    (warning,) = pasted_launchers.of_torchrun(["--nnodes=1", "--nproc_per_node=1", "a.py"], worker()).warnings
+    assert warning.endswith("make this a job of 4")
+
+
 @pytest.mark.parametrize("flags", ["--nnodes=3", "--nproc_per_node=8", "--nnodes=2 --nproc_per_node=1", "--nnodes=x", "--nproc_per_node=0"])  # fmt: skip
 def test_counts_that_contradict_the_manifest_are_refused(flags: str) -> None:
     with pytest.raises(UsageError, match=r"spec\.workers\.replicas"):

@@ -1,4 +1,4 @@
-"""The private parts of Lightning's Trainer that PacelineStrategy needs. They take the Trainer, and import nothing."""
+"""The private parts of Lightning's Trainer that PacelineStrategy needs. This module does not import Lightning."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,6 +7,11 @@ from typing import Any
 def restore_signal_handlers(trainer: Any) -> None:
     """Remove Lightning's SIGTERM handler, which calls a collective in the middle of any other."""
     trainer._signal_connector.teardown()
+
+
+def unscales_in_step(optimizer: Any) -> bool:
+    """Return True if Lightning leaves it to this optimizer to unscale its gradients."""
+    return bool(getattr(optimizer, "_step_supports_amp_scaling", False))
 
 
 def before_each_fetch(trainer: Any, hook: Callable[[], None]) -> None:

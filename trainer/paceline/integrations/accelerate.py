@@ -1,9 +1,11 @@
 """Accelerate on Paceline: `from paceline.integrations.accelerate import Accelerator`."""
 
 from typing import Any
+from weakref import WeakSet
 
 import accelerate
 import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.integrations import environment
@@ -14,6 +16,8 @@ from paceline.worker.framework_loop import StepLoss, adapt_to_framework
 from paceline_core.errors import UsageError
 
 __all__ = ["Accelerator"]
+
+NOT_PREPARED = "pass each optimizer to accelerator.prepare(), or the workers would train separately"
 
 environment.prepare_for_accelerate()
 
@@ -35,15 +39,13 @@ class Accelerator(AcceleratorWithoutDDP):
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     """
 
-    def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
-        """Create a plain Accelerator in a standalone run."""
-        return super().__new__(cls) if environment.is_worker() else accelerate.Accelerator(*arguments, **keywords)
-
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self.check_setup()
         self._loss: StepLoss | None = None
         self._saved_objects = 0
+        self._checked_optimizers = WeakSet[torch.optim.Optimizer]()
+        register_optimizer_step_pre_hook(self._refuse_unprepared)
         if self.scaler is not None:
             self._include_in_checkpoints(self.scaler)
 
@@ -97,7 +99,7 @@ class Accelerator(AcceleratorWithoutDDP):
     def backward(self, loss: torch.Tensor, **keywords: Any) -> None:
         """Compute gradients, and record the loss."""
         if self._loss is None:
-            raise UsageError("pass the optimizer to accelerator.prepare(), or the workers would train separately")
+            raise UsageError(NOT_PREPARED)
         self._loss.add(loss.detach() / self.gradient_accumulation_steps)
         super().backward(loss, **keywords)
 
@@ -111,3 +113,17 @@ class Accelerator(AcceleratorWithoutDDP):
         if training.launch.spec.checkpoint is not None or training.launch.resume is not None:
             training.register({f"accelerate_{self._saved_objects}": value})
             self._saved_objects += 1
+
+    def _refuse_unprepared(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Refuse a step on a prepared model's parameters whose gradients nobody averages."""
+        if optimizer in self._checked_optimizers:
+            return
+        self._checked_optimizers.add(optimizer)
+        averaged = {parameter for each in self._optimizers for parameter in trained_parameters(each)}
+        own = set(trained_parameters(optimizer)) - averaged
+        if any(not own.isdisjoint(model.parameters()) for model in self._models):
+            raise UsageError(NOT_PREPARED)
+
+
+if not environment.is_worker():
+    Accelerator = accelerate.Accelerator  # type: ignore[misc]

@@ -53,9 +53,11 @@ def prepare_for_accelerate() -> None:
     if launch is None:
         return
     initialize_process_group()
-    os.environ.update(RANK=str(launch.ordinal), WORLD_SIZE=str(launch.world_size), LOCAL_RANK=str(local_rank()))
+    devices = torch.accelerator.device_count()
+    local = local_rank() % devices if devices else local_rank()  # Scripts use it as the index of a visible device.
+    os.environ.update(RANK=str(launch.ordinal), WORLD_SIZE=str(launch.world_size), LOCAL_RANK=str(local))
     os.environ.setdefault("MASTER_ADDR", LOOPBACK)  # Accelerate requires it, but nothing connects to it.
-    if not torch.accelerator.is_available():
+    if not devices:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # Otherwise Accelerate trains alone on a CPU.
 
 

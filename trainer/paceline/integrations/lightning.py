@@ -1,6 +1,8 @@
 """Lightning on Paceline: `Trainer(strategy=PacelineStrategy())`."""
 
+import logging
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -9,6 +11,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from lightning.fabric.utilities.seed import pl_worker_init_function
+from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder
+from lightning.pytorch.plugins import Precision
 from lightning.pytorch.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.utilities import GradClipAlgorithmType, rank_zero_only
@@ -26,6 +30,8 @@ from paceline_core.errors import UsageError
 
 __all__ = ["PacelineStrategy"]
 
+log = logging.getLogger("paceline")
+
 
 class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
     """A Lightning strategy that trains with the topology and strategy of its DistributedTraining.
@@ -33,7 +39,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
     The manifest sets the number of workers, and each uses one device. A standalone run trains on the first device.
 
     Raises:
-        UsageError: The Trainer has several devices or `sync_batchnorm`, or `fit` is called twice.
+        UsageError: The Trainer has several devices, `sync_batchnorm` or a Tuner, or `fit` is called twice.
 
     Example:
         from paceline.integrations.lightning import PacelineStrategy
@@ -46,6 +52,8 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
     _layer_sync: Any
 
     def __init__(self) -> None:
+        if "pytorch_lightning" in sys.modules:
+            log.warning("PacelineStrategy needs the Trainer of `lightning.pytorch`, not that of `pytorch_lightning`")
         super().__init__(cluster_environment=_Workers())
         self.is_distributed = environment.is_worker()  # Lightning then adds a DistributedSampler.
         self._progress: LightningProgress | None = None
@@ -70,6 +78,9 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
                 "PacelineStrategy uses one device per worker and no SyncBatchNorm; remove `devices` and "
                 "`sync_batchnorm` from the Trainer, and set workers.replicas or the GPU limit in the manifest"
             )
+        callbacks = self.lightning_module.trainer.callbacks
+        if self.is_distributed and any(isinstance(each, BatchSizeFinder | LearningRateFinder) for each in callbacks):
+            raise UsageError("a Tuner's trial steps would be part of the training; run the search in a standalone run")
         super().setup_environment()
         if store_group.is_default():
             dist.destroy_process_group()
@@ -129,7 +140,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         trainer.callbacks.insert(0, self._progress)
         lightning_loop.before_each_fetch(trainer, self._progress.loop.begin_fetch)
         self._loss = StepLoss(environment.training(), self.optimizers[0])
-        self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin.clip_gradients)
+        self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin)
 
     def on_train_end(self) -> None:
         """Leave the Trainer's callbacks as they were."""
@@ -140,6 +151,20 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         """Run the module's `training_step`, which counts as the forward phase even if it does not call `forward`."""
         with self._progress.loop.forward() if self._progress is not None else nullcontext():
             return super().training_step(*arguments, **keywords)
+
+    def optimizer_step(self, optimizer: Any, closure: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Make a step whose hooks see unscaled gradients. Lightning takes an optimizer on servers for a fused one."""
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        if self._progress is None or scaler is None or not lightning_loop.unscales_in_step(optimizer):
+            return super().optimizer_step(optimizer, closure, *arguments, **keywords)
+
+        def unscaled() -> Any:
+            result = closure()
+            if result is not None or not self.lightning_module.automatic_optimization:  # None skips the step.
+                scaler.unscale_(optimizer)
+            return result
+
+        return super().optimizer_step(optimizer, unscaled, *arguments, **keywords)
 
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
         """Record the loss, and start the backward phase."""
@@ -198,7 +223,7 @@ def _call_closure_first(_: Any, arguments: tuple[Any, ...], keywords: dict[str, 
 
 
 def _clip_gradients(
-    original: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = GradClipAlgorithmType.NORM
+    plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = GradClipAlgorithmType.NORM
 ) -> None:
     """Clip the norm of the workers' mean gradient, also where only the servers know it."""
     if clip_val <= 0:
@@ -206,4 +231,4 @@ def _clip_gradients(
     parameters = trained_parameters(optimizer)
     is_norm = gradient_clip_algorithm == GradClipAlgorithmType.NORM
     if not (is_norm and environment.training().backend.clip_on_servers(parameters, clip_val)):
-        original(optimizer, clip_val, gradient_clip_algorithm)
+        Precision.clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)

@@ -21,6 +21,7 @@ from paceline_core.spec import TrainingSpec
 REPLICAS = "spec.workers.replicas"
 PROCESSES = "spec.workers.processesPerReplica"
 BY_DEVICES = ("auto", "cpu", "gpu", "xpu")  # Values of --nproc-per-node that leave the count to the machine.
+ONE_PROCESS = f"{{}} describes one worker; {REPLICAS} and {PROCESSES} make this a job of {{}}"
 IN_LOGS = "each worker's output is in its own log"
 # The flags that have no effect, with what to do instead. Those of the rendezvous need no replacement.
 IGNORED = {
@@ -52,8 +53,11 @@ def of_torchrun(arguments: Sequence[str], launch: Launch, is_legacy: bool = Fals
     parser.set_defaults(nnodes=os.environ.get("PET_NNODES"), nproc_per_node=os.environ.get("PET_NPROC_PER_NODE"))
     parser.add_argument("--use-env", "--use_env", action="store_true", default=not is_legacy)
     flags = parser.parse_args(arguments)
-    check_counts(flags.nnodes, flags.nproc_per_node, launch.spec)
     warnings = _ignored("torchrun", flags, parser.parse_args(["script"]))
+    if flags.nnodes not in (None, "1") or flags.nproc_per_node not in (None, "1"):
+        check_counts(flags.nnodes, flags.nproc_per_node, launch.spec)
+    elif flags.nnodes and launch.world_size > 1:
+        warnings.append(ONE_PROCESS.format("torchrun --nnodes=1", launch.world_size))
     if ":" in (flags.nnodes or ""):
         warnings.append(f"torchrun --nnodes={flags.nnodes} is not elastic here: {REPLICAS} sets the number of nodes")
     environment = {"LOCAL_RANK": "0", **os.environ}
@@ -68,11 +72,13 @@ def of_accelerate(arguments: Sequence[str], launch: Launch) -> Script:
     parser = import_module("accelerate.commands.launch").launch_command_parser()
     flags = parser.parse_args(arguments)
     spec = launch.spec
-    if flags.num_processes not in (None, spec.world_size):
+    if flags.num_processes not in (None, 1, spec.world_size):
         raise UsageError(_contradiction(f"accelerate launch --num_processes={flags.num_processes}", spec))
     if flags.num_machines not in (None, 1, spec.workers.replicas, spec.world_size):
         raise UsageError(_contradiction(f"accelerate launch --num_machines={flags.num_machines}", spec))
     warnings = _ignored("accelerate launch", flags, parser.parse_args(["script"]))
+    if flags.num_processes == 1 < spec.world_size:
+        warnings.append(ONE_PROCESS.format("accelerate launch --num_processes=1", spec.world_size))
     vars(flags).update(num_processes=spec.world_size, num_machines=1, main_process_port=0, gpu_ids="all")
     config = accelerate_config.complete(flags)
     if config is not None and config.num_processes != spec.world_size:

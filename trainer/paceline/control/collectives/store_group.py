@@ -105,6 +105,20 @@ class StoreGroup(dist.ProcessGroup):
         _fill(tensors, self._gather("broadcast", tensors[0], [opts.rootRank]))
         return _Done()
 
+    def alltoall(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], opts: Any = None) -> Any:  # type: ignore[override]
+        """Send one tensor to each worker, as the backward pass of an all-gather does. All must have one shape."""
+        del opts
+        _fill(outputs, [sent[self.rank()] for sent in self._gather("all_to_all", torch.stack(inputs))])
+        return _Done()
+
+    def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
+        raise UsageError(
+            "paceline.integrations supports only barrier, broadcast, all_reduce, reduce, all_gather, gather and "
+            f"all_to_all; use one of these, or run the unmodified script with topology {WITHOUT_SERVERS}"
+        )
+
+    scatter = reduce_scatter = reduce_scatter_single = all_to_all_single = send = recv = _unsupported
+
     def _gather(self, name: str, tensor: torch.Tensor, senders: Sequence[int] = ()) -> list[torch.Tensor]:
         """Return the tensors of `senders`, by default of all workers, on the CPU."""
         senders = senders or range(self.size())
