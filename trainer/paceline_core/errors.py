@@ -6,7 +6,7 @@ PacelineError
 ├── UsageError           the script uses the API in a way that cannot work
 │   ├── ModelMismatch    this worker's model or optimizer differs from the other workers'
 │   └── StoreRefused     an object store refused a request: no such bucket, no permission or no credentials
-├── WeightsDiffer        workers of a ring hold different weights after the same step
+├── WeightsDiffer        the workers' weights have drifted apart
 ├── NotFinite            the training failed because a gradient, a loss or the weights are not finite
 ├── WorkerQuarantined    only this worker's gradients are not finite, so it is replaced
 ├── BatchNeeded          the script failed in skipped, empty epochs and restarts with one batch in each

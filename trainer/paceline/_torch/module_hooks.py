@@ -18,7 +18,7 @@ SKIP_FRAME_APIS = [
 ]
 
 
-class Hooks(OrderedDict[int, Hook]):
+class Hooks(OrderedDict[int, Any]):
     """A module's hooks. A copy is a plain OrderedDict without the keys in `own`."""
 
     def __init__(self, hooks: OrderedDict[int, Hook]) -> None:
@@ -30,8 +30,13 @@ class Hooks(OrderedDict[int, Hook]):
 
 
 def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
-    """Call `before` and `after` around the module's forward pass."""
-    _register(module, "_forward_pre_hooks", _never_compiled(before))
+    """Call `before` and `after` around the module's forward pass. `before` gets the keyword arguments too."""
+    key = _register(module, "_forward_pre_hooks", _never_compiled(before))
+    flags = vars(module)["_forward_pre_hooks_with_kwargs"]
+    if not isinstance(flags, Hooks):
+        flags = vars(module)["_forward_pre_hooks_with_kwargs"] = Hooks(flags)
+    flags[key] = True
+    flags.own.add(key)
     _register(module, "_forward_hooks", _never_compiled(after))
 
 
@@ -52,7 +57,7 @@ class FirstTrainedModule:
             self.stop()
 
 
-def _register(module: torch.nn.Module, table: str, hook: Hook) -> None:
+def _register(module: torch.nn.Module, table: str, hook: Hook) -> int:
     attributes = vars(module)  # A compiled module forwards getattr and setattr to the module that it wraps.
     hooks = original = attributes[table]
     if not isinstance(hooks, Hooks):
@@ -62,6 +67,7 @@ def _register(module: torch.nn.Module, table: str, hook: Hook) -> None:
     handle = RemovableHandle(hooks)
     hooks[handle.id] = hook
     hooks.own.add(handle.id)
+    return handle.id
 
 
 def _never_compiled(hook: Hook) -> Hook:

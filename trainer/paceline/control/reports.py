@@ -21,7 +21,7 @@ from paceline.terminal.text import printable
 from paceline.transport import process_port
 from paceline.transport.channel import Channel
 from paceline.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header, number
-from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, WeightsDiffer
+from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, UsageError, WeightsDiffer
 
 STATE_BYTES = 64 << 20  # A worker's checkpoint state above this size is held in a file instead of in memory.
 STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent to workers.
@@ -67,6 +67,7 @@ class Reports:
         self._left = left
         self._checksums = ChecksumComparison(membership.world_size)
         self._last_report: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
+        self._first_incarnation: dict[int, int] = {}  # By worker. In a cluster, it need not be 0.
         self._chosen: dict[tuple[int, int], bytes] = {}  # The snapshot to resume from, by worker and incarnation.
         self._locks = [threading.Lock() for _ in range(membership.world_size)]  # One per worker.
         self._states_at_once = threading.Semaphore(STATES_AT_ONCE)
@@ -81,6 +82,7 @@ class Reports:
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"the HELLO has no valid signature: {error}") from error
         worker = hello.worker
+        self._first_incarnation.setdefault(worker, hello.incarnation)
         self._membership.connected(worker, hello.incarnation)
         self._membership.reports_opened(worker, hello.incarnation)
         if self._membership.replaced:
@@ -136,6 +138,7 @@ class Reports:
             elif header.kind is FrameKind.CLOCK:
                 channel.send_json(Header(FrameKind.VALUE, channel.training), {"time": time.time()})
             elif header.kind is FrameKind.LEAVE:
+                self._check_share(worker, header.incarnation, value.get("steps"))
                 self._take_leave(channel, worker, header.incarnation, done=value.get("done") is True)
 
     def _take_state(self, channel: Channel, header: Header) -> None:
@@ -211,6 +214,16 @@ class Reports:
         if newest:
             self._left(worker, incarnation)
             self._membership.leave(worker, incarnation)
+
+    def _check_share(self, worker: int, incarnation: int, steps: Any) -> None:
+        """Record the steps of a worker that leaves. A ring's workers send none, because they cannot end early."""
+        try:
+            if steps is not None:
+                self._training_status.record_share(worker, whole(steps), incarnation > self._first_incarnation[worker])
+        except UsageError as error:
+            self._fail(error)
+        except UNREADABLE as error:
+            raise ProtocolError("bad_payload", f"malformed LEAVE: {error}") from error
 
     def _check_finite(self) -> None:
         """Check for non-finite values again, since a finished worker's reports are not waited for."""

@@ -26,6 +26,7 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
         "loss": None if loss is None else float(number(loss)),
         "accepted": bool(row["accepted"]),
         "reason": printable(str(row["reason"]), REASON_LENGTH),
+        **({"inputs": whole(row["inputs"])} if "inputs" in row else {}),
     }
 
 

@@ -12,7 +12,9 @@ from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.report.step_history import StepHistory
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline.telemetry.server.finiteness_record import FinitenessRecord
+from paceline.telemetry.server.same_batches import SameBatches
 from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
+from paceline.telemetry.server.shares import Share, check_shares
 from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.verdicts import Verdicts
@@ -69,6 +71,8 @@ class TrainingStatus:
         self._restarting = 0.0  # Seconds spent in such rounds since the last accounting.
         self._waits: dict[int, dict[int, tuple[float, float]]] = {}  # In a ring: step -> worker -> (wait, wall).
         self._same_loss = SameLoss(spec.world_size)
+        self._same_batches = SameBatches(spec.world_size)
+        self._shares_done: dict[int, Share] = {}
         self._finiteness = FinitenessRecord(fails=spec.gradients.on_non_finite is OnNonFinite.FAIL)
         self._replaces = launch.replaced and launch.replay is None
         self._begun = begun
@@ -115,6 +119,14 @@ class TrainingStatus:
         self.state(worker, "finished")
         with self._lock:
             self.workers[worker].done = done
+
+    def record_share(self, worker: int, steps: int, was_replaced: bool) -> None:
+        """Record a finished worker's steps. After the last worker, raises UsageError if one did not do its share."""
+        with self._lock:
+            self._shares_done[worker] = Share(steps, self.workers[worker].total_steps, was_replaced)
+            is_last = all(w in self._shares_done or stats.state == "lost" for w, stats in self.workers.items())
+            if is_last and not self.servers_end:
+                check_shares(self._shares_done, self._knobs)
 
     def finished_without(self, worker: int) -> None:
         """Record that the others finished the training without a lost worker, so it needs no replacement."""
@@ -239,6 +251,7 @@ class TrainingStatus:
             for row in rows:
                 self._metrics.observe(metrics.TRAINING_LATENCY, row["latency"])
                 self._compare_loss(worker, row)
+                self._same_batches.add(worker, row["step"], row.get("inputs"))
                 self._finiteness.record_loss(worker, row)
             if rows:
                 latest = self.workers[worker].steps.latency_mean_and_max()

@@ -9,6 +9,7 @@ import torch
 from paceline._torch.cuda_events import DeviceClock
 from paceline._torch.module_hooks import observe
 from paceline.telemetry.worker.injected_delay import InjectedDelay
+from paceline.telemetry.worker.input_checksums import InputChecksums
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline_core.launch import Slowed
 
@@ -29,6 +30,7 @@ class Observer:
         self.device = DeviceClock.of(parameters[0].device)
         self._trained = sum(p.requires_grad for p in parameters)
         self._ready = 0
+        self.inputs = InputChecksums()
         self.watch(model, backward_begins)
 
     def watch(self, model: torch.nn.Module, backward_begins: Callable[[], None] | None = None) -> None:
@@ -54,6 +56,7 @@ class Observer:
         """End a step without recording it, because it was replayed or a dry run."""
         self.clock.end_step()
         self.device.end_step()
+        self.inputs.end_step()
         self.step_ended()
 
     def gradient_ready(self, _: torch.Tensor) -> None:
@@ -68,9 +71,10 @@ class Observer:
         if self.clock.phase == "backward" and self.clock.last_gradient is not None:
             self.clock.enter("other", at=self.clock.last_gradient)
 
-    def _forward(self, *_: Any) -> None:
+    def _forward(self, _: torch.nn.Module, *arguments: Any) -> None:
         if not torch.is_grad_enabled():
             return
+        self.inputs.add(arguments)
         self.backward_ended()
         self.clock.last_forward = time.perf_counter()
         self.clock.enter("forward")

@@ -177,13 +177,13 @@ class Reporter:
         self._wake.set()
         self._thread.join(timeout=ABORT_SECONDS)
 
-    def leave(self) -> None:
-        """Send what is queued, and report that this worker is done."""
+    def leave(self, steps: int | None = None) -> None:
+        """Send what is queued, and report that this worker is done, after `steps` steps if those may differ."""
         self._stop.set()
         self._wake.set()
         self._thread.join()  # All its waits have timeouts.
         self._send_everything()
-        self._try(lambda: self._report(FrameKind.LEAVE, self._number + 1, {"done": is_whole_replica()}))
+        self._try(lambda: self._report(FrameKind.LEAVE, self._number + 1, {"done": is_whole_replica(), "steps": steps}))
         if self._channel:
             self._channel.close()
 
