@@ -589,6 +589,28 @@ def test_a_stream_that_differs_between_workers_is_refused_unless_the_script_says
         [w.epoch(w.shard([np.full(2, w.rank)] * 2)) for w in workers(2)]
 
 
+class Augmented(torch.utils.data.IterableDataset[float]):
+    """The numbers from 0 to 7, with noise from a generator that has no seed."""
+
+    def __iter__(self) -> Iterator[float]:
+        generator = np.random.default_rng()
+        self.position = 0
+        while self.position < 8:
+            self.position += 1
+            yield self.position - 1 + generator.random() / 2
+
+
+@pytest.mark.parametrize("make", [Augmented, lambda: iter(Augmented()), lambda: DataLoader(Augmented(), None)])
+def test_a_stream_with_random_augmentation_is_sharded_with_a_warning(
+    make: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    parts = [[int(x) for x in w.epoch(w.shard(make()))] for w in workers(2)]
+    assert parts == [[0, 2, 4, 6], [1, 3, 5, 7]]
+    (warning,) = caplog.messages
+    assert "starts with different batches on worker-1 and worker-0" in warning
+    assert "presharded=False" in warning
+
+
 def test_an_iterator_is_read_once_or_refused() -> None:
     (a,) = workers(1)
     batches = a.shard(iter([1, 2, 3]))

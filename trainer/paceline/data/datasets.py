@@ -24,6 +24,11 @@ from paceline_core.errors import UsageError
 # After the training is over, this many empty iterations cause a warning, and this many end the script.
 WARN_AFTER = 1_000
 EXIT_AFTER = 100_000
+STREAM_ADVICE = (
+    "If each worker reads only its own share, call paceline.shard(loader, presharded=True). If all read the same "
+    "samples in the same order, and only their random augmentation differs, pass presharded=False. Otherwise shuffle "
+    "with a fixed seed"
+)
 log = logging.getLogger("paceline")
 
 
@@ -78,6 +83,7 @@ class DataSet:
         self._seed: int | None = None
         self._first_value = ""  # Worker 0's seed and description.
         self._compared = -1
+        self._is_random = False  # It is a stream whose first batch could not be reproduced.
         self._idle_iterations = 0  # Iterations since the training ended.
         if self.rank == 0:
             self._first()  # Publish now, so that other workers need not wait until this one reads the data.
@@ -155,16 +161,19 @@ class DataSet:
                 "depend on nothing else that differs between workers"
             )
 
-    def check_stream(self, epoch: int, text: str) -> None:
-        """Compare a stream's first batch. Raises UsageError if it differs, because sharding would lose samples."""
+    def check_stream(self, epoch: int, text: str, is_reproducible: Callable[[], bool]) -> None:
+        """Compare a stream's first batch, which may differ between workers because of random augmentation.
+
+        Raises UsageError if it differs although this worker can reproduce it, because sharding would lose samples.
+        """
         other = self.differs_from(epoch, text)
-        if other is not None and other != self.rank:  # A replacement may be compared with its predecessor.
-            raise UsageError(
-                f"the stream {self._about} starts with different batches on worker-{self.rank} and worker-{other}, so "
-                "sharding it would lose samples. If each worker reads only its own share, call "
-                "paceline.shard(loader, presharded=True). If all read the same samples in the same order, and only "
-                "their random augmentation differs, pass presharded=False. Otherwise shuffle with a fixed seed"
-            )
+        if other is None or other == self.rank or self._is_random:  # A replacement is compared with its predecessor.
+            return
+        differs = f"the stream {self._about} starts with different batches on worker-{self.rank} and worker-{other}"
+        if is_reproducible():
+            raise UsageError(f"{differs}, so sharding it would lose samples. {STREAM_ADVICE}")
+        self._is_random = True
+        log.warning("%s, so sharding it may lose samples. %s", differs, STREAM_ADVICE)
 
     def any_worker_has_data(self, has_data: bool) -> bool:
         """Wait for all workers, and return True if one of them has another batch of its own."""

@@ -1,5 +1,6 @@
 """Shard each kind of loader: by index, by batch, or not at all if the script has sharded it."""
 
+import copy
 import hashlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -37,6 +38,7 @@ def nothing() -> None:
 
 
 HASHED_BYTES = 1 << 16  # Hashed per tensor in a stream's first batch.
+REREADS = 4  # The reads that must give the same first batch. A random flip may repeat by chance.
 READ_ONCE = (
     "paceline.shard() was given an iterator, which can be read only once, even if only to peek at a batch; pass an "
     "object whose __iter__ starts from the beginning"
@@ -280,18 +282,23 @@ class SplitByShards:
         _set_epoch(self._loader, epoch)
         if not self._has_compared:
             self._has_compared = True
-            with self.data_set.random(epoch, ()).drawing():
-                first = next(iter(hugging_face.dataset_of(self._loader)), None)
-            self.data_set.check_stream(epoch, _digest(first))
+            first = self._first_digest(epoch)
+            self.data_set.check_stream(
+                epoch, first, lambda: all(self._first_digest(epoch) == first for _ in range(REREADS))
+            )
         own = hugging_face.split(self._loader, self.data_set.rank, self.data_set.world_size)
         return Divided(own, self.data_set, self._pads).batches(epoch, before, on_start)
+
+    def _first_digest(self, epoch: int) -> str:
+        with self.data_set.random(epoch, ()).drawing():
+            return _digest(next(iter(hugging_face.dataset_of(self._loader)), None))
 
 
 class Stream:
     """An iterable of batches. Every worker reads all of them, and takes every `world_size`-th.
 
     A remainder is dropped, so that all workers make the same number of steps. If `compares` is True, the first batch
-    must be the same on all workers.
+    is compared between workers.
     """
 
     def __init__(self, loader: Any, data_set: DataSet, compares: bool = True) -> None:
@@ -364,11 +371,30 @@ class Stream:
     def _read(self, epoch: int, skip: int) -> Generator[Any]:
         def compare(batch: Any) -> None:
             if self._compares:
-                self.data_set.check_stream(epoch, _digest(batch))
+                first = _digest(batch)
+                self.data_set.check_stream(epoch, first, lambda: self._always_starts_with(first, epoch))
 
         common = self.data_set.random(epoch, self._owners)
         _set_epoch(self._loader, epoch)
         return self.data_set.loader_states.read(self._loader, epoch, skip, common, on_first_batch=compare)
+
+    def _always_starts_with(self, digest: str, epoch: int) -> bool:
+        """Return True if the first batch can be read again and stays the same. Shallow copies spare the open read."""
+        if self._once or isinstance(getattr(self._loader, "dataset", self._loader), Iterator):
+            return False  # Reading it again could consume its batches.
+        try:
+            return all(self._first_digest(epoch) == digest for _ in range(REREADS))
+        except Exception:  # The script's stream need not support copies or two readers.
+            return False
+
+    def _first_digest(self, epoch: int) -> str:
+        if isinstance(self._loader, DataLoader):
+            loader = copy_loader(self._loader, dataset=copy.copy(self._loader.dataset), persistent_workers=False)
+        else:
+            loader = copy.copy(self._loader)
+        common = self.data_set.random(epoch, self._owners)
+        with closing(LoaderStates(is_enabled=False).read(loader, epoch, 0, common)) as batches:
+            return _digest(next(batches))
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:
