@@ -83,7 +83,8 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
         model: The model to train.
         optimizer: An optimizer of the model's parameters.
         total_steps: The number of optimizer steps that this worker will make. It is used to estimate the remaining
-            time. With local steps, a round ends at the last of them.
+            time. With local steps, a round ends at the last of them. A replacement that ends before them, while
+            another worker completes its own, fails the training.
 
     Returns:
         The same model and optimizer, holding worker 0's parameters and buffers. With parameter servers, training also
@@ -93,6 +94,8 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
         UsageError: The optimizer is already distributed, or it, a module or a tensor is not supported.
             `optimizer.step()` raises it for a change that only one worker made.
         ModelMismatch: The model differs from worker 0's or from the checkpoint's.
+        WeightsDiffer: `optimizer.step()` raises it if another optimizer, which is not distributed, trains part of the
+            model with different gradients on each worker.
         CheckpointDamaged: The checkpoint to resume from is corrupt.
         PeerLost: Another process did not start or was lost. `optimizer.step()` can raise this too.
 
@@ -131,7 +134,8 @@ def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
         loader: A DataLoader or another iterable of batches. It is not modified.
         presharded: True if the loader yields only this worker's share. Where each step needs all workers, one whose
             share is shorter reads it again until the longest ends. False if it is the same stream on every worker,
-            which is then neither compared nor split by shards. By default, its first batch must be equal on all.
+            which is then neither compared nor split by shards. By default, a first batch that differs between
+            workers is refused if it is the same in each read, and causes a warning if it is random.
 
     Returns:
         An iterable with the loader's `dataset`, `sampler`, `batch_size` and `len`. A standalone run gets the loader.

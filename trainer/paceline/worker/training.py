@@ -30,7 +30,7 @@ from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.model.description import trained_parameters, warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
-from paceline.recovery.resume import UNRESTORED
+from paceline.recovery.resume import UNRESTORED, Phase
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
@@ -38,7 +38,8 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.worker import framework_recipes, script_end
 from paceline.worker.preemption import Preemption
-from paceline_core.errors import BatchNeeded, PacelineError, UsageError
+from paceline.worker.undistributed_optimizers import UndistributedOptimizers
+from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.launch import Launch, Slowed
 from paceline_core.modes import WITHOUT_SERVERS
 
@@ -84,6 +85,7 @@ class Training:
         self._optimizers: list[torch.optim.Optimizer] = []
         self._has_stepped_alone = False
         self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
+        self._undistributed = UndistributedOptimizers(self.store_client, self._live_step)
         self._has_read_data = False
         self._has_failed = False
         self._has_ended = False
@@ -110,6 +112,7 @@ class Training:
         self._models.append(model)
         self.script.loaded.watch(optimizer)
         self._optimizers.append(optimizer)
+        self._undistributed.add(model, optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
             return
@@ -231,6 +234,13 @@ class Training:
     def _stepped_alone(self, *_: Any) -> None:
         self._has_stepped_alone = self.launch.world_size > 1
 
+    def _live_step(self) -> int | None:
+        """Return the number of distributed steps so far, or None while the script repeats work after a resume."""
+        resume = self.backend.resume
+        if resume.is_before_position or resume.phase is Phase.REPLAYING or self.store_client.is_alone or not self._own:
+            return None
+        return self.backend.local_steps() or sum(group.number for group in self.backend.groups)
+
     def _position_reached(self) -> None:
         self.backend.resume.position_reached()
 
@@ -263,6 +273,7 @@ class Training:
             return
         self._has_ended = True
         self._dry_run.close()
+        self._undistributed.close()
         if self._preemption is not None:
             self._preemption.leave()
         error = self._exits.failed() or sys.exception()  # An exception is current in a process of multiprocessing.
@@ -274,6 +285,7 @@ class Training:
             self._fail_at_exit(UsageError(NEVER_DISTRIBUTED), NEVER_DISTRIBUTED)
         if self._has_joined and not self._has_failed:
             self._write_trace()
+            self._check_last_steps()
             try:
                 self.backend.leave()
             except OSError as problem:
@@ -283,6 +295,19 @@ class Training:
         self.store_client.close(leave=not self._has_joined and not self._has_failed)
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
             log.warning("--slow data had no effect, because the data did not come through paceline.shard()")
+
+    def _check_last_steps(self) -> None:
+        """Check the steps of undistributed optimizers after the last distributed one.
+
+        Where workers end with different weights anyway, as in Asynchronous, even the same data gives other gradients.
+        """
+        knobs = self.launch.spec.knobs
+        try:
+            self._undistributed.compare()
+        except PacelineError as problem:
+            if isinstance(problem, WeightsDiffer) and knobs.waits_for_all and knobs.local is None:
+                self._fail_at_exit(problem, str(problem))
+            log.warning("%s", problem)
 
     def _has_ended_early(self) -> bool:
         """Return True if a resumed script trained nothing. That is harmless in a replacement that nobody waits for."""

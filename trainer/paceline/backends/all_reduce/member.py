@@ -56,6 +56,8 @@ class RingMember:
         self._injected_delay = telemetry.injected_delay
         self._telemetry = telemetry
         self.observer = observer
+        if not signature.parameters:  # Workers that hold different parts of a model may share their batches.
+            observer.inputs.stop()
         self._total = total_steps
         self.waiting = Waiting(observer)
         self.socket_queues = SocketQueues((), self._waits)

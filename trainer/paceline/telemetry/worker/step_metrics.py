@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from paceline._torch.cuda_events import DeviceClock, Marks, with_device_times
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.worker.input_checksums import StepInputs
 from paceline.telemetry.worker.phase_clock import Step
 from paceline_core.metric_series import Metric
 
@@ -41,6 +42,7 @@ class StepRow:
     sending: float = 0.0  # The share of the wait during which this worker was still sending.
     norm: Any = None  # The gradient norm, if it was sampled in this step.
     loss: Any = None
+    inputs: StepInputs | None = None  # The model's inputs, if they were sampled in this step.
     ended: float = field(init=False)  # Unix time.
     phases: dict[str, float] = field(init=False)  # Seconds, corrected with the device's own times.
 
@@ -123,4 +125,5 @@ def _report_row(row: StepRow) -> dict[str, Any]:
         "staleness": row.last.staleness,
         "accepted": row.last.accepted,
         "reason": row.last.reason,
+        **({} if row.inputs is None else {"inputs": row.inputs.checksum()}),
     }

@@ -39,8 +39,9 @@ class StepRecords:
         step = self._clock.end_step()
         self.last = last
         device = self._observer.device
-        norm = self._norm
-        self._reporter.row(StepRow(number, step, last, latency, traffic, device, device.end_step(), sending, norm))
+        row = StepRow(number, step, last, latency, traffic, device, device.end_step(), sending, self._norm)
+        row.inputs = self._observer.inputs.end_step()
+        self._reporter.row(row)
         self._norm = None
         self._trace.step(number, step.marks, step.end)
         self._injected_delay.step_ended(step)

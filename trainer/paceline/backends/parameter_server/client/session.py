@@ -173,7 +173,7 @@ class ServerSession(Backend, ABC, Generic[E]):
             exchange.leave()
         if self._calls is not None:
             self._calls.close()
-        self.reporter.leave()
+        self.reporter.leave(self.number)
 
     def untrained_tensors(self) -> list[torch.Tensor | None]:
         """Return the frozen parameters and buffers of all models."""
