@@ -299,7 +299,7 @@ class Training:
     def _check_last_steps(self) -> None:
         """Check the steps of undistributed optimizers after the last distributed one.
 
-        Where workers end with different weights anyway, as in Asynchronous, even the same data gives other gradients.
+        Where workers end with different weights anyway, even the same data gives other gradients.
         """
         knobs = self.launch.spec.knobs
         try:

@@ -53,7 +53,9 @@ class InputChecksums:
 
     def add(self, arguments: Any) -> None:
         """Record the arguments of a forward pass."""
-        if self._remaining and not torch.jit.is_tracing() and not self._step.add(arguments):
+        if not self._remaining or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+            return
+        if not self._step.add(arguments):
             self.stop()
 
     def end_step(self) -> StepInputs | None:
