@@ -78,9 +78,9 @@ def dies():
     os.kill(os.getpid(), 9)
 def waits():
     if ordinal == "1" and "DIES" in os.environ and not os.path.exists(died): threading.Timer(0.5, dies).start()
-def meet(self, ask=RendezvousStore.meet):
+def meet(self, native, ask=RendezvousStore.meet):
     waits()
-    ask(self)
+    ask(self, native)
 RendezvousStore.meet = meet
 while ordinal == "2" and "DIES" in os.environ and not os.path.exists(died): time.sleep(0.05)
 if "GATHERS" in os.environ: paceline.mean(1.0)
