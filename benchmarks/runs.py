@@ -75,7 +75,7 @@ def launched(
     workers: int,
     strategy: str,
     more: dict[str, Any],
-    checkpoint: dict[str, Any],
+    checkpoint: dict[str, Any] | None,
     backoff: int,
     settings: dict[str, Any] | None = None,
     arguments: Sequence[str] = (),

@@ -105,7 +105,7 @@ class StoreGroup(dist.ProcessGroup):
         _fill(tensors, self._gather("broadcast", tensors[0], [opts.rootRank]))
         return _Done()
 
-    def alltoall(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], opts: Any = None) -> Any:  # type: ignore[override]
+    def alltoall(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], opts: Any = None) -> Any:
         """Send one tensor to each worker, as the backward pass of an all-gather does. All must have one shape."""
         del opts
         _fill(outputs, [sent[self.rank()] for sent in self._gather("all_to_all", torch.stack(inputs))])
