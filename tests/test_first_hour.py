@@ -37,13 +37,14 @@ def test_the_commands_of_a_page_are_ones_that_there_are(page: Path) -> None:
 def test_every_pages_commands_are_run_by_a_test() -> None:
     """Below, in tests/cluster/test_documented_commands.py, or for a release in tests/test_packaging.py."""
     here = {"README", "tutorial", "stragglers", "monitoring"}
+    examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     on_cluster = {
         "kubernetes",
         "operations",
         "security",
         *(page.stem for page in PAGES if page.parent.name == "runbooks"),
     }
-    assert {page.stem for page in PAGES if commands(page)} <= here | on_cluster | {"CONTRIBUTING"}
+    assert {page.stem for page in PAGES if commands(page)} <= here | on_cluster | examples | {"CONTRIBUTING"}
 
 
 def snippet(kind: str) -> str:

@@ -29,11 +29,12 @@ for _ in range({STEPS} if paceline.rank() else {STEPS} // 5):
 def batches(folder: Path) -> float:
     """That counted in a second, while all workers trained."""
     with (folder / "steps.csv").open() as file:
-        rows = [(float(row["time"]), row["worker"]) for row in csv.DictReader(file) if row["accepted"] == "True"]
-    ends = {worker: max(time for time, who in rows if who == worker) for _, worker in rows}
-    begins = {worker: min(time for time, who in rows if who == worker) for _, worker in rows}
+        rows = [(float(row["time"]), row["worker"], row["accepted"] == "True") for row in csv.DictReader(file)]
+    # A worker trains while its gradients are rejected, too.
+    ends = {worker: max(time for time, who, _ in rows if who == worker) for _, worker, _ in rows}
+    begins = {worker: min(time for time, who, _ in rows if who == worker) for _, worker, _ in rows}
     first, last = max(begins.values()), min(ends.values())
-    return sum(first < time <= last for time, _ in rows) / (last - first)
+    return sum(first < time <= last for time, _, accepted in rows if accepted) / (last - first)
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import textwrap
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -283,7 +284,8 @@ def reset(server: Served, peer: str) -> None:
     """A TCP reset of each connection from this peer."""
     for channel in list(server.service.acceptor._channels):
         if channel is not None and channel.peer == peer:
-            channel.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            with suppress(OSError):  # The server may just have closed it.
+                channel.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             channel.close()
 
 

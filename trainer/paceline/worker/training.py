@@ -298,6 +298,7 @@ class Training:
             except UsageError as problem:
                 self._fail_at_exit(problem, str(problem))
         self.store_client.close(leave=not self._has_joined and not self._has_failed)
+        self._progress.stop()
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
             log.warning("--slow data had no effect, because the data did not come through paceline.shard()")
 

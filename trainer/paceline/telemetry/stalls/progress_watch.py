@@ -26,7 +26,6 @@ from paceline_core.launch import Launch
 
 SAMPLE_SECONDS = 1.0
 MIN_SAMPLE_SECONDS = 0.1
-FROZEN_SECONDS = 5.0  # The watchdog dumps the stacks if this thread is silent for so long.
 MIN_FROZEN_SECONDS = 1.0
 REPORTS_PER_LIMIT = 20  # An idle worker reports this many times within the stall limit.
 NOT_WATCHED = "a hang of %s will not be reported: %r"
@@ -85,7 +84,9 @@ class ProgressWatch:
         read_end, write_end = os.pipe()
         os.set_blocking(write_end, False)
         faulthandler.register(watchdog.DUMP, write_end, all_threads=True)
-        frozen_seconds = min(FROZEN_SECONDS, max(MIN_FROZEN_SECONDS, self._limit / 2))
+        # A dump reads frames without the GIL, which can crash a process whose Python code is running. So the watchdog
+        # asks for one only after a silence that no busy machine explains.
+        frozen_seconds = max(MIN_FROZEN_SECONDS, self._limit / 2)
         path = [str(Path(own_stacks.PACKAGE).parent), *map(str, sys.path)]
         arguments = [os.getpid(), read_end, frozen_seconds, self._report_seconds, *path]
         try:
