@@ -87,7 +87,9 @@ def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, st
 @pytest.mark.sweep
 @pytest.mark.cluster
 def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
-    whole = command(EXAMPLES / "lora.yaml", tmp_path / "run", "--kill", "worker-1@20s")
+    file = tmp_path / "lora.yaml"
+    file.write_text((EXAMPLES / file.name).read_text().replace("/tmp/checkpoints", str(tmp_path / "checkpoints")))
+    whole = command(file, tmp_path / "run", "--kill", "worker-1@20s")
     done = subprocess.run(whole, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=290)
     assert done.returncode == 0, done.stdout
     assert "worker-1: was killed" in done.stdout

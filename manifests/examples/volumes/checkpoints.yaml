@@ -1,4 +1,4 @@
-# Storage for the checkpoints of digits-checkpoint.yaml. Servers on several nodes must all mount it, which requires a
+# Storage for the checkpoints of the examples. Servers on several nodes must all mount it, which requires a
 # storage class that supports ReadWriteMany.
 apiVersion: v1
 kind: PersistentVolumeClaim
