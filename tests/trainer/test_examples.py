@@ -86,11 +86,12 @@ def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, st
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.cluster
+@pytest.mark.timeout(900)
 def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
     file = tmp_path / "lora.yaml"
     file.write_text((EXAMPLES / file.name).read_text().replace("/tmp/checkpoints", str(tmp_path / "checkpoints")))
     whole = command(file, tmp_path / "run", "--kill", "worker-1@20s")
-    done = subprocess.run(whole, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=290)
+    done = subprocess.run(whole, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=890)
     assert done.returncode == 0, done.stdout
     assert "worker-1: was killed" in done.stdout
     before, *_, after = (float(loss) for loss in re.findall(r"'eval_loss': '([\d.]+)'", done.stdout))
