@@ -136,6 +136,15 @@ PLACE = "spec.workers.template.spec.containers[0]"
             "spec: `workers.onLoss` needs `workers.minReplicas`: set the minimum number of worker pods",
         ),
         (
+            {"gradients": {"encoding": "Int8"}, "parameterServer": {"strategy": "LocalSteps"}},
+            "spec: `gradients.encoding` does not apply to local steps, which send no gradients: set "
+            "`parameterServer.localSteps.encoding` instead",
+        ),
+        (
+            {"gradients": {"encoding": "Int4"}},
+            "spec.gradients.encoding: 'Int4' is not allowed: write Float32, BFloat16 or Int8",
+        ),
+        (
             {"parameterServer": {"replication": 2}},
             "spec.parameterServer.replication: 2 is not allowed: write a number of at most 1",
         ),

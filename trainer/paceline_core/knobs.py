@@ -12,7 +12,7 @@ def constant(delay: int) -> float:
 
 
 class Encoding(StrEnum):
-    """The precision in which local-step changes are sent to the servers. FLOAT32 leaves any dtype unconverted."""
+    """The precision in which gradients or local-step changes are sent. FLOAT32 leaves any dtype unconverted."""
 
     FLOAT32 = "Float32"
     BFLOAT16 = "BFloat16"

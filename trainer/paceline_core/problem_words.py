@@ -10,6 +10,7 @@ from paceline_core.spec import NAME_PATTERN, OPTIMIZER_PATTERN
 
 Error = Mapping[str, Any]
 EXAMPLE = "[python, train.py]"
+ENUM_MEMBER = re.compile(r"<[\w.]+: ('\w+')>")  # How pydantic prints an enum's member in a Literal.
 SIMPLE = re.compile(r"[\w./=-]+( +[\w./=-]+)*")  # Words that need no quotes in a YAML list.
 
 
@@ -26,7 +27,7 @@ def instead(error: Error, fields: Sequence[str], hidden: bool) -> str:
         return words.format(_number(limits[name]))
     match kind:
         case "enum" | "literal_error":
-            return str(limits["expected"]).replace("'", "")
+            return ENUM_MEMBER.sub(r"\1", str(limits["expected"])).replace("'", "")
         case "model_type" | "dict_type" | "model_attributes_type":
             return f"a mapping, with the fields {', '.join(fields)}" if fields else "a mapping"
         case "tuple_type" | "list_type":

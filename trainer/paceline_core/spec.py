@@ -8,7 +8,7 @@ from pydantic import AfterValidator, Field, create_model, model_validator
 
 from paceline_core.checkpoint_policy import Checkpoint
 from paceline_core.gang import Gang
-from paceline_core.knobs import Knobs
+from paceline_core.knobs import Encoding, Knobs
 from paceline_core.pod_template import (
     SERVER_CONTAINER,
     TRAINER_CONTAINER,
@@ -41,6 +41,10 @@ MIN_REPLICATED_SERVERS = 2  # Fewest servers with which each can hold a copy of 
 LOST_SECONDS = 60.0  # How long workers that may continue without a lost one first wait for its replacement.
 STRAGGLERS_NEED_CHECKPOINT = (
     "`workers.replaceStragglers` needs `checkpoint`: without it a replacement would start from step 0"
+)
+LOCAL_STEPS_SEND_NO_GRADIENTS = (
+    "`gradients.encoding` does not apply to local steps, which send no gradients: set "
+    "`parameterServer.localSteps.encoding` instead"
 )
 
 
@@ -265,6 +269,12 @@ class Gradients(Strict):
         default=4.0, gt=0, le=1024, description="Size of a gradient bucket, the unit of transfer, in MiB. Default: 4."
     )
     connections: int = Field(default=1, ge=1, le=16, description="Connections from a worker to a server. Default: 1.")
+    encoding: Literal[Encoding.FLOAT32, Encoding.BFLOAT16, Encoding.INT8] = Field(
+        default=Encoding.FLOAT32,
+        description="Encoding of float32 gradients and of the servers' replies, for slow networks: Float32 (exact), "
+        "BFloat16 (half the bytes) or Int8 (a quarter). Rounding errors are added to the next step. Not with local "
+        "steps, which have their own `encoding`. Default: Float32.",
+    )
     overlap: bool = Field(
         default=True,
         description="Send gradients during the backward pass. Gradients that change between backward and step "
@@ -341,6 +351,8 @@ class TrainingSpec(Strict):
         problems += [
             text for text in (problem, self._problem_of_minimum(), self._problem_of_replication()) if text is not None
         ]
+        if self.gradients.encoding is not Encoding.FLOAT32 and problem is None and self._mode_knobs.local is not None:
+            problems.append(LOCAL_STEPS_SEND_NO_GRADIENTS)
         if self.workers.replace_stragglers is not None and self.checkpoint is None:
             problems.append(STRAGGLERS_NEED_CHECKPOINT)
         if problems:

@@ -2323,6 +2323,15 @@ spec:
                     maximum: 16
                     minimum: 1
                     type: integer
+                  encoding:
+                    description: 'Encoding of float32 gradients and of the servers'' replies, for slow networks: Float32 (exact),
+                      BFloat16 (half the bytes) or Int8 (a quarter). Rounding errors are added to the next step. Not with
+                      local steps, which have their own `encoding`. Default: Float32.'
+                    enum:
+                    - Float32
+                    - BFloat16
+                    - Int8
+                    type: string
                   overlap:
                     description: 'Send gradients during the backward pass. Gradients that change between backward and step
                       (clipping, unscaling) are detected and sent again. Default: true.'
@@ -2522,6 +2531,11 @@ spec:
                 == 0 || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || self.runPolicy.backoffLimit > 0'
               message: '`parameterServer.replication` needs a `runPolicy.backoffLimit` of at least 1: the training restarts
                 after a server is lost'
+            - rule: '!has(self.gradients) || !has(self.gradients.encoding) || self.gradients.encoding == ''Float32'' || !(self.topology
+                == ''ParameterServer'' && (has(self.parameterServer) && has(self.parameterServer.strategy) ? self.parameterServer.strategy
+                : ''Synchronous'') in [''LocalSteps''] || self.topology == ''AllReduce'' && false)'
+              message: '`gradients.encoding` does not apply to local steps, which send no gradients: set `parameterServer.localSteps.encoding`
+                instead'
             - rule: '(has(self.runPolicy) && has(self.runPolicy.managedBy) ? self.runPolicy.managedBy : ''paceline.dev/operator'')
                 == (has(oldSelf.runPolicy) && has(oldSelf.runPolicy.managedBy) ? oldSelf.runPolicy.managedBy : ''paceline.dev/operator'')'
               message: '`runPolicy.managedBy` cannot be changed: delete and recreate the training'

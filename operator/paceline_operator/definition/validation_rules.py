@@ -5,7 +5,9 @@ from collections.abc import Sequence
 from paceline_core import modes
 from paceline_core.checkpoint_policy import MISSING_SCHEDULE
 from paceline_core.gang import UNUSED_QUEUE, WITH_QUEUES
+from paceline_core.knobs import Encoding
 from paceline_core.spec import (
+    LOCAL_STEPS_SEND_NO_GRADIENTS,
     MEMBERS,
     MIN_REPLICATED_SERVERS,
     SERVERS_FIELD,
@@ -124,6 +126,11 @@ REPLICATION_RULES = [
         "restarts after a server is lost",
     },
 ]
+ENCODING_RULE = {
+    "rule": f"!has(self.gradients) || !has(self.gradients.encoding) || self.gradients.encoding == '{Encoding.FLOAT32}' "
+    f"|| !({_mode_is_in(modes.names(lambda mode: mode.knobs.local is not None))})",
+    "message": LOCAL_STEPS_SEND_NO_GRADIENTS,
+}
 WORKERS_RULES = [
     {
         "rule": f"!has(self.minReplicas) || self.minReplicas <= {REPLICAS.format('self')}",
@@ -152,7 +159,7 @@ TEMPLATE_RULES = [
 
 def add_to(spec: Schema) -> None:
     """Add the rules to the spec's schema."""
-    spec["x-kubernetes-validations"] = [*SPEC_RULES, *SCALING_RULES, *REPLICATION_RULES, MANAGER_RULE]
+    spec["x-kubernetes-validations"] = [*SPEC_RULES, *SCALING_RULES, *REPLICATION_RULES, ENCODING_RULE, MANAGER_RULE]
     properties = spec["properties"]
     properties[SERVERS_FIELD]["x-kubernetes-validations"] = SERVER_RULES
     properties["checkpoint"]["x-kubernetes-validations"] = CHECKPOINT_RULES

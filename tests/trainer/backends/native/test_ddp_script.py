@@ -42,6 +42,14 @@ weights.save = seen
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_an_encoding_is_refused(run: Run) -> None:
+    outcome = run(DDP, strategy="AllReduce", gradients={"encoding": "BFloat16"})
+    assert outcome.code == 1, outcome.output
+    assert "spec.gradients.encoding does not apply" in outcome.output
+
+
 @pytest.mark.real_start
 @pytest.mark.sweep
 def test_its_weights_are_written_once(run: Run, tmp_path: Path) -> None:

@@ -18,12 +18,12 @@ import torch
 
 from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline._torch.tensors import transient_buffers, uncompiled
-from paceline.backends.local_steps import change_codec
 from paceline.backends.local_steps.learner import Learner, LearnerExchange, LearnerGradients
 from paceline.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer, PendingPush
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.untrained_changes import TensorSlot, UntrainedChanges, slot_of
 from paceline.control.own_process import OwnProcess
+from paceline.model import codec
 from paceline.model.description import ADDED_LATE, trained_parameters
 from paceline.model.signature import TRAINABLE
 from paceline.model.tensor_bytes import memory
@@ -425,11 +425,11 @@ class LocalExchange:
                 out.append(memory(torch.zeros_like(change) if is_absent else change))
                 continue
             if is_absent:
-                out.append(memory(change_codec.encode(torch.zeros_like(rest), self._local.encoding)))
+                out.append(memory(codec.encode(torch.zeros_like(rest), self._local.encoding)))
                 continue
             rest.add_(change)
-            data = change_codec.encode(rest, self._local.encoding)
-            rest.sub_(change_codec.decode(data, rest.numel(), self._local.encoding))
+            data = codec.encode(rest, self._local.encoding)
+            rest.sub_(codec.decode(data, rest.numel(), self._local.encoding))
             out.append(memory(data))
         return out
 

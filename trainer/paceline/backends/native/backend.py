@@ -27,11 +27,16 @@ from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.errors import UsageError
+from paceline_core.knobs import Encoding
 from paceline_core.launch import Slowed
 
 SAVES_ITSELF = (
     "spec.checkpoint and --resume cannot save or restore a model that torch.distributed trains, as with DDP or FSDP; "
     "the script must save and resume by itself, so remove them"
+)
+ENCODES_ITSELF = (
+    "spec.gradients.encoding does not apply to gradients that torch.distributed sends, as with DDP or FSDP; remove it "
+    "and register a communication hook, or use paceline.distribute()"
 )
 REDUCED_TWICE = (
     "the script uses both DistributedDataParallel and paceline.distribute(), which would each average the gradients; "
@@ -132,6 +137,8 @@ class NativeBackend(Backend):
         """Join the ring and start measuring. A script that never steps does so only when it ends."""
         if self.launch.spec.checkpoint is not None or self.launch.resume is not None:
             raise UsageError(SAVES_ITSELF)
+        if self.launch.spec.gradients.encoding is not Encoding.FLOAT32:
+            raise UsageError(ENCODES_ITSELF)
         self._first_module.stop()
         self._parameters = parameters
         self._gradient_bytes = gradient_bytes(parameters)

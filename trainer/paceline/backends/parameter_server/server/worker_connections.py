@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from paceline.backends.local_steps import change_codec
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
 from paceline.backends.parameter_server.server import memory_budget, resources
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
@@ -18,7 +17,7 @@ from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.control.membership import PRESENCE_SECONDS, Membership
-from paceline.model import optimizers
+from paceline.model import codec, optimizers
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics
@@ -220,7 +219,7 @@ class WorkerConnection:
         groups = self.shard.signature.groups
         pieces = self.shard.parameters[bucket.index].slices
         return [
-            piece.nbytes if groups[cut.parameter] else change_codec.nbytes(piece.numel(), encoding)
+            piece.nbytes if groups[cut.parameter] else codec.nbytes(piece.numel(), encoding)
             for cut, piece in zip(bucket.slices, pieces, strict=True)
         ]
 
@@ -233,7 +232,7 @@ class WorkerConnection:
             if self.shard.signature.groups[cut.parameter]:
                 piece.view(torch.uint8).copy_(part)
             else:
-                piece.copy_(change_codec.decode(part, piece.numel(), encoding))
+                piece.copy_(codec.decode(part, piece.numel(), encoding))
 
     def _receive_untrained(self, header: Header) -> None:
         infos = self.shard.signature.untrained

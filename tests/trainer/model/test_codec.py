@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from paceline.backends.local_steps import change_codec
+from paceline.model import codec
 from paceline_core.knobs import Encoding
 
 # of a number, against the greatest of its block
@@ -15,18 +15,18 @@ ERROR = {Encoding.BFLOAT16: 2**-8, Encoding.INT8: 0.51 / 127, Encoding.INT4: 0.5
 def test_numbers_come_back_but_for_rounding(encoding: Encoding, numel: int) -> None:
     torch.manual_seed(numel)
     values = torch.randn(numel) * torch.logspace(-6, 2, numel)
-    data = change_codec.encode(values, encoding)
-    assert data.numel() == change_codec.nbytes(numel, encoding)
-    found = change_codec.decode(data, numel, encoding).float()
-    for block, back in zip(values.split(change_codec.BLOCK), found.split(change_codec.BLOCK), strict=True):
+    data = codec.encode(values, encoding)
+    assert data.numel() == codec.nbytes(numel, encoding)
+    found = codec.decode(data, numel, encoding).float()
+    for block, back in zip(values.split(codec.BLOCK), found.split(codec.BLOCK), strict=True):
         assert float((block - back).abs().max()) <= ERROR[encoding] * float(block.abs().max())
 
 
 @pytest.mark.parametrize("encoding", ERROR)
 def test_nothing_is_nothing_and_every_integer_has_its_place(encoding: Encoding) -> None:
-    assert not change_codec.decode(change_codec.encode(torch.zeros(300), encoding), 300, encoding).any()
-    greatest = change_codec.GREATEST.get(encoding, 255)  # then the scale of a block is 1
+    assert not codec.decode(codec.encode(torch.zeros(300), encoding), 300, encoding).any()
+    greatest = codec.GREATEST.get(encoding, 255)  # then the scale of a block is 1
     whole = torch.arange(-greatest, greatest + 1).float()
-    found = change_codec.decode(change_codec.encode(whole, encoding), whole.numel(), encoding)
+    found = codec.decode(codec.encode(whole, encoding), whole.numel(), encoding)
     assert torch.equal(found.float(), whole)
-    assert change_codec.decode(torch.empty(0, dtype=torch.uint8), 0, encoding).numel() == 0
+    assert codec.decode(torch.empty(0, dtype=torch.uint8), 0, encoding).numel() == 0

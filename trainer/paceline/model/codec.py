@@ -1,8 +1,8 @@
-"""Quantize the parameter changes of local steps for transfer.
+"""Quantize gradients and parameter changes for transfer.
 
 A slice is sent as bfloat16, or in blocks of 128 values that share a float32 scale. The largest magnitude in a block
 maps to the largest integer: 127 for Int8, and 7 for Int4, which packs two values per byte. The sender must keep the
-rounding error and add it to the next change.
+rounding error and add it to what it sends next.
 """
 
 import torch
