@@ -19,9 +19,9 @@ from paceline_core.events import (
     Reply,
     RequestChanges,
 )  # fmt: skip
-from paceline_core.replay import Entry, entries, follow
+from paceline_core.replay import Entry, Replay, entries
 from paceline_core.spec import ParameterServer
-from paceline_core.state_machine import start
+from paceline_core.state_machine import StateMachine
 from paceline_core.strategies.local_steps import LocalSteps
 from tests.support.seeds import examples
 
@@ -65,7 +65,7 @@ class Run:
             self.tell(Joined(worker, 0))
 
     def tell(self, event: Event) -> None:
-        self.state, actions = self.state.advance(event)
+        actions = self.state.advance(event)
         self.log += entries(actions, event)
         for action in actions:
             match action:
@@ -102,7 +102,7 @@ def test_each_local_step_is_merged_once_and_nobody_waits_for_ever(
 ) -> None:
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=quorum))
     knobs = server.knobs(len(steps))
-    run = Run(start(knobs, len(steps)), steps)
+    run = Run(StateMachine(knobs, len(steps)), steps)
     run.follows(data)
     assert all(it.gone for it in run.learners), run.state
     merged = [0] * len(steps)
@@ -113,14 +113,14 @@ def test_each_local_step_is_merged_once_and_nobody_waits_for_ever(
     assert all(entry.version < versions[-1] for entry in run.log if entry.kind == "postpone"), "it is in no update"
     assert versions == list(range(1, len(versions) + 1))
 
-    again = Run(follow(run.log, knobs, len(steps)), steps)
+    again = Run(Replay(run.log, knobs, len(steps)), steps)
     again.follows(data)
     assert again.done == run.done
 
 
 def test_who_is_behind_is_called_and_what_comes_too_late_counts_in_the_next_update() -> None:
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=2))
-    run = Run(start(server.knobs(3), 3), [9, 9, 9])
+    run = Run(StateMachine(server.knobs(3), 3), [9, 9, 9])
     run.tell(Pushed(0, 0, 1, 0, 3))
     assert run.elapses is None
     run.tell(Pushed(1, 0, 1, 0, 3))
@@ -139,7 +139,7 @@ def test_who_is_behind_is_called_and_what_comes_too_late_counts_in_the_next_upda
 def test_what_comes_after_the_last_update_changes_no_weight() -> None:
     """The others have measured them, and ended."""
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=1, updates=1))
-    run = Run(start(server.knobs(2), 2), [9, 9])
+    run = Run(StateMachine(server.knobs(2), 2), [9, 9])
     run.tell(Pushed(0, 0, 1, 0, 3))
     run.tell(Elapsed(0))
     run.tell(Left(0, 0))
@@ -151,12 +151,12 @@ def test_what_comes_after_the_last_update_changes_no_weight() -> None:
 def test_a_run_is_followed_in_which_one_pushed_alone_while_the_other_waited_for_its_value() -> None:
     """When it waits is not in the log, and may be another time: what was one update is one again."""
     knobs = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=1)).knobs(2)
-    run = Run(start(knobs, 2), [9, 9])
+    run = Run(StateMachine(knobs, 2), [9, 9])
     first, late = Pushed(0, 0, 1, 0, 3), Pushed(1, 0, 1, 0, 2, partial=True)
     for event in (first, Elapsed(0), Gathers(0, 0, 1), late):
         run.tell(event)
     assert [(a.version, len(a.pushes)) for a in run.done if isinstance(a, Apply)] == [(1, 1), (2, 1)]
-    again = Run(follow(run.log, knobs, 2), [9, 9])
+    again = Run(Replay(run.log, knobs, 2), [9, 9])
     for event in (first, late, Gathers(0, 0, 1)):
         again.tell(event)
     assert again.done == run.done

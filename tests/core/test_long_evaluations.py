@@ -3,46 +3,46 @@
 from paceline_core.events import SILENT, Gathers, Joined, Pushed, Reply
 from paceline_core.simulation import StepTimes, throughput
 from paceline_core.spec import ParameterServer
-from paceline_core.state_machine import State, start
+from paceline_core.state_machine import StateMachine
 
 
-def stale_synchronous(workers: int) -> State:
+def stale_synchronous(workers: int) -> StateMachine:
     """The default bound of 4."""
-    state = start(ParameterServer(strategy="StaleSynchronous").knobs(workers), workers)
+    state = StateMachine(ParameterServer(strategy="StaleSynchronous").knobs(workers), workers)
     for worker in range(workers):
-        state, _ = state.advance(Joined(worker, 0))
+        state.advance(Joined(worker, 0))
     return state
 
 
 def test_who_has_evaluated_for_long_does_not_hold_up_the_others_for_as_long() -> None:
     """Worker 0 evaluates for longer than timeoutSeconds; the others make 1000 steps; then it trains on."""
     state = stale_synchronous(2)
-    state, _ = state.advance(Gathers(0, 0, SILENT))
+    state.advance(Gathers(0, 0, SILENT))
     for step in range(1, 1001):
-        state, actions = state.advance(Pushed(1, 0, step, state.version))
+        actions = state.advance(Pushed(1, 0, step, state.version))
         assert any(isinstance(a, Reply) and a.worker == 1 for a in actions)
-    state, _ = state.advance(Pushed(0, 0, 1, 0))
-    state, actions = state.advance(Pushed(1, 0, 1001, state.version))
+    state.advance(Pushed(0, 0, 1, 0))
+    actions = state.advance(Pushed(1, 0, 1001, state.version))
     alone = 0  # steps that worker 0 makes while worker 1 waits for its answer
     while not any(isinstance(a, Reply) and a.worker == 1 for a in actions):
         alone += 1
-        state, actions = state.advance(Pushed(0, 0, 1 + alone, state.version))
+        actions = state.advance(Pushed(0, 0, 1 + alone, state.version))
     assert alone <= 4, f"worker 1 stood still for {alone} steps of worker 0"
 
 
 def test_two_that_have_evaluated_for_long_do_not_end_the_training_of_a_third() -> None:
     """Who waits does without the slowest once, after timeoutSeconds, and gives up after as long again."""
     state = stale_synchronous(3)
-    state, _ = state.advance(Pushed(1, 0, 1, 0))  # it began its evaluation a step later
+    state.advance(Pushed(1, 0, 1, 0))  # it began its evaluation a step later
     for worker in (0, 1):
-        state, _ = state.advance(Gathers(worker, 0, SILENT))
+        state.advance(Gathers(worker, 0, SILENT))
     for step in range(1, 101):
-        state, _ = state.advance(Pushed(2, 0, step, state.version))
-    state, _ = state.advance(Pushed(0, 0, 1, 0))
-    state, _ = state.advance(Pushed(1, 0, 2, 1))
-    state, actions = state.advance(Pushed(2, 0, 101, state.version))
+        state.advance(Pushed(2, 0, step, state.version))
+    state.advance(Pushed(0, 0, 1, 0))
+    state.advance(Pushed(1, 0, 2, 1))
+    actions = state.advance(Pushed(2, 0, 101, state.version))
     for worker in () if any(isinstance(a, Reply) and a.worker == 2 for a in actions) else state.waiting_for():
-        state, actions = state.advance(Gathers(worker, 0, SILENT))
+        actions = state.advance(Gathers(worker, 0, SILENT))
     assert any(isinstance(a, Reply) and a.worker == 2 for a in actions), f"still held for {state.waiting_for()}"
 
 

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from paceline_core.errors import ReplayError
 from paceline_core.events import Action, Event, Joined, Left, Pushed, Reject, Reply
 from paceline_core.knobs import Knobs
-from paceline_core.replay import Entry, entries, follow
+from paceline_core.replay import Entry, Replay, entries
 from paceline_core.spec import ParameterServer
-from paceline_core.state_machine import start
+from paceline_core.state_machine import StateMachine
 from paceline_core.strategies import STRATEGIES
 from tests.support.seeds import examples
 
@@ -21,15 +21,15 @@ WORKERS = 3
 
 
 def record(order: list[int]) -> tuple[list[Entry], list[object]]:
-    state, log, actions = start(KNOBS, WORKERS), [], []
+    state, log, actions = StateMachine(KNOBS, WORKERS), [], []
     for event in [Joined(w, 0) for w in range(WORKERS)]:
-        state, done = state.advance(event)
+        done = state.advance(event)
         log += entries(done, event)
     version, step = [0] * WORKERS, [0] * WORKERS
     for worker in order:
         step[worker] += 1
         event = Pushed(worker, 0, step[worker], version[worker])
-        state, done = state.advance(event)
+        done = state.advance(event)
         version[worker] = state.version
         log += entries(done, event)
         actions += done
@@ -40,16 +40,16 @@ def record(order: list[int]) -> tuple[list[Entry], list[object]]:
 @given(order=st.lists(st.integers(0, WORKERS - 1), max_size=30), data=st.data())
 def test_replay_repeats_the_decisions_in_any_order_of_arrival(order: list[int], data: st.DataObject) -> None:
     log, expected = record(order)
-    state, done = follow(log, KNOBS, WORKERS), []
+    state, done = Replay(log, KNOBS, WORKERS), []
     for worker in range(WORKERS):
-        state, _ = state.advance(Joined(worker, 0))
+        state.advance(Joined(worker, 0))
     version, step, left = [0] * WORKERS, [0] * WORKERS, [order.count(w) for w in range(WORKERS)]
     free = {w for w in range(WORKERS) if left[w]}
     while free:
         worker = data.draw(st.sampled_from(sorted(free)))
         free.remove(worker)
         step[worker], left[worker] = step[worker] + 1, left[worker] - 1
-        state, actions = state.advance(Pushed(worker, 0, step[worker], version[worker]))
+        actions = state.advance(Pushed(worker, 0, step[worker], version[worker]))
         done += actions
         for action in actions:
             if isinstance(action, Reply | Reject):
@@ -89,45 +89,45 @@ def test_a_run_of_every_strategy_is_followed_to_its_end(strategy: str, steps: li
 
     def joined(state: Any) -> Any:
         for worker in range(len(steps)):
-            state, _ = state.advance(Joined(worker, 0))
+            state.advance(Joined(worker, 0))
         return state
 
-    live, script, expected = joined(start(knobs, len(steps))), Script(steps), []
+    live, script, expected = joined(StateMachine(knobs, len(steps))), Script(steps), []
     log = [Entry("join", 0, w, 0, 0, 0, "") for w in range(len(steps))]
     while script.free:
         event = script.event(data.draw(st.sampled_from(sorted(script.free))))
-        live, actions = live.advance(event)
+        actions = live.advance(event)
         script.hear(actions)
         log += entries(actions, event)
         expected += actions
-    again, script, done = joined(follow(log, knobs, len(steps))), Script(steps), []
+    again, script, done = joined(Replay(log, knobs, len(steps))), Script(steps), []
     while script.free:
-        again, actions = again.advance(script.event(data.draw(st.sampled_from(sorted(script.free)))))
+        actions = again.advance(script.event(data.draw(st.sampled_from(sorted(script.free)))))
         script.hear(actions)
         done += actions
     assert done == expected
 
 
 def test_who_leaves_before_its_recorded_steps_is_named() -> None:
-    state = follow(record([0, 1, 0])[0], KNOBS, WORKERS)
+    state = Replay(record([0, 1, 0])[0], KNOBS, WORKERS)
     for worker in range(WORKERS):
-        state, _ = state.advance(Joined(worker, 0))
-    state, _ = state.advance(Pushed(0, 0, 1, 0))
+        state.advance(Joined(worker, 0))
+    state.advance(Pushed(0, 0, 1, 0))
     with pytest.raises(ReplayError, match="worker-0 left, but ran step 2 in the recorded run"):
         state.advance(Left(0, 0))
 
 
 def test_a_push_that_was_not_recorded_is_named() -> None:
     log, _ = record([0, 1])
-    state = follow(log, KNOBS, WORKERS)
+    state = Replay(log, KNOBS, WORKERS)
     for worker in range(WORKERS):
-        state, _ = state.advance(Joined(worker, 0))
-    state, _ = state.advance(Pushed(0, 0, 1, 0))
-    state, _ = state.advance(Pushed(1, 0, 1, 0))
+        state.advance(Joined(worker, 0))
+    state.advance(Pushed(0, 0, 1, 0))
+    state.advance(Pushed(1, 0, 1, 0))
     with pytest.raises(ReplayError, match="step 1 of worker-2"):
         state.advance(Pushed(2, 0, 1, 0))
 
 
 def test_a_run_of_other_workers_is_refused() -> None:
     with pytest.raises(ReplayError, match="4 workers"):
-        follow(record([])[0], KNOBS, 4)
+        Replay(record([])[0], KNOBS, 4)

@@ -23,7 +23,7 @@ from paceline_core.events import (
 )
 from paceline_core.knobs import Knobs
 from paceline_core.spec import ParameterServer
-from paceline_core.state_machine import State, start
+from paceline_core.state_machine import StateMachine
 from paceline_core.strategies import STRATEGIES
 from tests.support.seeds import examples
 
@@ -31,9 +31,9 @@ LR = 0.25
 
 
 def formed(chosen: Knobs, workers: int):
-    state = start(chosen, workers)
+    state = StateMachine(chosen, workers)
     for worker in range(workers):
-        state, actions = state.advance(Joined(worker, 0))
+        actions = state.advance(Joined(worker, 0))
     assert [type(a) for a in actions] == [Admit] * workers
     return state
 
@@ -63,7 +63,7 @@ def test_asynchronous_is_the_delayed_gradient_rule(order: list[int], bound: int)
     for number in order:
         push, value = workers[number].push()
         delay = len(history) - 1 - push.version
-        state, actions = state.advance(push)
+        actions = state.advance(push)
         if delay > bound:
             assert actions == (Reject(number, 0, push.step, "stale", len(history) - 1, delay),)
         else:
@@ -82,7 +82,7 @@ def test_synchronous_applies_everyone_in_worker_order(orders: list[list[int]]) -
     for step, order in enumerate(orders, start=1):
         for position, worker in enumerate(order):
             assert state.waiting_for() == tuple(sorted(order[position:]))
-            state, actions = state.advance(Pushed(worker, 0, step, step - 1))
+            actions = state.advance(Pushed(worker, 0, step, step - 1))
             assert bool(actions) == (position == 3)
         assert isinstance(actions[0], Apply)
         assert [p.worker for p in actions[0].pushes] == [0, 1, 2, 3]
@@ -98,7 +98,7 @@ def test_clock_bound_keeps_workers_together(order: list[int], bound: int) -> Non
         if waiting[worker]:
             continue
         steps[worker], waiting[worker] = steps[worker] + 1, True
-        state, actions = state.advance(Pushed(worker, 0, steps[worker], state.version))
+        actions = state.advance(Pushed(worker, 0, steps[worker], state.version))
         for action in actions:
             if isinstance(action, Reply):
                 waiting[action.worker] = False
@@ -112,29 +112,29 @@ def test_who_waits_for_values_is_not_waited_for_by_those_that_are_ahead() -> Non
     """With data that is not shared evenly one may have made its steps, and wait for values that others tell later."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
     for step in (1, 2):
-        state, actions = state.advance(Pushed(1, 0, step, state.version))
+        actions = state.advance(Pushed(1, 0, step, state.version))
     assert not any(isinstance(action, Reply) for action in actions)
     assert state.waiting_for() == (0,)
-    state, actions = state.advance(Gathers(0, 0, 1))
+    actions = state.advance(Gathers(0, 0, 1))
     assert [action.worker for action in actions if isinstance(action, Reply)] == [1]
-    state, actions = state.advance(Pushed(1, 0, 3, state.version))
+    actions = state.advance(Pushed(1, 0, 3, state.version))
     assert [action.worker for action in actions if isinstance(action, Reply)] == [1]
-    state, _ = state.advance(Gathered(1))
-    state, actions = state.advance(Pushed(1, 0, 4, state.version))
+    state.advance(Gathered(1))
+    actions = state.advance(Pushed(1, 0, 4, state.version))
     assert not any(isinstance(action, Reply) for action in actions), "from now on it is waited for again"
 
 
 def test_who_has_met_the_others_is_where_they_are() -> None:
     """One in a lost worker's place, or with fewer batches, has made fewer steps until then."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
-    state, _ = state.advance(Gathers(0, 0, 1))
+    state.advance(Gathers(0, 0, 1))
     for step in range(1, 6):
-        state, _ = state.advance(Pushed(1, 0, step, state.version))
-    state, _ = state.advance(Gathers(1, 0, 1))
-    state, _ = state.advance(Gathered(1))
-    state, actions = state.advance(Pushed(1, 0, 6, state.version))
+        state.advance(Pushed(1, 0, step, state.version))
+    state.advance(Gathers(1, 0, 1))
+    state.advance(Gathered(1))
+    actions = state.advance(Pushed(1, 0, 6, state.version))
     assert [action.worker for action in actions if isinstance(action, Reply)] == [1]
-    state, actions = state.advance(Pushed(1, 0, 7, state.version))
+    actions = state.advance(Pushed(1, 0, 7, state.version))
     assert not any(isinstance(action, Reply) for action in actions)
 
 
@@ -174,7 +174,7 @@ def test_every_strategy_decides_each_push_once_and_answers_it(strategy: str, dat
         else:
             continue
         before = state.version
-        state, actions = state.advance(event)
+        actions = state.advance(event)
         for action in actions:
             match action:
                 case Apply(new, pushes, _):
@@ -197,7 +197,7 @@ def test_every_strategy_decides_each_push_once_and_answers_it(strategy: str, dat
                 case Admit(who, _, new, lowest, reached):
                     version[who], step[who] = new, reached
                     assert reached == last_decided(answered, applied, who)
-                    assert lowest in state.members
+                    assert lowest in state.roster.members
                 case Repeat():
                     assert kind == "retry"
         assert before == state.version
@@ -218,49 +218,49 @@ def test_who_rounds_went_on_without_is_not_the_lowest_member() -> None:
     state = formed(Knobs(minimum=1, replaces_alone=True), 3)
     for step in (1, 2, 3):
         for worker in (0, 1, 2):
-            state, actions = state.advance(Pushed(worker, 0, step, step - 1))
+            actions = state.advance(Pushed(worker, 0, step, step - 1))
         assert isinstance(actions[0], Apply)
         assert actions[0].lowest == 0
-    state, _ = state.advance(Left(0, 0))
+    state.advance(Left(0, 0))
     for worker in (1, 2):
-        state, actions = state.advance(Pushed(worker, 0, 4, 3))
+        actions = state.advance(Pushed(worker, 0, 4, 3))
     assert [a.lowest for a in actions if isinstance(a, Apply)] == [1]
-    state, actions = state.advance(Joined(0, 1))
+    actions = state.advance(Joined(0, 1))
     assert actions == (Admit(0, 1, 4, 1, 3),)
     for worker, step in ((0, 4), (1, 5), (2, 5)):
-        state, actions = state.advance(Pushed(worker, int(worker == 0), step, 4))
+        actions = state.advance(Pushed(worker, int(worker == 0), step, 4))
     assert [(a.lowest, len(a.pushes)) for a in actions if isinstance(a, Apply)] == [(1, 3)]
 
 
 def test_who_waits_for_values_lets_who_is_behind_step_alone() -> None:
     state = formed(Knobs(minimum=1, replaces_alone=True), 3)
-    state, _ = state.advance(Left(1, 0))
+    state.advance(Left(1, 0))
     for worker in (0, 2):
-        state, _ = state.advance(Pushed(worker, 0, 1, 0))
-    state, _ = state.advance(Joined(1, 1))
+        state.advance(Pushed(worker, 0, 1, 0))
+    state.advance(Joined(1, 1))
     for worker in (0, 2):
-        state, actions = state.advance(Gathers(worker, 0, 1))
+        actions = state.advance(Gathers(worker, 0, 1))
         assert actions == ()
     assert state.waiting_for() == (1,)
-    state, actions = state.advance(Pushed(1, 1, 1, 1))
+    actions = state.advance(Pushed(1, 1, 1, 1))
     assert [len(a.pushes) for a in actions if isinstance(a, Apply)] == [1]
-    state, actions = state.advance(Gathers(1, 1, 1))
-    state, actions = state.advance(Gathered(1))
+    actions = state.advance(Gathers(1, 1, 1))
+    actions = state.advance(Gathered(1))
     assert actions == ()
     assert state.waiting_for() == (0, 1, 2), "all are together again"
     for worker, incarnation in ((0, 0), (1, 1)):
-        state, actions = state.advance(Pushed(worker, incarnation, 2, 2))
+        actions = state.advance(Pushed(worker, incarnation, 2, 2))
         assert actions == ()
-    state, _ = state.advance(Gathers(0, 0, 2))
-    state, _ = state.advance(Gathered(1))
-    assert state.gather == {0: 2}, "the end of an earlier call, told late, ends no later one"
+    state.advance(Gathers(0, 0, 2))
+    state.advance(Gathered(1))
+    assert state.roster.calls == {0: 2}, "the end of an earlier call, told late, ends no later one"
 
 
 def test_a_departure_completes_the_round() -> None:
     state = formed(Knobs(), 3)
     for worker in (0, 2):
-        state, _ = state.advance(Pushed(worker, 0, 1, 0))
-    state, actions = state.advance(Left(1, 0))
+        state.advance(Pushed(worker, 0, 1, 0))
+    actions = state.advance(Left(1, 0))
     assert isinstance(actions[0], Apply)
     assert [p.worker for p in actions[0].pushes] == [0, 2]
 
@@ -269,22 +269,23 @@ def test_who_was_taken_for_lost_and_trains_on_is_a_member_again() -> None:
     """Where others wait for it, another is in its place by then."""
     for knobs, counts in ((Knobs(quorum=1), True), (Knobs(), False)):
         state = formed(knobs, 2)
-        state, _ = state.advance(Left(1, 0))
-        state, actions = state.advance(Pushed(1, 0, 1, 0))
-        assert any(isinstance(a, Apply) for a in actions) == (1 in state.members) == counts
-    state, _ = formed(Knobs(quorum=1), 2).advance(Left(1, 0))
-    state, _ = state.advance(Joined(1, 3))
-    state, actions = state.advance(Pushed(1, 0, 1, 0))
+        state.advance(Left(1, 0))
+        actions = state.advance(Pushed(1, 0, 1, 0))
+        assert any(isinstance(a, Apply) for a in actions) == (1 in state.roster.members) == counts
+    state = formed(Knobs(quorum=1), 2)
+    state.advance(Left(1, 0))
+    state.advance(Joined(1, 3))
+    actions = state.advance(Pushed(1, 0, 1, 0))
     assert [a.reason for a in actions if isinstance(a, Reject)] == ["incarnation"], "another is in its place"
-    state, _ = state.advance(Left(1, 3))
-    assert state.advance(Joined(1, 3, 7))[1] == (Refresh(1, 3, 7, 0),)
+    state.advance(Left(1, 3))
+    assert state.advance(Joined(1, 3, 7)) == (Refresh(1, 3, 7, 0),)
 
 
 def test_a_push_of_an_older_incarnation_is_refused() -> None:
     state = formed(Knobs(quorum=1), 2)
-    state, actions = state.advance(Joined(1, 1))
+    actions = state.advance(Joined(1, 1))
     assert actions == (Admit(1, 1, 0),)
-    state, actions = state.advance(Pushed(1, 0, 1, 0))
+    actions = state.advance(Pushed(1, 0, 1, 0))
     assert [a.reason for a in actions if isinstance(a, Reject)] == ["incarnation"]
 
 
@@ -292,37 +293,37 @@ def test_who_waited_for_slower_ones_and_was_lost_is_answered_all_the_same() -> N
     """Its network was away for a moment, and it waits for what came of its push."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
     for step in (1, 2):
-        state, actions = state.advance(Pushed(0, 0, step, state.version))
+        actions = state.advance(Pushed(0, 0, step, state.version))
     assert actions == (Apply(2, (Pushed(0, 0, 2, 1),), 1.0),), "it is too far ahead"
-    state, actions = state.advance(Left(0, 0))
+    actions = state.advance(Left(0, 0))
     assert actions == (Reply(0, 0, 2, 2, 0),)
-    state, actions = state.advance(Pushed(0, 0, 3, 2))
+    actions = state.advance(Pushed(0, 0, 3, 2))
     assert isinstance(actions[0], Apply)
 
 
 def test_a_push_without_its_gradient_is_never_applied() -> None:
     """Its worker was told that it comes too late; if that is not so, the worker lies."""
     state = formed(Knobs(quorum=1, greatest_delay=1), 2)
-    state, actions = state.advance(Pushed(1, 0, 1, 0, late=True))
+    actions = state.advance(Pushed(1, 0, 1, 0, late=True))
     assert [type(action) for action in actions] == [Reject]
     assert state.version == 0
-    _, actions = state.advance(Pushed(1, 0, 2, 0))
+    actions = state.advance(Pushed(1, 0, 2, 0))
     assert isinstance(actions[0], Apply)
 
 
 def test_who_takes_a_place_is_not_as_far_behind_as_one_that_evaluates() -> None:
     """Else the others would wait until it has made up for all steps that they made meanwhile."""
     state = formed(Knobs(quorum=1, clock_bound=1), 3)
-    state, _ = state.advance(Gathers(0, 0, SILENT))
+    state.advance(Gathers(0, 0, SILENT))
     for step in range(1, 10):
         for worker in (1, 2):
-            state, _ = state.advance(Pushed(worker, 0, step, state.version))
-    state, _ = state.advance(Joined(2, 1))
-    _, actions = state.advance(Pushed(1, 0, 10, state.version))
+            state.advance(Pushed(worker, 0, step, state.version))
+    state.advance(Joined(2, 1))
+    actions = state.advance(Pushed(1, 0, 10, state.version))
     assert any(isinstance(action, Reply) for action in actions)
 
 
-def backup_workers() -> State:
+def backup_workers() -> StateMachine:
     """Of four workers, three of which make an update."""
     return formed(ParameterServer(strategy="BackupWorkers").knobs(4), 4)
 
@@ -330,8 +331,8 @@ def backup_workers() -> State:
 def test_who_is_behind_makes_its_steps_while_the_others_wait_for_its_value() -> None:
     state = backup_workers()
     for worker in range(3):
-        state, _ = state.advance(Gathers(worker, 0, 1))
-    state, actions = state.advance(Pushed(3, 0, 1, 0))
+        state.advance(Gathers(worker, 0, 1))
+    actions = state.advance(Pushed(3, 0, 1, 0))
     assert isinstance(actions[0], Apply)
     assert state.version == 1
 
@@ -340,12 +341,12 @@ def test_who_has_been_silent_for_too_long_is_done_without_until_it_pushes() -> N
     """As one that evaluates for an hour, and has the only other gradient."""
     state = backup_workers()
     for worker in (1, 2):
-        state, _ = state.advance(Left(worker, 0))
-    state, actions = state.advance(Pushed(3, 0, 1, 0))
+        state.advance(Left(worker, 0))
+    actions = state.advance(Pushed(3, 0, 1, 0))
     assert (actions, state.waiting_for()) == ((), (0,))
-    state, actions = state.advance(Gathers(0, 0, SILENT))
+    actions = state.advance(Gathers(0, 0, SILENT))
     assert isinstance(actions[0], Apply)
-    state, actions = state.advance(Pushed(3, 0, 2, 1))
+    actions = state.advance(Pushed(3, 0, 2, 1))
     assert isinstance(actions[0], Apply)
-    state, actions = state.advance(Pushed(0, 0, 1, 2))
+    actions = state.advance(Pushed(0, 0, 1, 2))
     assert (actions, state.waiting_for()) == ((), (3,)), "it takes part again"

@@ -29,7 +29,7 @@ def served(order: Sequence[int], **server: Any) -> Trace:
         actions = ()
         if not workers[number].waits:
             push, sent[number] = workers[number].push()
-            state, actions = state.advance(push)
+            actions = state.advance(push)
         for action in actions:
             match action:
                 case Apply(_, pushes, factor):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from paceline_core.events import Action, Apply, Elapsed, Joined, Postpone, Pushed, Reject, Reply, RequestChanges
 from paceline_core.knobs import Knobs
-from paceline_core.state_machine import start
+from paceline_core.state_machine import StateMachine
 
 SLOWEST_STEPS = 40  # Simulate at least this many steps of the slowest worker.
 UPDATES = 12  # Simulate at least this many updates.
@@ -48,7 +48,7 @@ class _Run:
         self._knobs = knobs
         self._times = times
         workers = len(times.own)
-        self._state = start(knobs, workers)
+        self._state = StateMachine(knobs, workers)
         # A heap of (time, sequence number, worker whose step ends or Elapsed).
         self._events: list[tuple[float, int, int | Elapsed]] = []
         self._count = 0
@@ -62,7 +62,7 @@ class _Run:
         self._batches = 0
         self._counts = list[tuple[float, int, int]]()  # (time, updates, batches) after each update.
         for worker in range(workers):
-            self._state, _ = self._state.advance(Joined(worker, 0))
+            self._state.advance(Joined(worker, 0))
             self._begin(worker, 0.0)
 
     def result(self) -> Throughput:
@@ -110,7 +110,7 @@ class _Run:
         self._decide(now, Pushed(worker, 0, self._pushes[worker], version, steps, partial))
 
     def _decide(self, now: float, event: Pushed | Elapsed) -> None:
-        self._state, actions = self._state.advance(event)
+        actions = self._state.advance(event)
         for action in actions:
             self._follow(now, action, event)
 

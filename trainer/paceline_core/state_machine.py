@@ -1,13 +1,14 @@
-"""The parameter server's state machine. It is pure and shared by all strategies, which differ only in their knobs.
+"""The parameter server's state machine. It is deterministic and shared by all strategies, which differ in their knobs.
 
 It takes events (a worker joined or left, a push is complete on every shard) and returns actions (admit, apply, reply,
 reject). Tensors, sockets and clocks stay outside. After n updates, a gradient g computed from P(n - d) has *delay*
 (staleness) d, and applying it gives P(n + 1) = P(n) - lr * g(P(n - d)). A push is *decided* once it has been applied,
 postponed or rejected.
+
+An event takes amortized O(log n) with n members, so the state changes in place.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from paceline_core.events import (
     GONE,
@@ -31,50 +32,47 @@ from paceline_core.events import (
     Wanted,
 )
 from paceline_core.knobs import Knobs
+from paceline_core.roster import Member, Roster
+
+Actions = tuple[Action, ...]
 
 
-@dataclass(frozen=True)
-class Member:
-    """A worker that takes part in updates."""
+class StateMachine:
+    """The decisions of one optimizer group. `version` is the parameter version, which a checkpoint may restore."""
 
-    incarnation: int
-    clock: int = 0  # Number of decided pushes. A late joiner starts at the slowest member's clock.
-    step: int = 0  # The last decided step.
-    before: int = 0  # The last decided step of the process that this one replaces.
+    def __init__(self, knobs: Knobs, world_size: int, version: int = 0) -> None:
+        self.knobs = knobs
+        self.version = version
+        self.formed = False  # No worker is admitted until all have joined.
+        self.roster = Roster(prefers_furthest=knobs.minimum is not None)
+        self._expected = knobs.members(world_size)
+        self._missing = set(self._expected)  # Expected workers that are not members now.
+        self._gone: dict[int, Member] = {}  # Members that left or were lost.
+        self._called = False  # Changes have been requested from the members that have not pushed.
 
-
-@dataclass(frozen=True)
-class State:
-    """The server's whole state between two events."""
-
-    knobs: Knobs
-    expected: frozenset[int]  # No worker is admitted until all of these have joined.
-    version: int = 0
-    formed: bool = False
-    members: Mapping[int, Member] = field(default_factory=dict)
-    pending: tuple[Pushed, ...] = ()  # Complete but not yet applied.
-    held: tuple[Reply, ...] = ()  # Applied, but the worker is too far ahead to continue.
-    gone: Mapping[int, Member] = field(default_factory=dict)  # Members that left or were lost.
-    gather: Mapping[int, int] = field(default_factory=dict)  # Call number of each member that waits in a collective.
-    called: bool = False  # Changes have been requested from the members that have not pushed.
-
-    def advance(self, event: Event) -> "tuple[State, tuple[Action, ...]]":
-        """Return the state after `event` and the actions to carry out."""
+    def advance(self, event: Event) -> Actions:
+        """Handle an event and return the actions to carry out."""
         match event:
-            case Joined():
-                return _join(self, event)
-            case Left():
-                return _leave(self, event)
-            case Gathers():
-                return _gather(self, event)
-            case Gathered():
-                return _gathered(self, event)
             case Pushed():
-                return _push(self, event)
+                return self._push(event)
+            case Joined():
+                return self._join(event)
+            case Left():
+                return self._leave(event)
+            case Gathers():
+                return self._gather(event)
+            case Gathered():
+                self.roster.end_calls(event.call)
+                return self._release()
             case Wanted():
-                return _call(self, saves=True)
+                return self._call(saves=True)
             case Elapsed():
-                return _elapsed(self, event)
+                return self.end_round() if self._called and event.version == self.version else ()
+
+    def end_round(self) -> Actions:
+        """Apply the pending pushes without waiting for more."""
+        self._called = False
+        return self._apply(at_once=True) + self._release()
 
     def local_steps(self, worker: int, step: int) -> int:
         """Return the number of local steps that this push must carry; 0 means the configured number."""
@@ -83,222 +81,160 @@ class State:
 
     def last_step(self, worker: int) -> int:
         """Return a worker's last decided step, even if it has left, or 0 if it has none."""
-        member = self.members.get(worker) or self.gone.get(worker)
-        return (member.step or member.before) if member is not None else 0
+        member = self.roster.members.get(worker) or self._gone.get(worker)
+        return member.last_step if member is not None else 0
 
     def waiting_for(self) -> tuple[int, ...]:
-        """Return the workers whose push or join the others are waiting for."""
+        """Return the workers whose push or join the others are waiting for. This visits all members."""
         if not self.formed:
-            return tuple(sorted(self.expected - self.members.keys()))
-        if self.held:
-            slowest = _slowest(self)
-            return tuple(sorted(w for w, m in self.members.items() if m.clock == slowest and w not in self.gather))
-        pushed = {p.worker for p in self.pending}
-        return tuple(sorted(self.members.keys() - pushed - self.gather.keys()))
+            return tuple(sorted(self._missing))
+        roster = self.roster
+        stepping = roster.members.keys() - roster.calls.keys()
+        if roster.holds_replies:
+            slowest = roster.slowest_clock
+            return tuple(sorted(worker for worker in stepping if roster.members[worker].clock == slowest))
+        return tuple(sorted(stepping - roster.pending.keys()))
 
+    def _join(self, event: Joined) -> Actions:
+        roster = self.roster
+        if event.step:
+            self._readmit(event)
+        before = roster.members.get(event.worker)
+        if before is None and event.step:  # The others have continued without this worker.
+            return (self._reject(event, GONE, 0),)
+        if before is not None and before.incarnation >= event.incarnation:
+            if event.step and before.incarnation == event.incarnation:
+                return (Refresh(event.worker, event.incarnation, event.step, self.version, roster.lowest),)
+            return (Repeat(event.worker, event.incarnation, 0),) if self.formed else ()
+        step = self.last_step(event.worker) if self.knobs.replaces_alone else 0
+        member = Member(event.incarnation, roster.replacement_clock, before=step)
+        roster.remove(event.worker)
+        self._add(event.worker, member)
+        lowest = roster.lowest
+        if self.formed:
+            return (Admit(event.worker, event.incarnation, self.version, lowest, step),)
+        if self._missing:
+            return ()
+        self.formed = True
+        members = sorted(roster.members.items())
+        return tuple(Admit(worker, joined.incarnation, self.version, lowest) for worker, joined in members)
 
-def start(knobs: Knobs, world_size: int, version: int = 0) -> State:
-    """Return the state before any worker has joined. `version` is the parameter version restored from a checkpoint."""
-    return State(knobs, frozenset(knobs.members(world_size)), version)
+    def _add(self, worker: int, member: Member) -> None:
+        self.roster.put(worker, member)
+        self._missing.discard(worker)
 
+    def _current(self, event: Left | Gathers | Pushed) -> Member | None:
+        """Return the member that an event comes from, or None if that process is not a member."""
+        member = self.roster.members.get(event.worker)
+        return member if member is not None and member.incarnation == event.incarnation else None
 
-def _join(state: State, event: Joined) -> tuple[State, tuple[Action, ...]]:
-    state = _with_returned(state, event) if event.step else state
-    before = state.members.get(event.worker)
-    if before is None and event.step:  # The others have continued without this worker.
-        return state, (Reject(event.worker, event.incarnation, event.step, GONE, state.version, 0, _lowest(state)),)
-    if before is not None and before.incarnation >= event.incarnation:
-        if event.step and before.incarnation == event.incarnation:
-            return state, (Refresh(event.worker, event.incarnation, event.step, state.version, _lowest(state)),)
-        return state, (Repeat(event.worker, event.incarnation, 0),) if state.formed else ()
-    step = state.last_step(event.worker) if state.knobs.replaces_alone else 0
-    members = {**state.members, event.worker: Member(event.incarnation, _replacement_clock(state), before=step)}
-    state = replace(_without(state, event.worker), members=members)
-    if not state.formed:
-        if not state.expected <= members.keys():
-            return state, ()
-        state = replace(state, formed=True)
-        lowest = _lowest(state)
-        return state, tuple(Admit(w, members[w].incarnation, state.version, lowest) for w in sorted(members))
-    return state, (Admit(event.worker, event.incarnation, state.version, _lowest(state), step),)
+    def _leave(self, event: Left) -> Actions:
+        member = self._current(event)
+        if member is None:
+            return ()
+        push = self.roster.pending.get(event.worker)
+        refused = () if push is None else (self._reject(push, GONE, self.version - push.version),)
+        owed = self.roster.remove(event.worker)
+        self._gone[event.worker] = member
+        if event.worker in self._expected:
+            self._missing.add(event.worker)
+        actions = self._apply() + self._release()
+        if self.knobs.waits_for_all:
+            return actions
+        # The worker may still be alive and waiting, so it gets its answers.
+        return refused + actions + tuple(replace(reply, version=self.version) for reply in owed)
 
+    def _gather(self, event: Gathers) -> Actions:
+        """Stop waiting for a member that entered a collective, so that a worker that is behind can catch up alone."""
+        if not self.knobs.waits_for_steps or self._current(event) is None:
+            return ()
+        self.roster.enter_call(event.worker, event.call)
+        return self._apply() + self._release()
 
-def _leave(state: State, event: Left) -> tuple[State, tuple[Action, ...]]:
-    member = state.members.get(event.worker)
-    if member is None or member.incarnation != event.incarnation:
-        return state, ()
-    members = {w: m for w, m in state.members.items() if w != event.worker}
-    gone = {**state.gone, event.worker: member}
-    late = () if state.knobs.waits_for_all else tuple(p for p in state.pending if p.worker == event.worker)
-    # The worker may still be alive, so it gets an answer.
-    refused = tuple(_reject(state, push, GONE, state.version - push.version) for push in late)
-    owed = () if state.knobs.waits_for_all else tuple(r for r in state.held if r.worker == event.worker)
-    state, applied = _apply(replace(_without(state, event.worker), members=members, gone=gone))
-    state, released = _release(state)
-    answered = tuple(replace(reply, version=state.version) for reply in owed)  # It may be alive and waiting for these.
-    return state, refused + applied + released + answered
+    def _push(self, event: Pushed) -> Actions:
+        roster = self.roster
+        self._readmit(event)
+        member = self._current(event)
+        delay = self.version - event.version
+        if not self.formed or member is None:
+            return (self._reject(event, GONE, delay),)
+        pending = roster.pending.get(event.worker)
+        if pending is not None and pending == event:
+            return ()
+        if event.step == member.step:
+            return (Repeat(event.worker, event.incarnation, event.step),)
+        if event.step < member.step or pending is not None:
+            return (self._reject(event, "duplicate", delay),)
+        if roster.calls.get(event.worker) == SILENT:  # The others continued and must not wait for it to catch up.
+            roster.leave_call(event.worker, max(member.clock, roster.slowest_clock))
+        limit = self.knobs.greatest_delay
+        if delay < 0 or event.late or self._is_over() or (limit is not None and delay > limit):
+            roster.count_decided(event)
+            return (self._reject(event, "version" if delay < 0 else "stale", delay), *self._release())
+        # A last push is never postponed, because there may be no next update.
+        if self.knobs.local is not None and delay > 0 and len(roster.pending) + 1 < roster.present and not event.last:
+            roster.count_decided(event)
+            return (Postpone(event.worker, event.incarnation, event.step, self.version, delay),)
+        roster.add_pending(event)
+        return self._apply() + self._release()
 
+    def _readmit(self, event: Joined | Pushed) -> None:
+        """Readmit a worker that was declared lost during a network outage, unless updates wait for all members."""
+        if event.worker in self.roster.members or self.knobs.waits_for_all:
+            return
+        gone = self._gone.get(event.worker)
+        if gone is not None and gone.incarnation == event.incarnation:
+            self._add(event.worker, gone._replace(clock=max(gone.clock, self.roster.replacement_clock)))
 
-def _gather(state: State, event: Gathers) -> tuple[State, tuple[Action, ...]]:
-    """Stop waiting for a member that entered a collective, so that a worker that is behind can catch up alone."""
-    member = state.members.get(event.worker)
-    if not state.knobs.waits_for_steps or member is None or member.incarnation != event.incarnation:
-        return state, ()
-    state, applied = _apply(replace(state, gather={**state.gather, event.worker: event.call}))
-    state, released = _release(state)
-    return state, applied + released
+    def _call(self, saves: bool = False) -> Actions:
+        """Request the workers' local-step changes, at most once per round."""
+        if self.knobs.local is None or self._called or not self.formed or not self.roster.members:
+            return ()
+        self._called = True
+        return (RequestChanges(self.version, saves),)
 
+    def _is_over(self) -> bool:
+        """Return True if all configured updates are done. A later push would change weights that others evaluated."""
+        local = self.knobs.local
+        return local is not None and local.updates is not None and self.version >= local.updates
 
-def _gathered(state: State, event: Gathered) -> tuple[State, tuple[Action, ...]]:
-    """Align the clocks of the members in a completed collective, however many steps each has made since joining."""
-    met = {w for w, call in state.gather.items() if call <= event.call}
-    clock = max((state.members[w].clock for w in met), default=0)
-    members = {w: replace(m, clock=clock) if w in met else m for w, m in state.members.items()}
-    return _release(replace(state, members=members, gather={w: c for w, c in state.gather.items() if w not in met}))
+    def _apply(self, at_once: bool = False) -> Actions:
+        """Make an update if there is a quorum or `at_once` is set. With a clock bound, its replies are held.
 
+        With local steps, a quorum first requests the missing members' changes and waits for a grace period.
+        """
+        roster = self.roster
+        if not self.formed or not roster.pending:
+            return ()
+        present = roster.present
+        if len(roster.pending) < present and not at_once:
+            wanted = present if self.knobs.quorum is None else min(self.knobs.quorum, present)
+            if roster.whole_pushes < wanted:
+                return ()
+            if self.knobs.local is not None:
+                return self._call()
+        pushes = roster.take_pending()
+        for push in pushes:
+            roster.count_decided(push)
+        before = self.version
+        self.version += 1
+        self._called = False
+        replies = [Reply(p.worker, p.incarnation, p.step, self.version, before - p.version) for p in pushes]
+        factor = self.knobs.learning_rate(max(reply.delay for reply in replies))
+        update = Apply(self.version, pushes, factor, roster.lowest)
+        if self.knobs.clock_bound is None:
+            return (update, *replies)
+        roster.hold(replies)
+        return (update,)
 
-def _push(state: State, event: Pushed) -> tuple[State, tuple[Action, ...]]:
-    state = _with_returned(state, event)
-    member = state.members.get(event.worker)
-    delay = state.version - event.version
-    if not state.formed or member is None or member.incarnation != event.incarnation:
-        return state, (_reject(state, event, GONE, delay),)
-    if event in state.pending:
-        return state, ()
-    if event.step == member.step:
-        return state, (Repeat(event.worker, event.incarnation, event.step),)
-    if event.step < member.step or any(p.worker == event.worker for p in state.pending):
-        return state, (_reject(state, event, "duplicate", delay),)
-    if state.gather.get(event.worker) == SILENT:  # The others continued and must not wait for it to catch up.
-        members = {**state.members, event.worker: replace(member, clock=max(member.clock, _slowest(state)))}
-        gather = {w: call for w, call in state.gather.items() if w != event.worker}
-        state = replace(state, members=members, gather=gather)
-    limit = state.knobs.greatest_delay
-    if delay < 0 or event.late or _is_over(state) or (limit is not None and delay > limit):
-        state, released = _release(replace(state, members=_decided(state.members, (event,))))
-        return state, (_reject(state, event, "version" if delay < 0 else "stale", delay), *released)
-    is_whole = len(state.pending) + 1 >= _present(state)
-    # A last push is never postponed, because there may be no next update.
-    if state.knobs.local is not None and delay > 0 and not is_whole and not event.last:
-        state = replace(state, members=_decided(state.members, (event,)))
-        return state, (Postpone(event.worker, event.incarnation, event.step, state.version, delay),)
-    state, applied = _apply(replace(state, pending=(*state.pending, event)))
-    state, released = _release(state)
-    return state, applied + released
+    def _release(self) -> Actions:
+        """Release the held replies of workers that are not too far ahead of the slowest member."""
+        if self.knobs.clock_bound is None or not self.roster.holds_replies:
+            return ()
+        ready = self.roster.release(self.roster.slowest_clock + self.knobs.clock_bound)
+        # A worker that waited gets the newest parameters, not those of the update that holds its gradient.
+        newest = self.version
+        return tuple(reply if reply.version == newest else replace(reply, version=newest) for reply in ready)
 
-
-def _with_returned(state: State, event: Joined | Pushed) -> State:
-    """Readmit a worker that was declared lost during a network outage, unless updates wait for all members."""
-    gone = state.gone.get(event.worker)
-    if state.knobs.waits_for_all or event.worker in state.members or gone is None:
-        return state
-    if gone.incarnation != event.incarnation:
-        return state
-    clock = max(gone.clock, _replacement_clock(state))
-    return replace(state, members={**state.members, event.worker: replace(gone, clock=clock)})
-
-
-def _call(state: State, saves: bool = False) -> tuple[State, tuple[Action, ...]]:
-    """Request the workers' local-step changes, at most once per round."""
-    if state.knobs.local is None or state.called or not state.formed or not state.members:
-        return state, ()
-    return replace(state, called=True), (RequestChanges(state.version, saves),)
-
-
-def _elapsed(state: State, event: Elapsed) -> tuple[State, tuple[Action, ...]]:
-    if not state.called or event.version != state.version:
-        return state, ()
-    state, applied = _apply(replace(state, called=False), at_once=True)
-    state, released = _release(state)
-    return state, applied + released
-
-
-def _is_over(state: State) -> bool:
-    """Return True if all configured updates are done. A later push would change weights that others have evaluated."""
-    local = state.knobs.local
-    return local is not None and local.updates is not None and state.version >= local.updates
-
-
-def _present(state: State) -> int:
-    """Return the number of members that have pushed or are about to make a step."""
-    return len((state.members.keys() - state.gather.keys()) | {push.worker for push in state.pending})
-
-
-def _apply(state: State, at_once: bool = False) -> tuple[State, tuple[Action, ...]]:
-    """Make an update if there is a quorum or `at_once` is set. Its replies are held until `_release`.
-
-    With local steps, a quorum first requests the missing members' changes and waits for a grace period.
-    """
-    if not state.formed or not state.pending:
-        return state, ()
-    present = _present(state)
-    if len(state.pending) < present and not at_once:
-        wanted = present if state.knobs.quorum is None else min(state.knobs.quorum, present)
-        if sum(not push.partial for push in state.pending) < wanted:
-            return state, ()
-        if state.knobs.local is not None:
-            return _call(state)
-    pushes = tuple(sorted(state.pending, key=lambda p: p.worker))
-    delays = {p.worker: state.version - p.version for p in pushes}
-    version = state.version + 1
-    replies = tuple(Reply(p.worker, p.incarnation, p.step, version, delays[p.worker]) for p in pushes)
-    members = _decided(state.members, pushes)
-    state = replace(state, members=members, version=version, pending=(), held=state.held + replies, called=False)
-    return state, (Apply(version, pushes, state.knobs.learning_rate(max(delays.values())), _lowest(state)),)
-
-
-def _release(state: State) -> tuple[State, tuple[Action, ...]]:
-    """Release the held replies of workers that are not too far ahead of the slowest member."""
-    if not state.held:
-        return state, ()
-    bound = state.knobs.clock_bound
-    slowest = _slowest(state)
-    ahead = {r.worker for r in state.held if bound is not None and state.members[r.worker].clock > slowest + bound}
-    # A worker that waited gets the newest parameters, not those of the update that holds its gradient.
-    ready = [r for r in state.held if r.worker not in ahead]
-    newest = state.version
-    released = tuple(r if r.version == newest else replace(r, version=newest) for r in ready)
-    return replace(state, held=tuple(r for r in state.held if r.worker in ahead)), released
-
-
-def _slowest(state: State) -> int:
-    """Return the clock of the slowest member that is about to make a step."""
-    return min((m.clock for w, m in state.members.items() if w not in state.gather), default=0)
-
-
-def _replacement_clock(state: State) -> int:
-    """Return a joining worker's clock: the slowest member's, preferring members that are not in a collective."""
-    return _slowest(state) or min((m.clock for m in state.members.values()), default=0)
-
-
-def _decided(members: Mapping[int, Member], pushes: Sequence[Pushed]) -> Mapping[int, Member]:
-    """Return the members with clocks and steps advanced past these pushes."""
-    decided = dict(members)
-    for push in pushes:
-        before = members[push.worker]
-        decided[push.worker] = Member(before.incarnation, before.clock + 1, push.step)
-    return decided
-
-
-def _without(state: State, worker: int) -> State:
-    return replace(
-        state,
-        gather={w: call for w, call in state.gather.items() if w != worker},
-        pending=tuple(p for p in state.pending if p.worker != worker),
-        held=tuple(r for r in state.held if r.worker != worker),
-    )
-
-
-def _reject(state: State, push: Pushed, reason: str, delay: int) -> Reject:
-    return Reject(push.worker, push.incarnation, push.step, reason, state.version, delay, _lowest(state))
-
-
-def _lowest(state: State) -> int:
-    """Return the member whose buffers are authoritative.
-
-    If rounds can continue without a worker, the member furthest ahead is chosen: one that missed rounds is at an
-    earlier point of the script.
-    """
-    if state.knobs.minimum is None:
-        return min(state.members, default=0)
-    return min(state.members, key=lambda w: (-state.last_step(w), w), default=0)
+    def _reject(self, event: Joined | Pushed, reason: str, delay: int) -> Reject:
+        return Reject(event.worker, event.incarnation, event.step, reason, self.version, delay, self.roster.lowest)

@@ -20,8 +20,8 @@ from paceline.terminal.text import printable
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
 from paceline_core.events import Action, Apply, Elapsed, Event, Gathered, Gathers, Joined, Left, Pushed, Wanted
 from paceline_core.launch import Launch
-from paceline_core.replay import Entry, entries, follow
-from paceline_core.state_machine import start
+from paceline_core.replay import Entry, Replay, entries
+from paceline_core.state_machine import StateMachine
 
 Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
 COLUMNS = list(Entry._fields)
@@ -35,8 +35,8 @@ MAX_DIGITS = 19  # Enough for a 64-bit number.
 class Machine(Protocol):
     """A live or replaying state machine."""
 
-    def advance(self, event: Event) -> "tuple[Machine, tuple[Action, ...]]":
-        """Return the state after the event, and the actions to execute."""
+    def advance(self, event: Event) -> tuple[Action, ...]:
+        """Handle an event and return the actions to execute."""
 
     def waiting_for(self) -> tuple[int, ...]:
         """Return the workers that the others are waiting for."""
@@ -159,8 +159,7 @@ class Sequencer:
             return self._machine.last_step(worker)
 
     def _decide(self, event: Event) -> None:
-        self._machine, actions = self._machine.advance(event)
-        self._issue(event, actions)
+        self._issue(event, self._machine.advance(event))
 
 
 def machine(launch: Launch, group: int, version: int) -> Machine:
@@ -168,8 +167,8 @@ def machine(launch: Launch, group: int, version: int) -> Machine:
     knobs = launch.spec.knobs
     if launch.replay:
         recorded = Path(launch.replay).with_name(arrivals_file(0, group))
-        return follow(read_arrivals(recorded), knobs, launch.world_size)
-    return start(knobs, launch.world_size, version)
+        return Replay(read_arrivals(recorded), knobs, launch.world_size)
+    return StateMachine(knobs, launch.world_size, version)
 
 
 def to_wire(group: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
