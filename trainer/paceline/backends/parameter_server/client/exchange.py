@@ -29,6 +29,7 @@ from paceline.transport.frames import FrameKind, Header
 from paceline_core.buckets import Bucket, Slice
 from paceline_core.errors import UsageError
 from paceline_core.finiteness import NONFINITE
+from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
 SHOWN = 3  # The number of changed parameters that a warning names.
@@ -96,6 +97,8 @@ class Exchange:
         gradients = launch.spec.gradients
         self._plan = group.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
         self.parameters = trained_parameters(group.optimizer)
+        if gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
+            log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")
         self._targets = Targets(self.parameters)
         self._connections = self._connect()
         self.untrained = UntrainedChanges(group.model, group.signature)

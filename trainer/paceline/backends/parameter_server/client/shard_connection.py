@@ -13,7 +13,10 @@ from typing import Any
 import torch
 
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server.bucket_codec import bucket_codecs
+from paceline.backends.parameter_server.client.gradient_encoder import GradientEncoder
 from paceline.backends.parameter_server.client.parameter_targets import Targets
+from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.control.own_process import OwnProcess
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Data, memory
@@ -102,6 +105,10 @@ class ShardConnection:
         self._since = math.inf  # When the connection was opened.
         self._initialised = True
         self.bytes_sent = self.bytes_received = 0
+        buckets = [shard.buckets[index] for index in self.buckets]
+        self._codecs = bucket_codecs(buckets, signature.parameters, launch.spec.gradients.encoding)
+        self._encoder = GradientEncoder(self._codecs)
+        self._mirror = ParameterMirror(self._codecs)
         largest = max((shard.buckets[i].nbytes for i in self.buckets), default=0)
         self._staging = torch.empty(largest, dtype=torch.uint8, device="cpu")
         self._thread = threading.Thread(target=self._run, name=f"shard-{shard.ordinal}-{number}", daemon=True)
@@ -152,10 +159,14 @@ class ShardConnection:
             commit.answer.set_exception(error)  # It is raised in the training thread.
         else:
             self._pushed.clear()
+            if self._codecs and commit.header.kind is FrameKind.COMMIT:
+                self._encoder.end_step(answer.accepted, frozenset(commit.payload["absent"]))
             commit.answer.set_result(answer)
 
     def _send_early(self, header: Header, pieces: list[memoryview], transfers: Sequence[Any]) -> None:
         _wait_for(transfers)
+        if header.kind is FrameKind.PUSH and header.bucket in self._codecs:
+            pieces = self._encoder.encode(header.bucket, pieces)
         self._pushed[header.kind, header.bucket] = (header, pieces)
         if self._channel is None:
             return
@@ -269,6 +280,9 @@ class ShardConnection:
         header = channel.expect(FrameKind.PARAMETERS)
         if header.bucket != bucket.index:
             raise ProtocolError("bad_bucket", f"{self._peer} sent bucket {header.bucket} instead of {bucket.index}")
+        if bucket.index in self._codecs:
+            self._targets.store(bucket, self._mirror.receive(channel, header).raw)
+            return
         direct = self._targets.direct(bucket)
         if direct is not None:
             channel.into(header, direct)

@@ -15,7 +15,7 @@ from paceline.backends.parameter_server.server.prepared_update import Changes, I
 from paceline.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
-from paceline.model.tensor_bytes import Data
+from paceline.model.tensor_bytes import Bytes, Data
 from paceline.telemetry.process_trace import Update
 from paceline_core import finiteness, limits
 from paceline_core.errors import NotFinite, PeerLost, UsageError
@@ -204,10 +204,10 @@ class Executor:
             if self.failure is not None:
                 raise self.failure
 
-    def reply_memory(self, worker: int, bucket: int) -> memoryview:
-        """Return the memory that holds one bucket of the worker's reply."""
+    def reply_buffer(self, worker: int, bucket: int) -> Bytes:
+        """Return the buffer that holds one bucket of the worker's reply."""
         buffers = self.shard.parameters if self.rules.reads_parameters else self.shard.gradients(worker)
-        return buffers[bucket].view
+        return buffers[bucket]
 
     def _run(self) -> None:
         try:

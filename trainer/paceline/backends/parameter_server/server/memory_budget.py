@@ -16,6 +16,7 @@ from paceline._torch import device as devices
 from paceline.backends.parameter_server.server import resources
 from paceline.model.signature import Signature
 from paceline_core.errors import UsageError
+from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 from paceline_core.spec import SERVERS_FIELD, TrainingSpec
 
@@ -76,6 +77,8 @@ def host_need(spec: TrainingSpec, signatures: Sequence[Signature], on_device: bo
     sharded = certain + own_state
     if spec.knobs.local is not None and spec.knobs.quorum is not None:  # The float32 sum of the late changes.
         sharded += 4 * sum(info.numel for signature in signatures for info in signature.parameters)
+    if spec.gradients.encoding is not Encoding.FLOAT32:  # A copy of the parameters that each worker has.
+        sharded += weights * spec.world_size
     if spec.replicated:  # The replica's weights and two pending updates.
         sharded += 3 * weights + own_state
     if spec.checkpoint is not None:  # The copy that is being written.

@@ -4,13 +4,15 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeout
 from typing import Any
 
 import torch
 
 from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server.bucket_codec import bucket_codecs
+from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.backends.parameter_server.server import memory_budget, resources
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
@@ -164,6 +166,11 @@ class WorkerConnection:
         self._counted = (0, 0)
         local = connections.launch.spec.knobs.local
         self._encoding = None if local is None or local.encoding is Encoding.FLOAT32 else local.encoding
+        buckets = [self.shard.buckets[index] for index in self.buckets]
+        self._codecs = bucket_codecs(
+            buckets, self.shard.signature.parameters, connections.launch.spec.gradients.encoding
+        )
+        self._mirror = ParameterMirror(self._codecs)
         self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
 
     @property
@@ -198,7 +205,9 @@ class WorkerConnection:
             raise ProtocolError("unexpected", "only worker 0 may send the initial parameters, and only once")
         bucket = self.shard.buckets[header.bucket]
         encoding = None if initial else self._encoding
-        if header.nbytes != (bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))):
+        bucket_codec = None if initial or header.nbytes == bucket.nbytes else self._codecs.get(header.bucket)
+        nbytes = bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))
+        if header.nbytes != (bucket_codec.nbytes if bucket_codec else nbytes):
             raise ProtocolError("bad_size", f"bucket {header.bucket} has the wrong size: {header.nbytes} bytes")
         with self.incoming.connection_locks[self.number]:
             if not self.incoming.wants((header.incarnation, header.step)):
@@ -208,7 +217,11 @@ class WorkerConnection:
                 self.channel.into(header, self.incoming.changed_values(header.bucket, self.shard).view)
                 return
             buffers = self.shard.parameters if initial else self.shard.gradients(self.worker)
-            if encoding is None:
+            if bucket_codec:
+                data, view = bucket_codec.receive_buffer()
+                self.channel.into(header, view)
+                bucket_codec.decode(data, buffers[header.bucket])
+            elif encoding is None:
                 self.channel.into(header, buffers[header.bucket].view)
             else:
                 self._decode(header, bucket, encoding, buffers[header.bucket])
@@ -274,7 +287,7 @@ class WorkerConnection:
             if self.worker == 0:
                 self.connections.initialised.add(self.group)
             self.connections.ordering.arrived(self.group, Joined(self.worker, header.incarnation, header.step))
-        self._reply(self._outcome(key, self.connections.launch.start_limit))
+        self._reply(self._outcome(key, self.connections.launch.start_limit), exact=self.buckets)
 
     def _commit(self, header: Header) -> None:
         push, final = self._read(header)
@@ -296,7 +309,8 @@ class WorkerConnection:
         if final:
             self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
             return
-        self._reply(self._outcome(key, self.connections.launch.step_limit))
+        # A script that clips or prunes its parameters must get back the values that it set.
+        self._reply(self._outcome(key, self.connections.launch.step_limit), exact=self.shard.holds(push.changed))
 
     def _read(self, header: Header) -> tuple[Push, bool]:
         """Parse a COMMIT. Returns the push, and whether it holds only changes made after the script's last step."""
@@ -380,7 +394,8 @@ class WorkerConnection:
             return time.monotonic() < self.connections.status.stepped + timeout
         return self.connections.membership.awaits_replacement()
 
-    def _reply(self, outcome: Outcome) -> None:
+    def _reply(self, outcome: Outcome, exact: Collection[int]) -> None:
+        """Send the outcome and the parameters. The buckets in `exact` are not encoded."""
         self.connections.check_not_refused(self.worker, outcome.incarnation)
         start = Header(
             FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
@@ -406,7 +421,9 @@ class WorkerConnection:
         for bucket in self.buckets:
             self.executor.ready(outcome, bucket)
             header = Header(FrameKind.PARAMETERS, self.channel.training, bucket=bucket, version=outcome.version)
-            self.channel.send(header, (self.executor.reply_memory(self.worker, bucket),))
+            current = self.executor.reply_buffer(self.worker, bucket)
+            payload = self._mirror.encode(bucket, current, bucket in exact) if bucket in self._codecs else current.view
+            self.channel.send(header, (payload,))
         self._count()
 
     def _count(self) -> None:
