@@ -7,6 +7,7 @@ arrivals, summed over the rounds in which it came last. This module is pure.
 """
 
 import statistics
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -113,7 +114,7 @@ class Tally:
         total = sum(self.lag.values())
         if self.rounds < MIN_ROUNDS or total <= 0 or self.seconds <= 0:
             return None
-        worker = max(self.lag, key=lambda w: self.lag[w])
+        worker = max(self.lag, key=self.lag.__getitem__)
         share = self.lag[worker] / total
         mean_lag = self.lag[worker] / self.rounds
         duration = self.seconds / self.rounds
@@ -146,13 +147,25 @@ def cause(worker: int, phases: Mapping[int, Mapping[str, float]], late: float | 
 
     `late` is the lag to explain, in seconds. It defaults to the worker's total excess time over the others.
     """
-    others = [p for w, p in phases.items() if w != worker]
-    if worker not in phases or not others:
-        return Cause.UNKNOWN
-    excess = {c: _sum(phases[worker], parts) - _typical(others, parts) for c, parts in PARTS.items()}
-    most = max(excess, key=lambda c: excess[c])
-    wanted = sum(max(0.0, e) for e in excess.values()) if late is None else late
-    return most if excess[most] > 0 and excess[most] >= EXPLAINED * wanted else Cause.UNKNOWN
+    return causes([worker], phases, late)[worker]
+
+
+def causes(
+    workers: Iterable[int], phases: Mapping[int, Mapping[str, float]], late: float | None = None
+) -> dict[int, Cause]:
+    """Return the `cause` of each of these workers, with one pass over all phases."""
+    times = {c: sorted(_sum(step, parts) for step in phases.values()) for c, parts in PARTS.items()}
+
+    def of(worker: int) -> Cause:
+        if worker not in phases or len(phases) < 2:
+            return Cause.UNKNOWN
+        own = {c: _sum(phases[worker], parts) for c, parts in PARTS.items()}
+        excess = {c: own[c] - _median_without(own[c], times[c]) for c in PARTS}
+        most = max(excess, key=lambda c: excess[c])
+        wanted = sum(max(0.0, e) for e in excess.values()) if late is None else late
+        return most if excess[most] > 0 and excess[most] >= EXPLAINED * wanted else Cause.UNKNOWN
+
+    return {worker: of(worker) for worker in workers}
 
 
 def own_seconds(phases: Mapping[str, float]) -> float:
@@ -162,20 +175,20 @@ def own_seconds(phases: Mapping[str, float]) -> float:
 
 def outstanding(values: Mapping[int, float | None], at_least: float) -> set[int]:
     """Return the workers whose value exceeds the others' median by the factor SLOW and by more than `at_least`."""
-    known = sorted((value, worker) for worker, value in values.items() if value is not None)
-    outliers = set()
-    others = len(known) - 1
-    for index, (value, worker) in enumerate(known if others else ()):
-        middle = ((others - 1) // 2, others // 2)  # Median positions in the list without this worker.
-        usual = statistics.fmean(known[i if i < index else i + 1][0] for i in middle)
-        if value > SLOW * usual and value - usual > at_least:
-            outliers.add(worker)
-    return outliers
+    known = {worker: value for worker, value in values.items() if value is not None}
+    if len(known) < 2:
+        return set()
+    ordered = sorted(known.values())
+    usual = {worker: _median_without(value, ordered) for worker, value in known.items()}
+    return {w for w, value in known.items() if value > SLOW * usual[w] and value - usual[w] > at_least}
 
 
 def _sum(phases: Mapping[str, float], parts: Iterable[str]) -> float:
     return sum(phases.get(part, 0.0) for part in parts)
 
 
-def _typical(workers: Sequence[Mapping[str, float]], parts: Sequence[str]) -> float:
-    return statistics.median(_sum(phases, parts) for phases in workers)
+def _median_without(value: float, ordered: Sequence[float]) -> float:
+    """Return the median of at least two sorted values, leaving out one occurrence of `value`."""
+    index = bisect_left(ordered, value)
+    others = len(ordered) - 1
+    return statistics.fmean(ordered[i if i < index else i + 1] for i in ((others - 1) // 2, others // 2))

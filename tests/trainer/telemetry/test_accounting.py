@@ -1,12 +1,14 @@
 """What is told of steps, of updates and of the time that was spent, where workers do not all wait for each other."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from paceline.backends.local_steps.round_calls import RoundCalls
 from paceline.control.worker_lines import WorkerLines
 from paceline.telemetry import metrics
-from paceline.telemetry.server.training_status import TrainingStatus
-from paceline.telemetry.server.worker_statistics import new_workers
+from paceline.telemetry.server.training_status import COPIED_AT_ONCE, TrainingStatus
+from paceline.telemetry.server.worker_statistics import RecentSteps, new_workers
 from paceline_core.events import Apply, Postpone, Pushed
 from paceline_core.goodput import Loss
 from paceline_core.launch import Role
@@ -42,3 +44,18 @@ def test_time_in_which_all_wait_for_a_slow_worker_is_not_productive(strategy: st
         row |= {"version": 1, "staleness": 0, "accepted": True, "reason": "", "time": 0.0}
         status.report(worker, [{**row, "step": step} for step in range(1, 31)], {})
     assert status._shares(10.0, absent=0.0).get(Loss.STRAGGLER, 0.0) > 0.8
+
+
+def test_an_update_is_recorded_while_the_status_is_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+    workers = 2 * COPIED_AT_ONCE + 1
+    status = TrainingStatus(launch(Role.SERVER, workers=workers), metrics.of_server("test", 0, Level.STANDARD), ())
+    recorded = []
+    with ThreadPoolExecutor(1) as other:
+
+        def update(_: RecentSteps) -> None:
+            recorded.append(other.submit(status.applied, len(recorded) + 1, {0: 0}, None).result(timeout=60))
+
+        monkeypatch.setattr(RecentSteps, "wall", update)
+        found = status.to_json()
+    assert [entry["worker"] for entry in found["workers"]] == list(range(workers))
+    assert (found["version"], found["workers"][0]["applied"], status.version) == (0, 0, workers)

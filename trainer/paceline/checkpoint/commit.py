@@ -241,6 +241,8 @@ class Completion:
         pending = self._pending
         if pending is None or len(pending.parts) < self._count:
             return
+        if len(pending.workers) + len(self._gone) < self._launch.world_size:  # Do not scan all workers for each state.
+            return
         missing = set(range(self._launch.world_size)) - pending.workers.keys()
         gone = self._gone & self._last_states.keys() if self._launch.spec.knobs.minimum is not None else self._gone
         if missing - gone:

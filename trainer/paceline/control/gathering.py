@@ -182,8 +182,10 @@ class Gathering:
     def _is_elsewhere(self, worker: int, call: Call, round_: GatherRound) -> bool:
         """Return True if a replacement makes a call that matches neither the lost worker's nor the others' calls."""
         is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
+        if is_first:
+            return False
         differs = self._in_lockstep and any(other.position != call.position for other in round_.calls.values())
-        return not is_first and (differs or call.is_early)
+        return differs or call.is_early
 
     def _close_if_complete(self, round_: GatherRound) -> None:
         if round_ is not self._open or not self._complete(round_):
@@ -203,26 +205,29 @@ class Gathering:
         if self._complete(round_) or round_.error is not None or self._membership.failure is not None:
             return True
         away = self._membership.away()
-        missing = self._missing(round_)
-        if stuck := {*missing} & {*self._regrouping()}:
+        if stuck := self._missing_among(self._regrouping(), round_):
             text = (
                 f"worker-{min(stuck)} was lost while others waited for its value in {round_.what}(): "
                 "a replacement cannot join"
             )
             self._fail(round_, PeerLost(f"{text} them during that call"))
             return True
-        for worker in missing:
-            if worker in away:
-                self._fail(round_, PeerLost(f"worker-{worker} {away[worker]}: it will not call {round_.what}()"))
-                return True
-        return False
+        if gone := self._missing_among(away, round_):
+            worker = min(gone)
+            self._fail(round_, PeerLost(f"worker-{worker} {away[worker]}: it will not call {round_.what}()"))
+        return bool(gone)
 
     def _complete(self, round_: GatherRound) -> bool:
-        return bool(round_.values) and not self._missing(round_)
+        """Return True if no value is missing. Every waiting worker asks this often, so it visits only absent ones."""
+        excused = sum(worker not in round_.values for worker in self._membership.dropped_from_ring())
+        return bool(round_.values) and len(round_.values) + excused >= self._membership.world_size
 
     def _missing(self, round_: GatherRound) -> list[int]:
+        return self._missing_among(range(self._membership.world_size), round_)
+
+    def _missing_among(self, workers: Iterable[int], round_: GatherRound) -> list[int]:
         absent = self._membership.dropped_from_ring()
-        return [w for w in range(self._membership.world_size) if w not in round_.values and w not in absent]
+        return [worker for worker in workers if worker not in round_.values and worker not in absent]
 
     def _fail(self, round_: GatherRound, error: PacelineError) -> None:
         round_.error = error

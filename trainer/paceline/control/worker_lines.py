@@ -1,7 +1,7 @@
 """Connections on which a server or the coordinator sends unsolicited messages to workers."""
 
 import threading
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -42,10 +42,11 @@ class WorkerLines:
                     del self._open[worker]
                 self.news.notify_all()
 
-    def send(self, value: Mapping[str, Any], workers: Container[int] | None = None) -> None:
+    def send(self, value: Mapping[str, Any], workers: Iterable[int] | None = None) -> None:
         """Send a message to `workers`, or to all by default. Disconnected workers are skipped."""
         with self.news:
-            channels = [channel for worker, channel in self._open.items() if workers is None or worker in workers]
+            wanted = self._open if workers is None else workers
+            channels = [self._open[worker] for worker in wanted if worker in self._open]
         with self._send_lock:
             for channel in channels:
                 with suppress(PeerLost):

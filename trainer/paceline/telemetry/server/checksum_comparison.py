@@ -32,7 +32,7 @@ class ChecksumComparison:
             with self._lock:
                 by_worker = self._steps.setdefault(step, {})
                 by_worker[worker] = sums
-                is_complete = len(by_worker.keys() | set(gone)) == self._world_size
+                is_complete = len(by_worker) + len(set(gone).difference(by_worker)) == self._world_size
                 if is_complete:
                     del self._steps[step]
                 while len(self._steps) > KEPT_STEPS:

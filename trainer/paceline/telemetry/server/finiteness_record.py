@@ -40,26 +40,22 @@ class FinitenessRecord:
     def __init__(self, fails: bool) -> None:
         self._fails = fails
         self.losses: dict[int, NonFiniteLoss] = {}  # By worker.
+        self.first: NonFiniteLoss | None = None  # The one with the lowest version.
         self.weights: str | None = None  # The name of the first non-finite tensor.
         self.gradients = GradientRecord(fails)
         self.quarantined: list[dict[str, Any]] = []  # Oldest first.
         self._newest: dict[int, int] = {}  # The version of each worker's last step.
 
-    @property
-    def first(self) -> NonFiniteLoss | None:
-        """Return the non-finite loss with the lowest version, if any."""
-        return min(self.losses.values(), key=lambda loss: loss.version, default=None)
-
     def record_loss(self, worker: int, row: Mapping[str, Any]) -> None:
         """Check the loss of one step. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
         loss = row.get("loss")
-        before = self.first
         version = int(row["version"])
         self._newest[worker] = version
         if loss is None or math.isfinite(float(loss)) or worker in self.losses:
             return
         self.losses[worker] = NonFiniteLoss(version, worker, int(row["step"]), str(float(loss)))
-        if self.first is not before:
+        if self.first is None or version < self.first.version:
+            self.first = self.losses[worker]
             log.warning("%s", self.first)
 
     def quarantine(self, workers: Iterable[int], now: float) -> dict[int, WorkerQuarantined]:

@@ -24,6 +24,7 @@ class StrategyAdvice:
         self._mode = mode
         self._knobs = knobs
         self._due = 0.0
+        self._lock = threading.Lock()
         self._found: advice.Advice | None = None
 
     def current(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> dict[str, Any] | None:
@@ -34,11 +35,12 @@ class StrategyAdvice:
         if not someone_waits:
             return None
         now = time.monotonic()
-        if now >= self._due and len(workers) <= MAX_WORKERS:
-            times = advice.step_times({worker: stats.steps.split() for worker, stats in workers.items()})
-            if times is not None:
-                self._due = now + EVERY_SECONDS
-                threading.Thread(target=self._estimate, args=(times,), name="advice", daemon=True).start()
+        with self._lock:
+            if now >= self._due and len(workers) <= MAX_WORKERS:
+                times = advice.step_times({worker: stats.steps.split() for worker, stats in workers.items()})
+                if times is not None:
+                    self._due = now + EVERY_SECONDS
+                    threading.Thread(target=self._estimate, args=(times,), name="advice", daemon=True).start()
         return asdict(self._found) if self._found else None
 
     def _estimate(self, times: StepTimes) -> None:

@@ -17,7 +17,7 @@ from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
 from paceline.telemetry.server.shares import Share, check_shares
 from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
-from paceline.telemetry.server.verdicts import Verdicts
+from paceline.telemetry.server.verdicts import Verdicts, of_workers, with_cause
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, mean, new_workers
 from paceline_core.attribution import Lags, Round, by_arrival, by_wait
 from paceline_core.errors import WorkerQuarantined
@@ -32,6 +32,8 @@ DONE_LENGTH = 500  # The most characters in a summary's list of finished workers
 MAX_REPLAY_STEPS = 2
 MAX_REPLAY_SECONDS = 60.0
 ACCOUNT_SECONDS = 1.0  # The interval between updates of the verdict and goodput.
+ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
+COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
 log = logging.getLogger("paceline")
 
 
@@ -59,7 +61,7 @@ class TrainingStatus:
         # Export each counter from the start, so that its first increase is visible.
         for reason in Loss if launch.ordinal == 0 else ():
             instruments.add(metrics.LOST, 0.0, str(reason))
-        self._verdicts = Verdicts(self.lags, self.workers, self._knobs.waits_for_all)
+        self._verdicts = Verdicts(self.lags)
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._training = 0  # The number of workers that are training now.
         self._updated = 0.0  # The time of the last update.
@@ -292,7 +294,7 @@ class TrainingStatus:
     def check_finite(self) -> None:
         """Raise NotFinite if a non-finite loss, gradient or weight must fail the training under the spec."""
         with self._lock:
-            self._finiteness.check([w for w, stats in self.workers.items() if stats.state == "training"])
+            self._finiteness.check(w for w, stats in self.workers.items() if stats.state == "training")
 
     def gathered(self, is_kept: bool) -> None:
         """Record a completed collective call. `is_kept` means that a replacement can replay all calls so far."""
@@ -311,34 +313,49 @@ class TrainingStatus:
                 self._update_goodput(lambda: self._goodput.ended(time.monotonic()))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the body of /status."""
+        """Return the body of /status. Updates wait only while a few workers are copied, not while it is computed."""
+        ranks = range(len(self.workers))
         with self._lock:
-            recent = self._verdicts.verdict(time.time())
-            verdicts = self._verdicts.of_workers()
-            lag = sum(self.lags.recent.lag.values())  # Summed once, not for each of 10,000 workers.
-            return {
-                "training": self.training,
-                "topology": self.topology,
-                "strategy": self.strategy,
-                "level": str(self._metrics.level),
-                "version": self.version,
-                "updates_a_second": self.history.updates_a_second,
-                "finished": self.finished,
-                "servers_end": self.servers_end,
-                "native": self.native,
-                "gpu_unused": self._gpu_unused,
-                "uptime_seconds": time.monotonic() - self._started,
-                "missing": [w for w, stats in self.workers.items() if stats.state == "waiting"],
-                "workers": [
-                    self._worker(w, stats, verdicts.get(w, ([], None)), lag) for w, stats in self.workers.items()
-                ],
-                "verdict": recent,
-                "overall_verdict": self._verdicts.overall(),
-                "advice": self._advice.current(self.workers, recent is not None and not self.finished),
-                "goodput": self._goodput.to_json(),
-                "checkpoint": self.checkpoints.to_json(self.version) if self._saves else None,
-                **self._finiteness.to_json(),
-            }
+            status = self._overview()
+            lag = sum(self.lags.recent.lag.values())
+            copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
+        for first in ranks[COPIED_AT_ONCE::COPIED_AT_ONCE]:
+            time.sleep(0)  # Locks are not fair, so let a waiting update run.
+            with self._lock:
+                copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
+        workers = {entry["worker"]: stats for entry, stats in copies}
+        recent = with_cause(status["verdict"], workers)
+        verdicts = of_workers(workers, recent, self._knobs.waits_for_all)
+        return status | {
+            "missing": [worker for worker, stats in workers.items() if stats.state == "waiting"],
+            "workers": [
+                entry | _described(stats, *verdicts.get(entry["worker"], ([], None))) for entry, stats in copies
+            ],
+            "verdict": recent,
+            "overall_verdict": with_cause(status["overall_verdict"], workers),
+            "advice": self._advice.current(workers, recent is not None and not status["finished"]),
+        }
+
+    def _overview(self) -> dict[str, Any]:
+        """Return the training-wide fields of /status. The verdicts still lack their causes."""
+        return {
+            "training": self.training,
+            "topology": self.topology,
+            "strategy": self.strategy,
+            "level": str(self._metrics.level),
+            "version": self.version,
+            "updates_a_second": self.history.updates_a_second,
+            "finished": self.finished,
+            "servers_end": self.servers_end,
+            "native": self.native,
+            "gpu_unused": self._gpu_unused,
+            "uptime_seconds": time.monotonic() - self._started,
+            "verdict": self._verdicts.current(time.time()),
+            "overall_verdict": self._verdicts.overall(),
+            "goodput": self._goodput.to_json(),
+            "checkpoint": self.checkpoints.to_json(self.version) if self._saves else None,
+            **self._finiteness.to_json(),
+        }
 
     def summary(self) -> dict[str, Any]:
         """Return a final summary of a few hundred bytes. Kubernetes keeps 4096 bytes of a termination message."""
@@ -361,8 +378,11 @@ class TrainingStatus:
 
     def step_seconds(self) -> list[float]:
         """Return the typical step time of each worker that has made a step."""
+        return [seconds for stats in self.workers.values() if (seconds := self._step_seconds(stats))]
+
+    def _step_seconds(self, stats: WorkerStatistics) -> float | None:
         with self._lock:
-            return [seconds for stats in self.workers.values() if (seconds := stats.steps.wall())]
+            return stats.steps.wall()
 
     def at_failure(self) -> dict[str, Any]:
         """Return the checkpoint status that a failed server adds to its error, if it has made any update."""
@@ -404,7 +424,7 @@ class TrainingStatus:
         waits[worker] = (row["phases"].get("wait", 0.0), row["wall"])
         if len(self._waits) > MAX_OPEN:
             del self._waits[next(iter(self._waits))]
-        if len(waits.keys() | self._without) < len(self.workers):
+        if len(waits) + len(self._without.difference(waits)) < len(self.workers):
             return
         self._waits.pop(row["step"], None)
         now = time.monotonic()
@@ -421,7 +441,7 @@ class TrainingStatus:
     def _account(self, now: float) -> None:
         """Attribute the elapsed time and identify stragglers, at most once a second."""
         self._updated = now
-        if now - self._accounted < ACCOUNT_SECONDS:
+        if now - self._accounted < ACCOUNT_SECONDS * max(1.0, len(self.workers) / ACCOUNT_WORKERS):
             return
         self._divide(now)
         totals = [stats.total_steps or 0 for stats in self.workers.values()]
@@ -431,7 +451,7 @@ class TrainingStatus:
             )
         self.history.updated(self.version, self.lags.whole)
         self._metrics.clear(metrics.STRAGGLER)
-        verdict = self._verdicts.verdict(time.time())
+        verdict = with_cause(self._verdicts.current(time.time()), self.workers)
         if verdict:
             self._metrics.set(metrics.STRAGGLER, verdict["cost"], str(verdict["worker"]), verdict["cause"])
 
@@ -479,37 +499,43 @@ class TrainingStatus:
         for reason, seconds in self._goodput.lost.items():
             self._metrics.add(metrics.LOST, seconds - lost.get(reason, 0.0), str(reason))
 
-    def _worker(
-        self, worker: int, stats: WorkerStatistics, verdict: tuple[list[str], str | None], lag: float
-    ) -> dict[str, Any]:
-        """Return one worker's entry in /status. `lag` is the total over all workers."""
+    def _copy(self, worker: int, lag: float) -> tuple[dict[str, Any], WorkerStatistics]:
+        """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""
+        stats = self.workers[worker]
         lags = self.lags.recent
         bad_loss = self._finiteness.losses.get(worker)
-        return {
+        entry = {
             "worker": worker,
-            "state": stats.state,
             "away": worker in self._away and stats.state == "training",
-            "done": (stats.done and stats.state == "finished") or stats.is_dispensable,
-            "lost": _lost(stats),
-            "step": stats.step,
-            "total_steps": stats.total_steps,
             "kept_step": (stats.kept_step or 0) if self._replaceable(worker) else None,
-            "loss": stats.loss,
-            "step_seconds": stats.steps.wall(),
-            "latency_seconds": stats.steps.latency(),
             "lag_seconds": lags.lag[worker] / lags.rounds if lags.rounds else None,
-            "lag_share": lags.lag[worker] / lag if lag > 0 else None,
+            "lag_share": min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
             "last_arrivals": lags.last[worker],
-            "staleness": mean(stats.staleness),
-            "applied": stats.applied,
-            "rejected": stats.rejected.total(),
-            "rejected_by_reason": dict(stats.rejected),
-            "phases": stats.steps.phases(),
-            "reported": stats.reported.copy(),
             "loss_not_finite": {"step": bad_loss.step, "value": bad_loss.value} if bad_loss else None,
-            "verdicts": verdict[0],
-            "cause": verdict[1],
         }
+        return entry, stats.copy()
+
+
+def _described(stats: WorkerStatistics, verdicts: list[str], cause: str | None) -> dict[str, Any]:
+    """Return the fields of a worker's entry in /status that follow from its own statistics."""
+    return {
+        "state": stats.state,
+        "done": (stats.done and stats.state == "finished") or stats.is_dispensable,
+        "lost": _lost(stats),
+        "step": stats.step,
+        "total_steps": stats.total_steps,
+        "loss": stats.loss,
+        "step_seconds": stats.steps.wall(),
+        "latency_seconds": stats.steps.latency(),
+        "staleness": mean(stats.staleness),
+        "applied": stats.applied,
+        "rejected": stats.rejected.total(),
+        "rejected_by_reason": dict(stats.rejected),
+        "phases": stats.steps.phases(),
+        "reported": stats.reported,
+        "verdicts": verdicts,
+        "cause": cause,
+    }
 
 
 def _lost(stats: WorkerStatistics) -> dict[str, Any] | None:

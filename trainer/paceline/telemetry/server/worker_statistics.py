@@ -3,7 +3,7 @@
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from paceline_core import advice
@@ -30,6 +30,13 @@ class RecentSteps:
 
     def __len__(self) -> int:
         return len(self._steps)
+
+    def copy(self) -> "RecentSteps":
+        """Return a copy that later steps do not change."""
+        other = RecentSteps(self._limit)
+        other._steps = self._steps.copy()
+        other._sums = self._sums.copy()
+        return other
 
     def add(self, row: Mapping[str, Any]) -> None:
         """Add a row. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
@@ -87,6 +94,17 @@ class WorkerStatistics:
     applied: int = 0
     rejected: Counter[str] = field(default_factory=Counter)
     reported: dict[str, float] = field(default_factory=dict)
+
+    def copy(self) -> "WorkerStatistics":
+        """Return a copy that can be read without the owner's lock."""
+        return replace(
+            self,
+            steps=self.steps.copy(),
+            staleness=self.staleness.copy(),
+            contended=self.contended.copy(),
+            rejected=self.rejected.copy(),
+            reported=self.reported.copy(),
+        )
 
     def delayed(self, delay: int, contended: bool) -> float:
         """Record a gradient's staleness and return the smoothed value."""

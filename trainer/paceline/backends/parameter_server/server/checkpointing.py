@@ -104,9 +104,11 @@ class ShardCheckpoints(CheckpointController):
 
         The others would send their states for a later step, which a checkpoint taken now would not contain.
         """
+        if not self._waits:
+            return True
         pushed = {push.worker for a in actions if isinstance(a, Apply) for push in a.pushes}
         here = set(range(self._membership.world_size)) - self._membership.not_waited_for()
-        return not self._waits or here <= pushed
+        return here <= pushed
 
     def write_part(self, group: int, executor: Executor, save: Save) -> None:
         """Copy an optimizer group's part and queue it for writing. Runs on the executor thread, which does not wait."""

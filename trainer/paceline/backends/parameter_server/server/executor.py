@@ -5,6 +5,7 @@ import math
 import queue
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -117,7 +118,10 @@ class Executor:
         self._halted = False
         self._orders: queue.SimpleQueue[tuple[float, Sequence[Action]] | Callable[[], None] | None]
         self._orders = queue.SimpleQueue()
-        self._news = threading.Condition()
+        lock = threading.RLock()
+        self._news = threading.Condition(lock)  # Notified when a bucket of a reply is ready.
+        # One for each worker, so that an outcome does not wake the connections of all the others.
+        self._news_for = defaultdict[int, threading.Condition](lambda: threading.Condition(lock))
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
         self._thread.start()
 
@@ -160,7 +164,8 @@ class Executor:
         """Raise `error` in every waiting thread."""
         with self._news:
             self.failure = self.failure or error
-            self._news.notify_all()
+            for news in (self._news, *self._news_for.values()):
+                news.notify_all()
 
     def stop(self) -> None:
         """Drain the queue and stop, then apply the changes that the most up-to-date script made after its last step."""
@@ -190,7 +195,7 @@ class Executor:
             )
 
         with self._news:
-            decided = self._news.wait_for(is_decided, timeout)
+            decided = self._news_for[worker].wait_for(is_decided, timeout)
             if self.failure is not None:
                 raise self.failure
             return self.outcomes[worker] if decided else None
@@ -487,7 +492,7 @@ class Executor:
             outcome.last = self._asks_last
         with self._news:
             self.outcomes[worker] = outcome
-            self._news.notify_all()
+            self._news_for[worker].notify_all()
 
     def _advance(self, progress: ReplyProgress) -> None:
         with self._news:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from paceline.control.worker_lines import WorkerLines
 from paceline_core.events import Action, Admit, Apply, Refresh, Reject, Reply
+from paceline_core.ranking import Ranking
 
 
 class LateGradients:
@@ -14,7 +15,7 @@ class LateGradients:
         self._lines = lines
         self._greatest_delay = greatest_delay
         # By optimizer group and worker. A worker is removed once it has been warned.
-        self._versions = defaultdict[int, dict[int, int]](dict)
+        self._versions = defaultdict[int, Ranking](Ranking)
 
     def follow(self, group: int, actions: Sequence[Action]) -> None:
         """Track the actions and warn workers that have become too stale. Must be called in decision order."""
@@ -23,11 +24,8 @@ class LateGradients:
         for action in actions:
             match action:
                 case Admit() | Refresh() | Reply() | Reject():
-                    versions[action.worker] = action.version
+                    versions.set(action.worker, action.version)
                 case Apply():
                     newest = action.version
-        late = {worker for worker, version in versions.items() if newest - version > self._greatest_delay}
-        if late:
+        if late := versions.pop_up_to(newest - self._greatest_delay - 1):
             self._lines.send({"pair": group, "version": newest}, late)
-            for worker in late:
-                del versions[worker]
