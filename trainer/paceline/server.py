@@ -21,6 +21,8 @@ M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 LARGE_BYTES = 256 * 1024
 SIGTERM_EXIT_CODE = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
+SWITCH_SECONDS_PER_WORKER = 0.0005
+MAX_SWITCH_SECONDS = 0.5
 
 
 def main() -> int:
@@ -30,6 +32,7 @@ def main() -> int:
     if launch is None or launch.role is Role.WORKER:
         raise LaunchError("a server is started by `paceline run` or by the operator, not by hand")
     _raise_file_limit()
+    _calm_waiting_threads(launch.world_size)
     sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
     service = None
     try:
@@ -66,6 +69,14 @@ def _raise_file_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError):
         pass  # macOS allows less than the hard limit that it reports.
+
+
+def _calm_waiting_threads(workers: int) -> None:
+    """Lengthen Python's switch interval with the number of connections.
+
+    Every thread that waits for the GIL wakes once per interval, so a round's wake-ups would grow quadratically.
+    """
+    sys.setswitchinterval(max(sys.getswitchinterval(), min(workers * SWITCH_SECONDS_PER_WORKER, MAX_SWITCH_SECONDS)))
 
 
 def _compact_heap() -> None:
