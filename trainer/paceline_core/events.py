@@ -18,10 +18,11 @@ class Joined:
 
 @dataclass(frozen=True)
 class Left:
-    """A worker has left or was lost."""
+    """A worker has left or was lost. If `is_final` is True, this incarnation cannot come back."""
 
     worker: int
     incarnation: int
+    is_final: bool = False
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,8 @@
 import math
 import os
 import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from paceline_core.buckets import Bucket
 from paceline_core.errors import UsageError
 from paceline_core.launch import Role
 from tests.support.inprocess import Served, Trainee, equal, launch
+from tests.support.runs import eventually
 
 GIB = 1 << 30
 V2 = {"proc/self/cgroup": "0::/pod/server\n"}
@@ -145,3 +148,21 @@ def test_buckets_are_processed_together_and_finished_in_order() -> None:
     with pytest.raises(ValueError, match="the third"):
         BucketPool([Bucket(index, (), MIN_BYTES) for index in range(3)], 3).run(work, done.append)
     assert done == [0, 1]
+
+
+def test_a_worker_that_finishes_frees_its_buffer_on_every_shard() -> None:
+    shape = {"strategy": "Asynchronous", "workers": 2, "shards": 2}
+    first = Served(**shape)
+    servers = [first, Served(ordinal=1, addresses=first.address, **shape)]
+    addresses = ",".join(each.address for each in servers)
+    with ThreadPoolExecutor(2) as pool:
+        stays, leaves = pool.map(lambda rank: Trainee(addresses, ordinal=rank, **shape), range(2))
+    leaves.steps(range(1))
+    buffers = [weakref.ref(each.service.executors[0].shard.gradients(1)[0]) for each in servers]
+    leaves.session.leave()
+    eventually(lambda: all(buffer() is None for buffer in buffers))
+    stays.steps(range(2))
+    stays.session.leave()
+    for server in servers:
+        server.thread.join(20)
+        assert server.error is None

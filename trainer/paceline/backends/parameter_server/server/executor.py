@@ -129,6 +129,17 @@ class Executor:
         """Queue actions for execution in FIFO order."""
         self._orders.put((time.monotonic(), actions))
 
+    def release(self, worker: int, incarnation: int) -> None:
+        """Free the buffer of a worker that will not come back, after all queued actions."""
+
+        def free() -> None:
+            last = self.outcomes.get(worker)
+            is_replaced = last is not None and last.incarnation != incarnation
+            if not is_replaced and worker not in self.pushes:
+                self.shard.release(worker)
+
+        self._orders.put(free)
+
     def optimizer_state(self, timeout: float) -> bytes:
         """Return the optimizer state after all queued actions have run. Raises TimeoutError."""
         return self.ask(self._state, timeout)

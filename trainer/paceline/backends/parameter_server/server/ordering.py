@@ -91,9 +91,9 @@ class Ordering:
         with self._failing_on_error():
             self._sequencer(group).arrived(shard, event)
 
-    def left(self, worker: int, incarnation: int) -> None:
+    def left(self, worker: int, incarnation: int, is_final: bool = True) -> None:
         """Remove a worker that has left or was lost from every state machine."""
-        self.submit_to_all(Left(worker, incarnation))
+        self.submit_to_all(Left(worker, incarnation, is_final))
 
     def submit_to_all(self, event: Gathers | Gathered | Wanted | Left) -> None:
         """Pass an event to every optimizer group's state machine."""
@@ -128,6 +128,8 @@ class Ordering:
             self._fail(error)
         if group in self._executors:
             self._executors[group].order(actions)
+            if isinstance(event, Left) and event.is_final:
+                self._executors[group].release(event.worker, event.incarnation)
         if isinstance(event, Left) and self._leader:
             self._membership.leave(event.worker, event.incarnation)
 

@@ -27,7 +27,7 @@ Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
 COLUMNS = list(Entry._fields)
 MESSAGES: Mapping[str, Any] = {kind.__name__: kind for kind in (*get_args(Event), *get_args(Action))}
 # All message fields that are not listed here are integers.
-FLAGS = ("asks", "last", "partial", "late", "saves")
+FLAGS = ("asks", "last", "partial", "late", "is_final", "saves")
 FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}
 MAX_DIGITS = 19  # Enough for a 64-bit number.
 

@@ -308,7 +308,7 @@ class ParameterService(ServerShell):
             self._log_waiting(worker)
             return
         log.warning("%s; the others continue without it", lost(worker))
-        self.ordering.left(worker, self.membership.incarnation(worker))
+        self.ordering.left(worker, self.membership.incarnation(worker), is_final=False)  # It may reconnect.
         if snapshot := self._snapshot_of(worker):
             self.checkpoints.record_dropped(worker, snapshot)
 

@@ -97,6 +97,11 @@ class Shard:
                 self._gradients[worker] = [self.memory(b.index) for b in self.buckets]
             return self._gradients[worker]
 
+    def release(self, worker: int) -> None:
+        """Free a worker's buffer."""
+        with self._lock:
+            self._gradients.pop(worker, None)
+
     def memory(self, index: int) -> Bytes:
         """Allocate host memory for one bucket."""
         bucket = self.buckets[index]
@@ -136,8 +141,10 @@ class Shard:
             return False
         for other in others:
             total.add_(other)
-        if others:
+        if len(buffers) & (len(buffers) - 1):
             total.div_(len(buffers))
+        elif others:
+            total.mul_(1 / len(buffers))  # This is exact for a power of two, and faster.
         for leaf, gradient in zip(self.leaves[index], buffers[0].slices, strict=True):
             leaf.grad = gradient
         return True
