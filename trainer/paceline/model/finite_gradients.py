@@ -75,11 +75,8 @@ def _arrays_finite(arrays: Sequence[Any]) -> bool:
 
 
 def _squares(array: Any) -> Any:
-    """Return the sum of squares, computed in the gradient's own dtype as torch does."""
+    """Return the sum of squares in the array's own dtype. Large arrays go to torch, which has its own threads."""
     if len(array) <= PART:
         return array.dot(array)
-    total = array.dtype.type(0)
-    for start in range(0, len(array), PART):
-        part = array[start : start + PART]
-        total += part.dot(part)
-    return total
+    values = torch.from_numpy(array)
+    return torch.dot(values, values)

@@ -130,11 +130,12 @@ class Channel:
                 )
         return header
 
-    def into(self, header: Header, target: memoryview) -> None:
-        """Receive the payload of `header` into `target`, whose size must be exactly right."""
-        if header.nbytes != len(target):
-            raise ProtocolError("bad_size", f"{header.kind.name} has {header.nbytes} bytes, {len(target)} expected")
-        self._fill(target)
+    def into(self, header: Header, *targets: memoryview) -> None:
+        """Receive the payload of `header` into `targets`, whose total size must be exactly right."""
+        if header.nbytes != (size := sum(map(len, targets))):
+            raise ProtocolError("bad_size", f"{header.kind.name} has {header.nbytes} bytes, {size} expected")
+        for target in targets:
+            self._fill(target)
         self.received += header.nbytes
 
     def skip(self, header: Header) -> None:

@@ -10,6 +10,7 @@ from paceline.backends.parameter_server.client.exchange import Exchange, ModelAn
 from paceline.backends.parameter_server.client.session import ServerSession
 from paceline.model import optimizers
 from paceline.model.description import refuse_modules
+from paceline.model.gradient_heap import keep_freed_memory
 
 
 class ParameterServerBackend(ServerSession[Exchange]):
@@ -35,6 +36,8 @@ class ParameterServerBackend(ServerSession[Exchange]):
 
     def _connect(self, group: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> Exchange:
         del total_steps
+        if self._observer.device.type == "cpu":
+            keep_freed_memory()
         self._listen_for_calls()
         return Exchange(
             self.launch, group, self.telemetry, self._observer, others, called=lambda: self._called[group.number]

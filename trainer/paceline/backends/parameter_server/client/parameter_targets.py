@@ -30,22 +30,14 @@ class Targets:
                 self._addresses[index] = parameter.data_ptr()
 
     def pieces(self, bucket: Bucket) -> list[memoryview]:
-        """Return the bucket's current bytes, including padding."""
+        """Return writable views of the bucket's bytes, including padding."""
         out = []
         end = 0
         for cut in bucket.slices:
             piece = memory(self._flat[cut.parameter][cut.start : cut.stop])
-            out += [memoryview(bytes(cut.offset - end)), piece]
+            out += [memoryview(bytearray(cut.offset - end)), piece]
             end = cut.offset + len(piece)
-        return [*out, memoryview(bytes(bucket.nbytes - end))]
-
-    def direct(self, bucket: Bucket) -> memoryview | None:
-        """Return the memory to receive a bucket into, or None if it is not a single piece."""
-        if len(bucket.slices) != 1:
-            return None
-        cut = bucket.slices[0]
-        piece = memory(self._flat[cut.parameter][cut.start : cut.stop])
-        return piece if len(piece) == bucket.nbytes else None
+        return [*out, memoryview(bytearray(bucket.nbytes - end))]
 
     def store(self, bucket: Bucket, received: torch.Tensor) -> None:
         """Copy a received bucket (uint8) to its parameters."""

@@ -31,6 +31,7 @@ from paceline_core.launch import Launch, Slowed
 
 BLAME_SECONDS = 1.0  # After one connection fails, how long another may take to learn the cause.
 MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
+DIRECT_BYTES = 64 << 10  # Smaller slices cost less to copy than to receive one by one.
 ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # WAITING is a keepalive.
 
 
@@ -283,9 +284,8 @@ class ShardConnection:
         if bucket.index in self._codecs:
             self._targets.store(bucket, self._mirror.receive(channel, header).raw)
             return
-        direct = self._targets.direct(bucket)
-        if direct is not None:
-            channel.into(header, direct)
+        if bucket.nbytes >= DIRECT_BYTES * (len(bucket.slices) - 1):
+            channel.into(header, *self._targets.pieces(bucket))
             return
         staging = self._staging[: bucket.nbytes]
         channel.into(header, memory(staging))
