@@ -13,8 +13,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.direct_sum import connect
+from paceline.backends.all_reduce.ring_links import connect_links
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
+from paceline.backends.all_reduce.stream_ring import StreamRing
 from paceline.model.description import describe, trained_parameters
 from paceline.recovery.ring.process_group import RingGroup
 from paceline.telemetry.worker.injected_delay import InjectedDelay
@@ -47,8 +50,9 @@ class Worker:
     def distribute(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> RingOptimizer:
         names = [info.name for info in describe(model, optimizer).parameters]
         observer = Observer(model, trained_parameters(optimizer), self.clock, InjectedDelay(None), self._begins(model))
+        policy = BucketPolicy.of(self._gradients, self.group.size())
         made = make_ring_optimizer(
-            model, optimizer, names, self._known, self.group, self._gradients, self, Waiting(observer)
+            model, optimizer, names, self._known, self.group, self._gradients, policy, self, Waiting(observer)
         )
         self.pairs.append(made)
         return made
@@ -80,7 +84,12 @@ class Worker:
 
 
 def together(
-    work: Callable[[Worker], Any], folder: Path, workers: int = 2, bucket_mib: float = 0.001, **gradients: Any
+    work: Callable[[Worker], Any],
+    folder: Path,
+    workers: int = 2,
+    bucket_mib: float = 0.001,
+    streams: bool = True,
+    **gradients: Any,
 ) -> list[Any]:
     """What `work` gives on each worker. Small buckets, so that there are several."""
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -94,7 +103,14 @@ def together(
             group = dist.ProcessGroupGloo(store, rank, workers, limit)
             ring = RingGroup(group, _raised, limit, lambda: False)
             ring.star = connect(rank, workers, "127.0.0.1", store, "first", limit, limit)
-            found[rank] = work(Worker(rank, ring, Gradients(bucketMib=bucket_mib, **gradients)))
+            if streams and workers > 1:
+                links = connect_links(rank, workers, "127.0.0.1", store, "stream", limit, limit)
+                ring.stream = StreamRing(links, rank, workers)
+            try:
+                found[rank] = work(Worker(rank, ring, Gradients(bucketMib=bucket_mib, **gradients)))
+            finally:
+                ring.end_stream()
+                ring.star.close()
         except BaseException as error:
             errors.append(error)
 

@@ -93,6 +93,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("backends/local_steps/round_calls.py", "self._call"),
     ("telemetry/server/strategy_advice.py", "self._estimate"),
     ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
+    ("backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
     ("launcher/run_monitor.py", "self._poll"),
     ("launcher/replica.py", "self._read"),
     ("launcher/pod_report.py", "self._copy"),  # in test_pod_report.py, as the next

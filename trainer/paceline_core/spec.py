@@ -36,6 +36,7 @@ else:
     StrategyName = Literal[tuple(STRATEGIES)]
 
 
+DEFAULT_BUCKET_BYTES = 4 << 20
 MAX_WORKERS = 10_000  # Worker pods.
 MIN_REPLICATED_SERVERS = 2  # Fewest servers with which each can hold a copy of another's shard.
 LOST_SECONDS = 60.0  # How long workers that may continue without a lost one first wait for its replacement.
@@ -265,8 +266,12 @@ class Workers(Strict):
 class Gradients(Strict):
     """Settings for sending, clipping and checking gradients."""
 
-    bucket_mib: float = Field(
-        default=4.0, gt=0, le=1024, description="Size of a gradient bucket, the unit of transfer, in MiB. Default: 4."
+    bucket_mib: float | None = Field(
+        default=None,
+        gt=0,
+        le=1024,
+        description="Size of a gradient bucket, the unit of transfer, in MiB. Default: 4 with parameter servers; in "
+        "a ring, a sixteenth of the gradients, from 4 to 25.",
     )
     connections: int = Field(default=1, ge=1, le=16, description="Connections from a worker to a server. Default: 1.")
     encoding: Literal[Encoding.FLOAT32, Encoding.BFLOAT16, Encoding.INT8] = Field(
@@ -300,6 +305,11 @@ class Gradients(Strict):
         description="How long a process waits for another, in seconds. After that, modes that do not wait for all "
         "workers continue without it; other modes fail or resume from a checkpoint. Default: 600.",
     )
+
+    @property
+    def bucket_bytes(self) -> int:
+        """Return the size of a bucket wherever it is not chosen by the model's size."""
+        return DEFAULT_BUCKET_BYTES if self.bucket_mib is None else int(self.bucket_mib * (1 << 20))
 
 
 class Observability(Strict):

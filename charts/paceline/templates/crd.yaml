@@ -2313,11 +2313,12 @@ spec:
                 type: object
                 properties:
                   bucketMib:
-                    description: 'Size of a gradient bucket, the unit of transfer, in MiB. Default: 4.'
                     exclusiveMinimum: true
                     maximum: 1024
                     type: number
                     minimum: 0
+                    description: 'Size of a gradient bucket, the unit of transfer, in MiB. Default: 4 with parameter servers;
+                      in a ring, a sixteenth of the gradients, from 4 to 25.'
                   connections:
                     description: 'Connections from a worker to a server. Default: 1.'
                     maximum: 16

@@ -229,3 +229,11 @@ def test_a_worker_that_ends_before_the_others_is_named(tmp_path: Path) -> None:
     outcome = ended(started(tmp_path, asked, script), tmp_path)
     assert outcome.code != 0
     assert "worker-2 left before" in outcome.output
+
+
+def test_a_ring_that_streams_large_gradients_recovers_with_the_same_weights(tmp_path: Path) -> None:
+    large = SCRIPT.replace("nn.Linear(16, 1))", "nn.Linear(16, 400), nn.Linear(400, 400), nn.Linear(400, 1))")
+    large = large.replace("range(4)", "range(2)").replace("lr=0.01", "lr=0.001")
+    outcome = run(tmp_path / "killed", large, DIES="0 backward 9,1 stepped 9")
+    assert sorted(restarts(outcome)) == [("worker-0", True), ("worker-1", True)]
+    assert outcome.result["weights_sha256"] == run(tmp_path / "undisturbed", large).result["weights_sha256"]

@@ -51,6 +51,12 @@ def storage_users(tensor: torch.Tensor) -> int | None:
     return None if count is None else int(count(tensor.untyped_storage()._cdata))
 
 
+def has_own_memory(tensor: torch.Tensor) -> bool:
+    """Return True if no other tensor shares this one's memory. Autograd may give two parameters the same memory."""
+    users = storage_users(tensor)
+    return users is not None and users == storage_users(tensor.new_empty(0))
+
+
 def buffer_table(module: torch.nn.Module) -> TensorTable:
     """Return the dict that holds a module's own buffers. A forward pass may replace the tensors in it."""
     return module._buffers

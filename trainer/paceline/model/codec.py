@@ -24,6 +24,8 @@ def nbytes(numel: int, encoding: Encoding) -> int:
 
 def encode(values: torch.Tensor, encoding: Encoding) -> torch.Tensor:
     """Encode finite values of shape [n] as a uint8 tensor."""
+    if not len(values):
+        return values.new_empty(0, dtype=torch.uint8)
     if encoding is Encoding.BFLOAT16:
         return values.to(torch.bfloat16).view(torch.uint8)
     blocks = torch.nn.functional.pad(values.float(), (0, -values.numel() % BLOCK)).view(-1, BLOCK)
@@ -38,6 +40,8 @@ def encode(values: torch.Tensor, encoding: Encoding) -> torch.Tensor:
 
 def decode(data: torch.Tensor, numel: int, encoding: Encoding) -> torch.Tensor:
     """Decode the result of `encode` into a float32 or bfloat16 tensor of shape [numel]."""
+    if not numel:
+        return data.new_empty(0, dtype=torch.float32)
     if encoding is Encoding.BFLOAT16:
         return data.view(torch.bfloat16)
     blocks = -(-numel // BLOCK)

@@ -25,6 +25,13 @@ Make = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 STEPS = 6
 
 
+@pytest.fixture(autouse=True, params=["copied", "streamed"])
+def _size_of_gradients(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test again with the weight matrices counting as large."""
+    if request.param == "streamed":
+        monkeypatch.setattr("paceline.backends.all_reduce.bucket_policy.STREAMED_BYTES_PER_WORKER", 64)
+
+
 class Net(nn.Module):
     """Uses its layers by turns, and is used by its methods."""
 
@@ -495,6 +502,7 @@ def test_where_a_worker_was_replaced_another_learning_rate_is_found_before_the_u
         model, optimizer = make()
         pair = worker.distribute(model, optimizer)
         recovery = GroupRecovery(pair, worker.group)
+        pair.reducers[0].keep()
         recovery.compare_settings(0)
         worker.group.settings_checksum = recovery.settings_checksum
         for number in range(STEPS):
@@ -545,6 +553,7 @@ def test_so_is_another_scale_of_a_gradient_scaler(tmp_path: Path) -> None:
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3 + worker.rank)
         pair = worker.distribute(model, optimizer)
         recovery = GroupRecovery(pair, worker.group)
+        pair.reducers[0].keep()
         recovery.compare_settings(0)
         worker.group.settings_checksum = recovery.settings_checksum
         for number in range(3 + 1):  # with the last the scales differ

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from paceline._torch import device as devices
+from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
@@ -16,6 +17,7 @@ from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
+from paceline.model.gradient_heap import keep_freed_memory
 from paceline.model.signature import Signature
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.recovery.ring.data_shares import DataShares
@@ -111,9 +113,12 @@ class AllReduceBackend(Backend):
         step = self._checkpoints.add(model, optimizer, signature, self._reducer_of)
         names = [info.name for info in signature.parameters]
         gradients = self.launch.spec.gradients
+        policy = BucketPolicy.of(gradients, self.launch.world_size)
+        if self._member.observer.device.type == "cpu":
+            keep_freed_memory()
         waiting = self._member.waiting
         group = make_ring_optimizer(
-            model, optimizer, names, self._reducer_of, process_group, gradients, self, waiting, is_replacement
+            model, optimizer, names, self._reducer_of, process_group, gradients, policy, self, waiting, is_replacement
         )
         group.number = step
         group.is_replaceable = self._is_repairable
@@ -184,6 +189,7 @@ class AllReduceBackend(Backend):
         if self._member.ends_uncompared() and not any(group.since_step.has_changed() for group in self._groups):
             self._report_checksums()
         self._member.leave()
+        self._recovery.close()
 
     # The events of a step, from RingOptimizer.
 
@@ -204,7 +210,7 @@ class AllReduceBackend(Backend):
             return
         self._recovery.stepped(group)
         group.number += 1
-        self._member.step_ended(group.gradient_bytes, skipped)
+        self._member.step_ended(group.sent_bytes, skipped)
         if self._member.weights_due():
             self._report_checksums()
         self._checkpoints.step_ended(group)

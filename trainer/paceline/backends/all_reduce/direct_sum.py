@@ -5,8 +5,6 @@ Here each worker's training thread uses a direct connection to rank 0. Two worke
 With more, rank 0 adds in rank order and sends the sum to all.
 """
 
-import errno
-import secrets
 import select
 import socket
 import struct
@@ -19,15 +17,21 @@ from typing import Any
 
 import torch
 
+from paceline.backends.all_reduce.peer_connections import (
+    NOWHERE,
+    answer,
+    as_bytes,
+    broken,
+    call,
+    listen,
+    offer,
+    poll_until,
+)
+
 MAX_BYTES = 256 * 1024  # Summed over all workers, because everything passes through rank 0.
 MAX_BYTES_OF_TWO = 1 << 20  # Per worker. Two workers send no more this way than with gloo.
-TOKEN_BYTES = 16
-RANK = struct.Struct("!I")
-GREETING_SECONDS = 1.0  # For a new connection to send its token.
-LONGEST = (1 << 31) - 1  # The longest timeout that poll(2) accepts, in milliseconds.
 MAX_WORKERS = 64  # Each worker costs rank 0 a connection, and with more, few gradients are small enough.
 NOTHING = memoryview(b"")
-NOWHERE = "-"  # Stored instead of an address if rank 0 does not know its own.
 
 
 def is_small(tensor: torch.Tensor, workers: int) -> bool:
@@ -90,7 +94,7 @@ class PeerLine:
             except BlockingIOError:
                 return
             except OSError as error:
-                raise _broken(error) from error
+                raise broken(error) from error
             self._sent += sent
             if sent < len(first):
                 self._waiting[0] = first[sent:]
@@ -103,16 +107,13 @@ class PeerLine:
         except BlockingIOError:
             raise
         except OSError as error:
-            raise _broken(error) from error
+            raise broken(error) from error
         if not count:
-            raise _broken("end of stream")
+            raise broken("end of stream")
         return count
 
     def _poll(self, events: int, deadline: float) -> None:
-        poll = select.poll()
-        poll.register(self.connection, events)
-        if not poll.poll(min(LONGEST, max(0.0, 1e3 * (deadline - time.monotonic())))):
-            raise _late()
+        poll_until({self.connection: events}, deadline)
 
 
 class Star:
@@ -156,7 +157,7 @@ class DirectSum:
     def __init__(self, star: Star, tensor: torch.Tensor) -> None:
         self._star = star
         self._tensor = tensor
-        self._own = _bytes(tensor)
+        self._own = as_bytes(tensor)
         self._sent = star.lines[0].send(self._own) if star.rank or star.workers == 2 else 0
 
     def wait(self) -> None:
@@ -175,7 +176,7 @@ class DirectSum:
             return
         other = star.room_like(tensor)
         for line in star.lines:
-            line.receive(_bytes(other), self._sent)
+            line.receive(as_bytes(other), self._sent)
             first, second = (other, tensor) if star.rank else (tensor, other)
             torch.add(first, second, out=tensor)  # The order matters: the sum of two NaNs has the first one's bits.
         if star.workers > 2:
@@ -195,81 +196,13 @@ def connect(
         return None
     if rank:
         address = store.get(key).decode()
-        lines = None if address == NOWHERE else [_call(address, rank, connects)]
-    elif (listener := _listen(host, workers)) is None:
+        lines = None if address == NOWHERE else [call(address, rank, connects)]
+    elif (listener := listen(host, workers)) is None:
         store.set(key, NOWHERE)
         lines = None
     else:
         with listener:
-            token = secrets.token_bytes(TOKEN_BYTES)
-            store.set(key, f"{host} {listener.getsockname()[1]} {token.hex()}")
-            lines = _answer(listener, token, workers - 1, time.monotonic() + connects.total_seconds())
+            address, token = offer(listener)
+            store.set(key, address)
+            lines = answer(listener, token, workers - 1, time.monotonic() + connects.total_seconds())
     return None if lines is None else Star([PeerLine(each, limit) for each in lines], rank, workers)
-
-
-def _listen(host: str | None, workers: int) -> socket.socket | None:
-    if host is None:
-        return None
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with suppress(OSError):
-        return socket.create_server((host, 0), family=family, backlog=workers)
-    return None
-
-
-def _call(address: str, rank: int, connects: timedelta) -> socket.socket:
-    host, port, token = address.split(" ")
-    try:
-        connection = socket.create_connection((host, int(port)), connects.total_seconds())
-        connection.sendall(bytes.fromhex(token) + RANK.pack(rank))
-    except OSError as error:
-        raise _broken(error) from error
-    return connection
-
-
-def _answer(listener: socket.socket, token: bytes, others: int, deadline: float) -> list[socket.socket]:
-    """Accept the other workers' connections, and return them in rank order."""
-    found: dict[int, socket.socket] = {}
-    try:
-        while len(found) < others:
-            listener.settimeout(max(0.001, deadline - time.monotonic()))
-            connection, _ = listener.accept()
-            rank = _greeted(connection, token)
-            if rank is None:
-                connection.close()
-            else:
-                found[rank] = connection
-    except OSError as error:
-        for connection in found.values():  # Wake the workers that have connected.
-            connection.close()
-        raise _broken(error) from error
-    return [found[rank] for rank in sorted(found)]
-
-
-def _greeted(connection: socket.socket, token: bytes) -> int | None:
-    """Return the peer's rank, or None if it does not send the token."""
-    greeting = b""
-    deadline = time.monotonic() + GREETING_SECONDS
-    with suppress(OSError):
-        while missing := TOKEN_BYTES + RANK.size - len(greeting):
-            connection.settimeout(max(0.001, deadline - time.monotonic()))
-            more = connection.recv(missing)
-            if not more:
-                return None
-            greeting += more
-        if secrets.compare_digest(greeting[:TOKEN_BYTES], token):
-            return int(RANK.unpack(greeting[TOKEN_BYTES:])[0])
-    return None
-
-
-def _bytes(tensor: torch.Tensor) -> Any:
-    return tensor.view(-1).view(torch.uint8).numpy()
-
-
-def _broken(why: object) -> RuntimeError:
-    if isinstance(why, OSError):  # Its text may mention a timeout, which would be taken for a slow worker.
-        why = "the worker did not connect" if why.errno is None else errno.errorcode.get(why.errno, why.errno)
-    return RuntimeError(f"a direct sum: Connection closed by peer: {why}")
-
-
-def _late() -> RuntimeError:
-    return RuntimeError("a direct sum: timed out waiting for another worker")

@@ -94,7 +94,7 @@ def restore(
 def _slices(launch: Launch, signature: Signature) -> list[Slice]:
     """Return this worker's slices. Parameters are split only for optimizers that are known to work element-wise."""
     element_wise = signature.optimizer in optimizers.OPTIMIZERS
-    most = int(launch.spec.gradients.bucket_mib * (1 << 20)) if element_wise else WHOLE
+    most = launch.spec.gradients.bucket_bytes if element_wise else WHOLE
     plan = signature.plan(launch.world_size, most)[launch.ordinal]
     return [cut for bucket in plan.buckets for cut in bucket.slices]
 

@@ -3,9 +3,9 @@
 A bucket is sent as soon as all its gradients are ready, while the backward pass continues. The end of the pass sends
 the rest, waits, and writes the means back. Every worker sends buckets in the same order, even if it uses other layers.
 
-On the CPU, and in a ring that can be rebuilt, no gradient changes until all buckets are complete. So an interrupted
-reduction can be repeated, or its means can be taken from a worker that completed it. Otherwise gradients are reduced in
-place, which saves an accelerator's memory.
+In a ring that can be rebuilt, no gradient changes until all buckets are complete. So an interrupted reduction can be
+repeated, or its means can be taken from a worker that completed it. Otherwise gradients are reduced in place where that
+saves memory; `BucketPolicy` decides.
 
 A worker's gradient is always the common part plus its own contribution since the last reduction. Averaging is therefore
 correct after several backward passes, after no_sync(), and for gradients that are set by hand.
@@ -18,9 +18,9 @@ from typing import Any, Protocol
 import torch
 
 from paceline._torch import autograd
-from paceline._torch.device import has_streams
-from paceline._torch.tensors import storage_users
-from paceline.backends.all_reduce.reduction_bucket import ReductionBucket, SparseBucket, fill
+from paceline.backends.all_reduce.bucket_policy import BucketPolicy, DenseBucket
+from paceline.backends.all_reduce.reduction_bucket import ReductionBucket, SparseBucket
+from paceline.backends.all_reduce.streamed_buckets import InPlaceBucket
 from paceline.backends.all_reduce.view_bucket import ViewBucket
 from paceline.control.own_process import OwnProcess
 from paceline_core.errors import PeerLost, UsageError
@@ -58,7 +58,7 @@ class Reducer:
         sparse: set[torch.Tensor],
         group: Any,
         waits: Waits,
-        max_bytes: int,
+        policy: BucketPolicy,
         overlap: bool,
     ) -> None:
         self._parameters: list[torch.Tensor] = []
@@ -67,7 +67,7 @@ class Reducer:
         self._group = group
         self._waits = waits
         self._own = OwnProcess()
-        self._max_bytes = max_bytes
+        self.policy = policy
         self._overlap = overlap
         self.passes = 0
         self.paused = False
@@ -213,8 +213,9 @@ class Reducer:
         if self.passes >= self._reached:
             self._wait()
         if needs_new_plan:  # All workers freeze or unfreeze in the same step.
-            for in_place in self._in_place.values():  # They hold means already, so every worker must have them.
-                in_place.write()
+            for each in self._buckets:
+                if isinstance(each, ViewBucket | InPlaceBucket):  # It holds means, so every worker must have them.
+                    each.write()
             self._plan()
             if self.passes >= self._reached:
                 self._launch(len(self._buckets))
@@ -249,25 +250,19 @@ class Reducer:
         self._flags = self._frozen_or_not()
         trained = [p for p, flag in zip(self._parameters, self._flags, strict=True) if flag]
         dense = [p for p in trained if p not in self._sparse]
-        self._buckets: list[ReductionBucket | ViewBucket | SparseBucket] = [
-            *map(self._dense_bucket, fill(dense, self._max_bytes)),
+        self._buckets: list[DenseBucket | SparseBucket] = [
+            *self.policy.buckets(dense, self._count, self._keeps),
             *(SparseBucket(p, self._count) for p in trained if p in self._sparse),
         ]
         for each in self._buckets:
             each.watches = self._watches
             each.keeps = self._keeps
             each.adds = self._adds
-        self._in_place = {n: bucket for n, bucket in enumerate(self._buckets) if isinstance(bucket, ViewBucket)}
+        self._view_buckets = {n: bucket for n, bucket in enumerate(self._buckets) if isinstance(bucket, ViewBucket)}
         bucket_of = {p: number for number, bucket in enumerate(self._buckets) for p in bucket.parameters}
         self._bucket_indices = [bucket_of.get(p, -1) for p in self._parameters]
         self._sizes = [len(bucket.parameters) for bucket in self._buckets]
         self._begin()
-
-    def _dense_bucket(self, parameters: list[torch.Tensor]) -> ReductionBucket | ViewBucket:
-        first = parameters[0]
-        same_dtype = all(getattr(p, "grad_dtype", p.dtype) == p.dtype for p in parameters)
-        in_place = has_streams(first.device) and not self._keeps and same_dtype and storage_users(first) is not None
-        return (ViewBucket if in_place else ReductionBucket)(parameters, self._count)
 
     def _begin(self) -> None:
         self._missing = list(self._sizes)
@@ -302,8 +297,8 @@ class Reducer:
                     note(parameter)
                 if not left and bucket == self._next and self._overlap and not self._first:
                     self._launch_complete()
-                elif not left and bucket in self._in_place:
-                    self._collect(self._in_place[bucket])
+                elif not left and bucket in self._view_buckets:
+                    self._collect(self._view_buckets[bucket])
 
         return ready
 

@@ -1,7 +1,7 @@
 """Gradients that are summed in one collective: many dense ones in a flat buffer, or a single sparse one."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,6 +23,7 @@ class _Buffer:
         self.flat = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
         *pieces, self.presence, self.common = self.flat.split(sizes)
         self.views = [piece.view(p.shape) for piece, p in zip(pieces, parameters, strict=True)]
+        self.values, self.flags = self.flat.split([sum(sizes[:-2]), sum(sizes[-2:])])
         self.targets = [*self.views, self.presence]
 
 
@@ -51,7 +52,7 @@ class ReductionBucket:
         self._gradients: list[torch.Tensor | None] = []
         self._work: Any = None
         self.watches = False  # Check for non-finite values.
-        self._own_norms: Sequence[tuple[int, torch.Tensor]] = ()  # By index; empty if the means are finite.
+        self._own_norms: Sequence[tuple[int, torch.Tensor | float]] = ()  # By index; empty if the means are finite.
 
     @property
     def length(self) -> int:
@@ -64,10 +65,27 @@ class ReductionBucket:
 
     def launch(self, group: Any) -> None:
         """Start summing the current gradients. Raises RuntimeError if one is sparse."""
+        buffer = self._begin()
+        self._fill()
+        self._divisor = self.world_size
+        if buffer.flat.is_cpu and not self._divisor & (self._divisor - 1):
+            buffer.flat.mul_(1 / self._divisor)  # This is exact for a power of two, and the buffer is in the cache now.
+            self._divisor = 1
+        self._work = self._sum(group)
+
+    def _sum(self, group: Any) -> Any:
+        return group.sum(self._buffer.flat)
+
+    def _begin(self) -> _Buffer:
+        """Note the current gradients, and return a buffer that does not hold the kept means."""
         if self.means is self._buffer.flat:
             self._buffer, self._other = self._other or _Buffer(self.parameters), self._buffer
-        buffer = self._buffer
         self._gradients = [p.grad for p in self.parameters]
+        return self._buffer
+
+    def _fill(self) -> None:
+        """Copy this worker's contribution into the buffer."""
+        buffer = self._buffer
         gradients = self._gradients
         present: list[Any] = [g for g in gradients if g is not None]
         if len(present) == len(gradients):
@@ -78,16 +96,18 @@ class ReductionBucket:
             if here:
                 copy_each([buffer.views[i] for i in here], present)
             buffer.presence.copy_(torch.tensor([g is not None for g in gradients], dtype=torch.bool, device="cpu"))
-        if self.common is not None:
-            self.common %= EXACT // self.world_size  # This keeps the sum exact.
-            buffer.common.fill_(self.common)
+        self._fill_common()
         if not self.adds:
             buffer.flat.zero_()
-        self._divisor = self.world_size
-        if buffer.flat.is_cpu and not self._divisor & (self._divisor - 1):
-            buffer.flat.mul_(1 / self._divisor)  # This is exact for a power of two, and the buffer is in the cache now.
-            self._divisor = 1
-        self._work = group.sum(buffer.flat)
+
+    def _fill_common(self) -> None:
+        if self.common is not None:
+            self.common %= EXACT // self.world_size  # This keeps the sum exact.
+            self._buffer.common.fill_(self.common)
+
+    def _check_own(self, gradients: Sequence[torch.Tensor | None]) -> None:
+        """Keep the norms of the local gradients, unless the means are finite."""
+        self._own_norms = () if is_certainly_finite(self._buffer.flat) or not self.adds else norms_by_index(gradients)
 
     def wait(self) -> None:
         """Wait for the sum. On a GPU, the stream waits instead of the caller."""
@@ -125,7 +145,7 @@ class ReductionBucket:
         self.means = buffer.flat if self.keeps else None
         present: list[Any] = [g for g in gradients if g is not None]
         if self.watches:
-            self._own_norms = () if is_certainly_finite(buffer.flat) or not self.adds else norms_by_index(gradients)
+            self._check_own(gradients)
         if len(present) == len(gradients):
             copy_each(present, buffer.views)
             return []
@@ -201,23 +221,3 @@ def _no_rows(parameter: torch.Tensor) -> torch.Tensor:
     rows = torch.empty((0, *parameter.shape[1:]), dtype=parameter.dtype, device=parameter.device)
     index = torch.empty((1, 0), dtype=torch.int64, device=parameter.device)
     return torch.sparse_coo_tensor(index, rows, parameter.shape, check_invariants=False)
-
-
-def fill(parameters: Sequence[torch.Tensor], max_bytes: int) -> Iterator[list[torch.Tensor]]:
-    """Group dense parameters into buckets from last to first, the order in which backward computes their gradients.
-
-    A bucket holds at most `max_bytes`, or a single larger parameter.
-    """
-    open_buckets: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
-    for parameter in reversed(parameters):
-        kind = parameter.device, parameter.dtype
-        filled = open_buckets.setdefault(kind, [])
-        if filled and sum(_nbytes(p) for p in filled) + _nbytes(parameter) > max_bytes:
-            yield filled
-            filled = open_buckets[kind] = []
-        filled.append(parameter)
-    yield from open_buckets.values()
-
-
-def _nbytes(parameter: torch.Tensor) -> int:
-    return parameter.numel() * parameter.element_size()

@@ -10,10 +10,11 @@ from torch.distributed import ReduceOp
 
 from paceline._torch.optimizer_hooks import on_step
 from paceline._torch.tensor_watcher import TensorWatcher
+from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.checkpoint import state_values
-from paceline.model.description import ADDED_LATE, gradient_bytes, trained_parameters
+from paceline.model.description import ADDED_LATE, trained_parameters
 from paceline.model.finite_gradients import first_not_finite
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core.errors import UsageError
@@ -62,7 +63,7 @@ class RingOptimizer:
     is_replaceable: bool = False
 
     def __post_init__(self) -> None:
-        self.gradient_bytes = gradient_bytes(self.parameters)
+        self.sent_bytes = sum(self.reducers[0].policy.sent_bytes(p) for p in self.parameters if p.requires_grad)
         self.since_step = TensorWatcher.quick(self.parameters)
         self.start_counting()
         self._evaluates = False  # The current step has a closure.
@@ -221,6 +222,7 @@ def make_ring_optimizer(
     reducer_of: dict[torch.Tensor, Reducer],
     process_group: Any,
     gradients: Gradients,
+    policy: BucketPolicy,
     listener: StepListener,
     waiting: Waiting,
     joins: bool = False,
@@ -234,9 +236,8 @@ def make_ring_optimizer(
     if not joins:
         spread([*parameters, *model.parameters(), *model.buffers()], process_group, device)
     own = {p: name for p, name in zip(parameters, names, strict=True) if p not in reducer_of}
-    most_bytes = int(gradients.bucket_mib * (1 << 20))
     sparse = with_sparse_gradients(model)
-    reducer = Reducer(list(own), list(own.values()), sparse, process_group, waiting, most_bytes, gradients.overlap)
+    reducer = Reducer(list(own), list(own.values()), sparse, process_group, waiting, policy, gradients.overlap)
     reducer_of.update(dict.fromkeys(own, reducer))
     reducers = list(dict.fromkeys([reducer, *(reducer_of[p] for p in parameters)]))
     buffers = Buffers(model, process_group, device)

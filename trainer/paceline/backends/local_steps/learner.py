@@ -18,6 +18,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 from paceline._torch.device import GLOO, collective_backend
 from paceline._torch.process_groups import accelerator_group, gloo_group
 from paceline._torch.tensor_watcher import Changed
+from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.direct_sum import connect
 from paceline.backends.all_reduce.reducer import Reducer, Waits
@@ -77,8 +78,8 @@ class Learner:
     def reducer(self, names: Sequence[str], waits: Waits) -> Reducer:
         """Create the reducer that averages the gradients."""
         gradients = self._launch.spec.gradients
-        most_bytes = int(self._launch.spec.gradients.bucket_mib * (1 << 20))
-        return Reducer(self._parameters, names, self._sparse, self._gradients, waits, most_bytes, gradients.overlap)
+        policy = BucketPolicy(gradients.bucket_bytes)
+        return Reducer(self._parameters, names, self._sparse, self._gradients, waits, policy, gradients.overlap)
 
     def buffers(self) -> Buffers:
         """Create the broadcast of the leader's buffers."""

@@ -1,7 +1,7 @@
 """Create the process groups of a ring, and replace them when it is rebuilt."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
@@ -21,9 +21,15 @@ from paceline._torch.process_groups import (
     set_timeout,
     unregistered_group,
 )
+from paceline.backends.all_reduce import stream_ring
+from paceline.backends.all_reduce.collective_sums import BFloat16Sum, CollectiveMean, QuantizedSum
 from paceline.backends.all_reduce.direct_sum import Star, connect, is_small
+from paceline.backends.all_reduce.ring_links import connect_links
+from paceline.backends.all_reduce.ring_rounds import Summand
+from paceline.backends.all_reduce.stream_ring import StreamRing
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline_core.errors import PacelineError
+from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
 # The timeout for connecting during a rebuild: a base, and an amount per worker.
@@ -59,6 +65,7 @@ class RingGroup:
         self.recover = recover
         self.limit = limit
         self.star: Star | None = None  # The connections for small sums, if there are any.
+        self.stream: StreamRing | None = None  # Those for large and encoded ones.
         self._has_ended = has_ended  # Returns True if a connection has closed; None if the library always reports it.
         self.refuses: PacelineError | None = None  # If set, every collective raises this.
 
@@ -82,12 +89,38 @@ class RingGroup:
         self._check_ready()
         return self.star.sum(tensor)
 
+    def mean(self, summands: Sequence[Summand], divisor: int) -> Any:
+        """Start summing tensors on the CPU, and dividing them."""
+        self._check_ready()
+        return CollectiveMean(self, summands, divisor) if self.stream is None else self.stream.mean(summands, divisor)
+
+    def encoded_sum(self, values: torch.Tensor, residual: torch.Tensor, encoding: Encoding) -> Any:
+        """Start summing float32 values in place. `residual` carries rounding errors from one sum to the next."""
+        self._check_ready()
+        if self.stream is not None and values.is_cpu:
+            return self.stream.encoded_sum(values, residual, encoding)
+        if encoding is Encoding.BFLOAT16:
+            return BFloat16Sum(self, values, residual)
+        return QuantizedSum(self, values, residual, encoding)
+
+    def all_to_all(self, into: torch.Tensor, data: torch.Tensor, receives: list[int], sends: list[int]) -> Any:
+        """Start sending one part of `data` to each worker. The lists hold the parts' sizes, by rank."""
+        self._check_ready()
+        return self._guarded(self.made.alltoall_base(into, data, receives, sends))
+
     def end(self) -> None:
         """Drop the group and close its direct connections."""
         self.made = None
         if self.star is not None:
             self.star.close()
         self.star = None
+        self.end_stream()
+
+    def end_stream(self) -> None:
+        """End the streaming ring and its thread."""
+        if self.stream is not None:
+            self.stream.close()
+        self.stream = None
 
     def broadcast(self, tensor: torch.Tensor, root: int) -> Any:
         """Start broadcasting a tensor from `root`."""
@@ -186,9 +219,21 @@ class GroupMaker:
         star = None
         if self._backend == GLOO and len(self.members) > 1:
             key = f"generation-{self.generation}/first/{number}"
-            connects = min(self._limit, self._connects() * GLOO_CONNECTS if self.generation else FIRST_CONNECT)
-            star = connect(rank, len(self.members), self._host, self._store, key, connects, self._limit)
+            star = connect(rank, len(self.members), self._host, self._store, key, self._direct_connects(), self._limit)
         return group, star, connections | (star.descriptors() if star is not None else set())
+
+    def make_stream(self, number: int) -> StreamRing | None:
+        """Connect an optimizer's streaming ring, or return None if its reductions are left to the library."""
+        workers = len(self.members)
+        if self._backend != GLOO or not 1 < workers <= stream_ring.MAX_WORKERS:
+            return None
+        rank = self.members.index(self._launch.ordinal)
+        key = f"generation-{self.generation}/stream/{number}"
+        links = connect_links(rank, workers, self._host, self._store, key, self._direct_connects(), self._limit)
+        return None if links is None else StreamRing(links, rank, workers)
+
+    def _direct_connects(self) -> timedelta:
+        return min(self._limit, self._connects() * GLOO_CONNECTS if self.generation else FIRST_CONNECT)
 
     def _connections(self, group: str, before: set[tuple[int, str]]) -> set[int]:
         """Return the file descriptors of the connections that the new process group opened.

@@ -143,6 +143,11 @@ class RingRecovery:
             if not self._rebuild(between_steps=False, joins=True):
                 raise
 
+    def close(self) -> None:
+        """End the ring's threads, when the training is over."""
+        for process_group in self._process_groups:
+            process_group.end_stream()
+
     def generation(self) -> int:
         """Return the generation of the ring that exists or is being built."""
         return self._maker.generation
@@ -370,6 +375,9 @@ class RingRecovery:
         process_group = self._process_groups[number]
         process_group.made, process_group.star, connections = self._maker.make(number)
         self.socket_queues.add(connections)
+        process_group.stream = self._maker.make_stream(number)
+        if process_group.stream is not None:
+            self.socket_queues.add(process_group.stream.descriptors())
 
     def _hand_over(self, number: int, agreement: Agreement) -> None:
         """Send and receive what the workers lack of one optimizer group.

@@ -95,7 +95,7 @@ class Exchange:
         self._clock = telemetry.clock
         self._injected_delay = telemetry.injected_delay
         gradients = launch.spec.gradients
-        self._plan = group.signature.plan(launch.spec.server.replicas, int(gradients.bucket_mib * (1 << 20)))
+        self._plan = group.signature.plan(launch.spec.server.replicas, gradients.bucket_bytes)
         self.parameters = trained_parameters(group.optimizer)
         if gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
             log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")

@@ -40,7 +40,7 @@ MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
 def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
     """Build a server's shard of a model."""
     server = launch.spec.server
-    bucket_bytes = int(launch.spec.gradients.bucket_mib * 2**20)
+    bucket_bytes = launch.spec.gradients.bucket_bytes
     threads = resources.threads(os.environ)
     device = resources.device(os.environ, launch.ordinal)
     return Shard(signature, ordinal, server.replicas, bucket_bytes, server.optimizers, device, threads)
