@@ -1,0 +1,43 @@
+"""The networks that a benchmark's processes share: loopback, or a switch with shaped links between namespaces."""
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Host:
+    """The address and interface of a process, and the prefix of a command that runs there."""
+
+    address: str = "127.0.0.1"
+    interface: str = "lo"
+    prefix: tuple[str, ...] = ()
+
+
+@contextmanager
+def switched(hosts: int, bits_per_second: float) -> Iterator[list[Host]]:
+    """Create network namespaces on a bridge, each with this rate in either direction. This needs root."""
+    names = [f"paceline-bench-{os.getpid()}-{each}" for each in ("switch", *range(hosts))]
+    shape = f"root tbf rate {bits_per_second:.0f}bit burst 256kb latency 50ms"
+    with ExitStack() as stack:
+        for name in names:
+            _run(f"ip netns add {name}")
+            stack.callback(_run, f"ip netns delete {name}")
+        switch = names[0]
+        _run(f"ip -n {switch} link add name switch up type bridge")
+        made = []
+        for number, name in enumerate(names[1:], 1):
+            made.append(Host(f"10.47.0.{number}", "eth0", ("ip", "netns", "exec", name)))
+            _run(f"ip -n {switch} link add port{number} up master switch type veth peer name eth0 netns {name}")
+            _run(f"ip -n {name} address add {made[-1].address}/24 dev eth0")
+            _run(f"ip -n {name} link set eth0 up")
+            _run(f"ip -n {name} link set lo up")
+            _run(f"tc -n {name} qdisc add dev eth0 {shape}")
+            _run(f"tc -n {switch} qdisc add dev port{number} {shape}")
+        yield made
+
+
+def _run(command: str) -> None:
+    subprocess.run(command.split(), check=True)

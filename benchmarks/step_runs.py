@@ -1,0 +1,175 @@
+"""Start a training under Paceline or a baseline, as separate processes like pods, and time its steps on request."""
+
+import json
+import select
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.networks import Host
+from benchmarks.runs import environment
+from paceline_core.launch import Launch, replicas
+from paceline_core.spec import TrainingSpec
+from paceline_credentials import files as credential_files
+
+ROOT = Path(__file__).parents[1]
+WARM_UP_STEPS = 3
+
+
+@dataclass(frozen=True)
+class System:
+    """A way to train. `library` is a key of `step_process.WORKERS`."""
+
+    library: str
+    topology: str = "AllReduce"
+    tls: bool = False
+    recovers: bool = False
+    encoding: str = "Float32"
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A model of `shaped_models`, its optimizer and the number of workers."""
+
+    model: str
+    optimizer: str = "SGD"
+    workers: int = 2
+
+
+@dataclass(frozen=True)
+class Usage:
+    """One process's CPU seconds per step, and its peak resident memory."""
+
+    cpu_seconds: float
+    peak_bytes: int
+
+
+class Run:
+    """A training that stands still between turns."""
+
+    def __init__(self, processes: dict[str, "subprocess.Popen[bytes]"], folder: Path) -> None:
+        self._processes = processes
+        self._folder = folder
+        self.workers: list[socket.socket] = []
+        self._steps = 0
+        self._cpu_seconds = dict.fromkeys(processes, 0.0)
+
+    def turn(self, steps: int, counts: bool = True) -> float:
+        """Make steps, and return the seconds per step of the slowest worker."""
+        before = self._cpu_times()
+        for worker in self.workers:
+            worker.sendall(f"{steps}\n".encode())
+        seconds = max(float(self.readable(worker).recv(100) or self._fail()) for worker in self.workers)
+        if counts:
+            self._steps += steps
+            for name, now in self._cpu_times().items():
+                self._cpu_seconds[name] += now - before[name]
+        return seconds / steps
+
+    def usage(self, role: str) -> Usage | None:
+        """Return the largest usage among the processes of a role, `worker` or `server`, or None if there are none."""
+        names = [name for name in self._processes if name.startswith(role)]
+        if not names:
+            return None
+        peaks = [Path(f"/proc/{self._processes[name].pid}/status").read_text().split("VmHWM:")[1] for name in names]
+        return Usage(
+            max(self._cpu_seconds[n] for n in names) / self._steps, max(int(p.split()[0]) << 10 for p in peaks)
+        )
+
+    def readable(self, connection: socket.socket) -> socket.socket:
+        """Wait for data or a connection. Raises RuntimeError if a process ends."""
+        while not select.select([connection], [], [], 1.0)[0]:
+            if any(process.poll() is not None for process in self._processes.values()):
+                self._fail()
+        return connection
+
+    def _fail(self) -> bytes:
+        logs = [f"{name}:\n{(self._folder / name).read_text()[-2000:]}" for name in self._processes]
+        raise RuntimeError("a process of the benchmark has ended\n" + "\n".join(logs))
+
+    def _cpu_times(self) -> dict[str, float]:
+        return {name: sum(psutil.Process(each.pid).cpu_times()[:2]) for name, each in self._processes.items()}
+
+
+@contextmanager
+def started(system: System, workload: Workload, hosts: Sequence[Host] = ()) -> Iterator[Run]:
+    """Start a training and warm it up. `hosts` are those of the server and then of each worker."""
+    hosts = hosts or [Host()] * (1 + workload.workers)
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
+        listener = stack.enter_context(socket.create_server(str(folder / "control"), family=socket.AF_UNIX))
+        processes = {}
+        for name, host, arguments, variables in _commands(system, workload, hosts, folder):
+            processes[name] = stack.enter_context(
+                subprocess.Popen(
+                    [*host.prefix, sys.executable, *arguments],
+                    env=environment()
+                    | variables
+                    | {"GLOO_SOCKET_IFNAME": host.interface, "TP_SOCKET_IFNAME": host.interface},
+                    cwd=ROOT,
+                    stdin=subprocess.PIPE,
+                    stdout=stack.enter_context((folder / name).open("w")),
+                    stderr=subprocess.STDOUT,
+                )
+            )
+            stack.callback(processes[name].kill)
+        run = Run(processes, folder)
+        run.workers = [stack.enter_context(run.readable(listener).accept()[0]) for _ in range(workload.workers)]
+        run.turn(WARM_UP_STEPS, counts=False)
+        yield run
+
+
+def by_turns(run: Run, baseline: Run, turns: int, steps: int) -> tuple[float, list[float]]:
+    """Alternate between two trainings. Return the first one's median step time, and its ratio in each turn."""
+    pairs = [(baseline.turn(steps), run.turn(steps)) for _ in range(turns)]
+    return statistics.median(own for _, own in pairs), [own / base for base, own in pairs]
+
+
+def _commands(
+    system: System, workload: Workload, hosts: Sequence[Host], folder: Path
+) -> Iterator[tuple[str, Host, list[str], dict[str, str]]]:
+    """Yield each process's name, host, arguments and variables."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        server = f"{hosts[0].address}:{free.getsockname()[1]}"
+    settings = asdict(system) | asdict(workload) | {"folder": str(folder), "server": server}
+
+    def arguments(rank: int | None) -> list[str]:
+        return ["-m", "benchmarks.step_process", json.dumps(settings | {"rank": rank})]
+
+    variables: list[dict[str, str]] = [{}] * len(hosts)
+    if system.library == "paceline":
+        variables = [launch.to_environment() for launch in _launches(system, workload, server, folder)]
+        yield "server", hosts[0], ["-m", "paceline.server"], variables[0]
+    elif system.library != "ddp":
+        yield "server", hosts[0], arguments(None), {}
+    for rank in range(workload.workers):
+        yield f"worker-{rank}", hosts[1 + rank], arguments(rank), variables[1 + rank]
+
+
+def _launches(system: System, workload: Workload, server: str, folder: Path) -> Iterator[Launch]:
+    container = {"name": "trainer", "command": ["python"]}
+    fields: dict[str, Any] = {
+        "topology": system.topology,
+        "workers": {"replicas": workload.workers, "template": {"spec": {"containers": [container]}}},
+        "security": {"transport": "TLS" if system.tls else "Insecure"},
+        "gradients": {"encoding": system.encoding},
+        "checkpoint": {"everySeconds": 3600} if system.recovers else None,
+    }
+    spec = TrainingSpec.model_validate(fields)
+    names = [f"{role}-{ordinal}" for role, ordinal in replicas(spec)]
+    credential_files.write(folder / "tls", "bench", names[:1], workload.workers)
+    identity = uuid.uuid4().hex
+    for (role, ordinal), name in zip(replicas(spec), names, strict=True):
+        tls = str(folder / "tls" / name) if system.tls else None
+        more = {"listen": server, "tls": tls, "replaced": system.recovers, "output": str(folder)}
+        yield Launch(role, ordinal, "bench", identity, spec, (server,), **more)
