@@ -56,6 +56,14 @@ def test_what_is_stopped_for_long_is_found() -> None:
         assert watch.overdue([pid], 21 + STOPPED_SECONDS) == {}
 
 
+def test_a_timer_that_jitters_does_not_restart_the_count() -> None:
+    with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
+        watch = StoppedProcesses(3.0)
+        os.kill(pid, signal.SIGSTOP)
+        eventually(lambda: is_stopped(pid))
+        assert [watch.overdue([pid], now) for now in (0.01, 1.0, 2.02, 3.0, 4.03)][-1] == {pid: pid}
+
+
 def test_who_was_stopped_too_does_not_hold_the_others_for_stopped_since_then() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
         watch = StoppedProcesses(STOPPED_SECONDS)

@@ -23,10 +23,10 @@ class StoppedProcesses:
     def overdue(self, pids: Iterable[int], now: float) -> dict[int, int]:
         """Map each PID that has been stopped for `seconds` to the stopped process: itself, or a child of its shell.
 
-        Polls at most once per POLL_SECONDS. After a gap in polling, the timers restart, because the caller may have
+        Polls at most twice per POLL_SECONDS. After a gap in polling, the timers restart, because the caller may have
         been stopped together with the processes.
         """
-        if now < self._polled_at + POLL_SECONDS:
+        if now < self._polled_at + POLL_SECONDS / 2:  # Skipping a timer's early tick would look like a gap.
             return {}
         if now > self._polled_at + 2 * POLL_SECONDS:
             self._since.clear()
