@@ -1,4 +1,4 @@
-"""Decide whether a command behaves the same when it is forked, and what may be imported for it in advance.
+"""Check whether a command can be forked safely, and list the modules to import before the fork.
 
 A script may set variables or install hooks before it imports torch. It is therefore forked only if it reaches that
 import through other imports that are known to do neither.

@@ -27,7 +27,7 @@ READ_LATER = frozenset(
 
 
 class Surroundings(NamedTuple):
-    """What the imports of a process can depend on."""
+    """The environment and working directory that a template shares with its forks."""
 
     variables: frozenset[tuple[str, str]]
     folder: Path
