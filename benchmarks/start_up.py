@@ -1,10 +1,8 @@
 """Seconds from the command to the end of the digits example's first step, with 2 servers and 4 workers."""
 
-import io
 import statistics
 import subprocess
 import sys
-import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
@@ -16,7 +14,6 @@ from benchmarks.runs import environment
 
 REPEATS = 3
 ROOT = Path(__file__).parents[1]
-RELEASE = "a51ea20"
 SCRIPT = """
 import os, time
 import torch
@@ -42,12 +39,8 @@ def rows() -> Iterator[str]:
         _prepare(folder)
         run = ["-m", "paceline.cli", "run", "digits.yaml"]
         torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=4"]
-        cases = {
-            "Paceline": (run, {}),
-            f"Paceline at {RELEASE}": (run, {"PYTHONPATH": str(folder / "release/trainer")}),
-            "torchrun with DDP, without servers": ([*torchrun, "train.py", "--epochs=1"], {}),
-        }
-        turns = [[_first_step(folder, *case) for case in cases.values()] for _ in range(REPEATS)]
+        cases = {"Paceline": run, "torchrun with DDP, without servers": [*torchrun, "train.py", "--epochs=1"]}
+        turns = [[_first_step(folder, arguments) for arguments in cases.values()] for _ in range(REPEATS)]
     medians = [statistics.median(seconds) for seconds in zip(*turns, strict=True)]
     yield "| launcher | first step, s | Paceline's share of it |"
     yield "|---|---|---|"
@@ -56,21 +49,18 @@ def rows() -> Iterator[str]:
 
 
 def _prepare(folder: Path) -> None:
-    """Write the script and its manifest, unpack the earlier release, and compile both as pip would."""
+    """Write the script and its manifest, and compile Paceline as pip would."""
     (folder / "train.py").write_text(SCRIPT)
     training = yaml.safe_load((ROOT / "manifests/examples/digits.yaml").read_text())
     training["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] = ["python", "train.py", "--epochs=1"]
     (folder / "digits.yaml").write_text(yaml.safe_dump(training))
-    archive = subprocess.run(["git", "archive", RELEASE, "trainer"], cwd=ROOT, check=True, stdout=subprocess.PIPE)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder / "release")
-    subprocess.run([sys.executable, "-m", "compileall", "-q", folder / "release", ROOT / "trainer"], check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", ROOT / "trainer"], check=True)
 
 
-def _first_step(folder: Path, arguments: list[str], variables: dict[str, str]) -> float:
+def _first_step(folder: Path, arguments: list[str]) -> float:
     steps = folder / "steps"
     steps.unlink(missing_ok=True)
     began = time.time()
     command = [sys.executable, *arguments]
-    subprocess.run(command, cwd=folder, env=environment() | variables, check=True, stdout=subprocess.PIPE, timeout=600)
+    subprocess.run(command, cwd=folder, env=environment(), check=True, stdout=subprocess.PIPE, timeout=600)
     return min(map(float, steps.read_text().split())) - began

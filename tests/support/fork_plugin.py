@@ -7,7 +7,6 @@ from collections.abc import Generator
 
 import pytest
 
-from paceline.launcher.forking.templates import SWITCH
 from tests.support.forking import ForkingPopen, SpawnedTemplate
 
 TEMPLATE = pytest.StashKey[SpawnedTemplate]()
@@ -21,7 +20,6 @@ def pytest_configure(config: pytest.Config) -> None:
             os.setsid()
         patch = pytest.MonkeyPatch()
         patch.setattr(subprocess, "Popen", ForkingPopen)
-        patch.setenv(SWITCH, "0")  # A runner forks from the tests' template, which has imported everything already.
         config.add_cleanup(patch.undo)
         config.stash[TEMPLATE] = template = SpawnedTemplate()
         config.add_cleanup(template.close)
@@ -33,9 +31,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     forks = not item.get_closest_marker("real_start")
     ForkingPopen.template = item.config.stash.get(TEMPLATE, None) if forks else None
     try:
-        with pytest.MonkeyPatch.context() as patch:
-            if not forks:
-                patch.delenv(SWITCH, raising=False)
-            return (yield)
+        return (yield)
     finally:
         ForkingPopen.template = None

@@ -176,7 +176,10 @@ def imitate_imports() -> None:
     if forking.STARTUP_FOLDER in os.environ.get("PYTHONPATH", ""):
         sys.path.insert(0, forking.STARTUP_FOLDER)
         sys.modules.pop("sitecustomize", None)
-        importlib.import_module("sitecustomize")
+        hooks = importlib.import_module("sitecustomize")
+        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, hooks._Finder)]
+        if patch := hooks.ways.get(hooks.DDP):  # The hook waits for an import that has already happened.
+            patch(lambda _: None)(sys.modules[hooks.DDP])
 
 
 def run(arguments: list[str]) -> None:

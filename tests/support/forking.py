@@ -27,7 +27,7 @@ PR_SET_CHILD_SUBREAPER = 36
 MAX_MESSAGE_BYTES = 100_000
 STARTUP_FOLDER = str(Path(startup.__file__).parent)
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH_", "MKL_", "MALLOC_", "TZ", "COVERAGE_")
-IMITATED = {("PYTHONUNBUFFERED", "1"), ("PYTHONIOENCODING", "utf-8")}
+IMITATED = {("PYTHONUNBUFFERED", "1"), ("PYTHONIOENCODING", "utf-8"), ("PYTHONHASHSEED", startup.HASH_SEED)}
 IMITATED_PATHS = (STARTUP_FOLDER, simulated_device.SITE)
 PLAIN_OPTIONS = {
     "args", "env", "cwd", "stdin", "stdout", "stderr", "pass_fds", "umask", "start_new_session", "process_group",
@@ -160,7 +160,7 @@ class SpawnedTemplate(Template):
             with self._theirs:
                 self._process = RealPopen(
                     [sys.executable, "-P", script, str(self._theirs.fileno()), room],
-                    env=self._environment | {"ROOM": room},
+                    env={"PYTHONHASHSEED": startup.HASH_SEED} | self._environment | {"ROOM": room},
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     pass_fds=[self._theirs.fileno()],

@@ -129,7 +129,6 @@ GRANDCHILD = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'i
 
 
 @pytest.mark.slow
-@pytest.mark.real_start
 def test_nothing_outlives_a_runner_that_is_killed(tmp_path: Path) -> None:
     running = Running(tmp_path, GRANDCHILD + script(100_000, 0.01))
     running.wait_for('"loss": 0')

@@ -21,7 +21,7 @@ from tests.support.trainer.json_text import strictly
 SOURCE = Path(__file__).parents[3] / "trainer/paceline"
 BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN has to arrive as NaN
     "telemetry/json_text.py", "transport/frames.py", "backends/parameter_server/optimizer_state.py", "control/collectives/json_values.py", "backends/all_reduce/backend.py",
-    "backends/local_steps/learner.py", "launcher/forking/template.py",
+    "backends/local_steps/learner.py",
 }  # fmt: skip
 REFUSES_NAN = {
     "checkpoint/manifest.py",

@@ -14,7 +14,6 @@ from typing import Any
 
 from paceline.files.patient_log import BufferingLog
 from paceline.launcher import shadowed_modules
-from paceline.launcher.forking.forked_process import ForkedProcess
 from paceline.launcher.output.output_lines import PARTIAL_LINE_SECONDS, OutputLines
 from paceline.launcher.stopped_processes import command_pid
 from paceline.telemetry import failure
@@ -46,16 +45,13 @@ class Start:
     appends: bool = False  # Append to the log of the process that this one replaces.
 
 
-Fork = Callable[[Start], ForkedProcess | None]  # Returns None if the process needs a new interpreter.
-
-
 class Replica:
     """A started process. `ended` is the time.monotonic() at which its exit was first observed.
 
     The constructor raises SpecError if the process cannot be started.
     """
 
-    def __init__(self, start: Start, show: ShowLine, fork: Fork = lambda _: None) -> None:
+    def __init__(self, start: Start, show: ShowLine) -> None:
         self.name = start.name
         self._start = start
         self._show = show
@@ -66,7 +62,7 @@ class Replica:
         self.log_problem: Exception | None = None
         self._shows = True
         self._log = BufferingLog(start.log, start.appends)
-        self.process = fork(start) or _process(start)
+        self.process = _process(start)
         self._reader = threading.Thread(target=self._read, name=f"output-{self.name}", daemon=True)
         self._reader.start()
 

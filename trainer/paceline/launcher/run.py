@@ -3,17 +3,14 @@
 The restart policy for killed processes is in paceline/launcher/restarts.py.
 """
 
-import os
 import secrets
 import shutil
-from contextlib import closing
 from functools import partial
 from typing import Any
 
 from paceline.files import private_writing
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.failures import runner_failure
-from paceline.launcher.forking.templates import Templates, is_enabled
 from paceline.launcher.output.display import Display
 from paceline.launcher.preflight import Request, check, cluster_only
 from paceline.launcher.restarts import LOGS, RunHistory
@@ -31,26 +28,19 @@ BAD_INPUT = 2
 def run(request: Request, display: Display) -> int:
     """Run a training and return the exit code. Raises SpecError if it cannot start."""
     check(request)
-    interrupts = Interrupts()
-
-    def keep_waiting() -> bool:
-        display.waits()
-        return not interrupts.once()
-
-    templates = Templates(is_enabled(os.environ), request.training.spec.run_policy.start_timeout_seconds, keep_waiting)
     _make_folder(request)
-    with private_writing.owner_only() as umask, closing(templates):
+    with private_writing.owner_only() as umask:
         try:
-            return _run(request, display, umask, interrupts, templates)
+            return _run(request, display, umask)
         except SpecError:  # Nothing has started, for example because a port is in use.
             shutil.rmtree(request.folder / LOGS, ignore_errors=True)
             (request.folder / MANIFEST).unlink(missing_ok=True)
             raise
 
 
-def _run(request: Request, display: Display, umask: int, interrupts: Interrupts, templates: Templates) -> int:
+def _run(request: Request, display: Display, umask: int) -> int:
     history = RunHistory(request)
-    processes = RunProcesses(request, umask, templates=templates)
+    processes = RunProcesses(request, umask)
     own_path = secrets.token_urlsafe(12)
     display.start(_info(request, processes, own_path))
     ignored = cluster_only(request)
@@ -61,7 +51,7 @@ def _run(request: Request, display: Display, umask: int, interrupts: Interrupts,
             f"the command was not found in the current directory: the workers run in {request.working_folder}, next "
             "to the manifest"
         )
-    with interrupts:
+    with Interrupts() as interrupts:
         while True:
             monitor = RunMonitor(history, processes, display, interrupts)
             try:
@@ -82,7 +72,7 @@ def _run(request: Request, display: Display, umask: int, interrupts: Interrupts,
             if not monitor.prepare_restart():
                 return monitor.conclude()
             try:
-                processes = RunProcesses(history.request, umask, processes.ports, interrupts.once, templates)
+                processes = RunProcesses(history.request, umask, processes.ports, interrupts.once)
             except (SpecError, OSError) as error:
                 monitor.fail(str(error))
                 return monitor.conclude()

@@ -20,7 +20,6 @@ from paceline._torch import startup
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher import ports, watchdog
 from paceline.launcher.certificates import RunCertificates
-from paceline.launcher.forking.templates import Templates
 from paceline.launcher.preflight import ARRIVALS, Request, search_path
 from paceline.launcher.replica import Replica, ShowLine, Start
 from paceline_core import command_variables, limits
@@ -39,16 +38,11 @@ class RunProcesses:
     """The processes of one attempt of a run, with their sockets, credentials and watchdog.
 
     `before` holds the previous attempt's listening and metrics ports, which are reused. Writes are retried on a full
-    disk unless `is_over` returns True. Without `templates`, each process starts in a new interpreter.
+    disk unless `is_over` returns True.
     """
 
     def __init__(
-        self,
-        request: Request,
-        umask: int,
-        before: Ports | None = None,
-        is_over: Callable[[], bool] = lambda: True,
-        templates: Templates | None = None,
+        self, request: Request, umask: int, before: Ports | None = None, is_over: Callable[[], bool] = lambda: True
     ) -> None:
         self._is_over = is_over
         self._umask = umask  # For the user's script only; the servers' files are private to the user.
@@ -61,7 +55,6 @@ class RunProcesses:
         self._listeners: dict[str, socket.socket] = {}
         self._metrics: dict[str, socket.socket] = {}
         self._watchdog: subprocess.Popen[str] | None = None
-        self._templates = templates or Templates(enabled=False)
         self._incarnations: Counter[str] = Counter()  # Restarts per replica.
         self._gpus = gpus(os.environ | request.variables)
         self._bind(before or {})
@@ -90,11 +83,9 @@ class RunProcesses:
         """Start the watchdog, then every process."""
         command = [sys.executable, "-I", "-S", watchdog.__file__, self.training_id, str(self._private)]
         self._watchdog = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
-        plans = [self._plan(role, ordinal) for role, ordinal in self._members]
-        self._templates.open(plans)
         self._write_credentials()
-        for plan in plans:  # Servers come first, so they are forked before a template imports what only scripts need.
-            replica = Replica(plan, show, self._templates.fork)
+        for role, ordinal in self._members:
+            replica = Replica(self._plan(role, ordinal), show)
             self.replicas.append(replica)
             self._notify_watchdog(str(replica.process.pid))
         for _, _, listener in self._sockets():
@@ -119,7 +110,7 @@ class RunProcesses:
         self._metrics[name] = ports.rebind(self.ports[METRICS, name])
         role = Role.WORKER if replica.is_worker else Role.COORDINATOR
         plan = replace(self._plan(role, replica.ordinal), appends=True)
-        self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show, self._templates.fork)
+        self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show)
         self._notify_watchdog(str(replacement.process.pid))
         for listener in (self._metrics[name], self._listeners.get(name)):
             if listener is not None:

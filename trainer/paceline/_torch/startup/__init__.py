@@ -1,4 +1,4 @@
-"""Make a worker's Python load this folder's sitecustomize.py, which runs before the script."""
+"""Prepare a worker's Python: fix its hash seed, and make it load this folder's sitecustomize.py before the script."""
 
 import os
 from collections.abc import Mapping
@@ -6,21 +6,17 @@ from pathlib import Path
 
 from paceline_core.launch import PREFIX
 
-FOLDER = Path(__file__).parent
+HASH_SEED = "0"
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of the environment, with this folder prepended to PYTHONPATH if it is a worker's."""
+    """Return a copy of the environment. A worker's gets this folder first on PYTHONPATH, and a hash seed.
+
+    With one hash seed, a set of strings has the same order in every worker, attempt and resumed run. The default is
+    applied here and not by the operator, because a pod's `env` would override the user's `envFrom` and image.
+    """
     if variables.get(PREFIX + "ROLE") != "worker":
         return dict(variables)
-    paths = [str(FOLDER), *filter(None, [variables.get("PYTHONPATH")])]
-    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}
-
-
-def without_hooks(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of the environment without what `environment` has added."""
-    first, _, others = variables.get("PYTHONPATH", "").partition(os.pathsep)
-    if first != str(FOLDER):
-        return dict(variables)
-    rest = {name: value for name, value in variables.items() if name != "PYTHONPATH"}
-    return rest | ({"PYTHONPATH": others} if others else {})
+    paths = [str(Path(__file__).parent), *filter(None, [variables.get("PYTHONPATH")])]
+    hash_seed = variables.get("PYTHONHASHSEED") or HASH_SEED
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths), "PYTHONHASHSEED": hash_seed}

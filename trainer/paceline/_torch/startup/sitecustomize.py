@@ -207,10 +207,5 @@ if os.environ.get("PACELINE_ROLE") == "worker":
         sys.meta_path.insert(0, _CpuDefault())
     elif "LOCAL_RANK" in os.environ:
         ways["accelerate.state"] = _alone_without_a_group
-    if TORCH in sys.modules:  # This process is a fork of a template, which has imported torch in the same way.
-        del ways[TORCH]
-        if DDP in ways:
-            ways.pop(DDP)(lambda _: None)(sys.modules[DDP])
-    if ways:
-        sys.meta_path.insert(0, _Finder(ways))
+    sys.meta_path.insert(0, _Finder(ways))
 _run_the_hidden_one()

@@ -1,1 +1,0 @@
-"""Start the processes of a local run by forking a template that has imported torch once for all of them."""
