@@ -4,6 +4,11 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+# `make run` needs fewer packages, but uses the full environment if there is one.
+RUNNABLE := $(or $(wildcard $(READY)),$(VENV)/.runnable)
+# The tested versions. `make CONSTRAINTS= ...` installs the latest instead.
+CONSTRAINTS := .ci/constraints.txt
+PINS = $(addprefix --constraint ,$(CONSTRAINTS))
 LOWEST_TORCH := 2.8.0
 # Tests of what that version lacks: an optimizer, devices written in Python, and a separate timeout for connecting.
 LOWEST_LACKS := Muon or simulated or on_a_device or test_on_device or test_device_ or dies_while_it_joins or another_dies_meanwhile
@@ -21,16 +26,20 @@ SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
-$(READY): pyproject.toml
+$(READY): EXTRAS := dev
+$(VENV)/.runnable: EXTRAS := trainer,examples
+# uv downloads and unpacks in parallel. It does not read pip's configuration, so pip takes over if it fails.
+$(READY) $(VENV)/.runnable: pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "Paceline needs Python 3.11 or newer; name one with: make PYTHON=python3.12 ..."; exit 1; }
-	@echo "making the environment in $(VENV): PyTorch is large, this takes one to ten minutes"
+	@echo "installing paceline[$(EXTRAS)] into $(VENV): PyTorch is large, this can take a few minutes"
 	@$(PYTHON) -m venv $(VENV)
-	@while sleep 3 && kill -0 $$$$; do printf .; done 2>/dev/null & \
-		$(BIN)/pip install --quiet --disable-pip-version-check -e '.[dev]' && echo
-	@touch $(READY)
+	@{ $(BIN)/pip install --quiet --disable-pip-version-check $(PINS) uv && \
+		$(BIN)/uv pip install --python $(VENV) --compile-bytecode $(PINS) -e '.[$(EXTRAS)]'; } || \
+		$(BIN)/pip install --disable-pip-version-check $(PINS) -e '.[$(EXTRAS)]'
+	@touch $@
 
-run: $(READY) ## train the digits example: 2 servers, 4 workers
+run: $(RUNNABLE) ## train the digits example: 2 servers, 4 workers
 	@$(BIN)/paceline run manifests/examples/digits.yaml
 	@echo
 	@echo "try next:"
@@ -78,8 +87,8 @@ sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a
 test-lowest: ## `make test` on the lowest supported PyTorch, in an environment of its own
 	@mkdir -p build
 	@sed 's/^torch==.*/torch==$(LOWEST_TORCH)/' .ci/constraints.txt >build/lowest-constraints.txt
-	@PIP_CONSTRAINT=$(CURDIR)/build/lowest-constraints.txt PYTEST_ADDOPTS='-k "not ($(LOWEST_LACKS))"' \
-		$(MAKE) --no-print-directory test VENV=build/venv-lowest
+	@PYTEST_ADDOPTS='-k "not ($(LOWEST_LACKS))"' \
+		$(MAKE) --no-print-directory test VENV=build/venv-lowest CONSTRAINTS=build/lowest-constraints.txt
 
 bench: $(READY) ## measure against baselines; writes build/benchmarks/ (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks
@@ -124,7 +133,7 @@ cluster-down: ## delete that cluster, keeping only its cache
 
 pins: ## update the versions that CI installs to the latest
 	@rm -rf $(VENV)
-	@env -u PIP_CONSTRAINT $(MAKE) $(READY)
+	@env -u PIP_CONSTRAINT $(MAKE) $(READY) CONSTRAINTS=
 	@$(BIN)/pip freeze --exclude-editable | grep -vE '^(nvidia|cuda|triton)' >.ci/constraints.txt # torch names its own of those
 
 format: $(READY) ## format the code

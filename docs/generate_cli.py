@@ -38,7 +38,8 @@ def commands(parser: argparse.ArgumentParser, name: str, summary: str) -> Iterat
     arguments = [action for action in parser._actions if action.dest != "help" and action.help != argparse.SUPPRESS]
     positionals = [syntax(action) for action in arguments if not action.option_strings]
     yield f"## {name}"
-    yield f"`{' '.join([name, *positionals])}`: {summary.rstrip('.')}."
+    needs = f" Needs the extra `{extra}`." if (extra := parser.get_default("extra")) else ""
+    yield f"`{' '.join([name, *positionals])}`: {summary.rstrip('.')}.{needs}"
     described = [f"* `{syntax(action)}`: {action.help % vars(action)}" for action in arguments if action.help]
     if described:
         yield "\n".join(described)

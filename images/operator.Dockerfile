@@ -4,9 +4,14 @@ FROM ${BASE_IMAGE} AS build
 COPY pyproject.toml README.md LICENSE .ci/constraints.txt /tmp/paceline/
 COPY trainer /tmp/paceline/trainer
 COPY operator /tmp/paceline/operator
+WORKDIR /tmp/paceline
+# Only the extra's packages are installed. The client's would add 25 MB that the operator never imports.
 RUN python3 -m venv /tmp/venv \
+ && python3 -P -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["operator"], sep="\n")' \
+      <pyproject.toml >requirements.txt \
+ && /tmp/venv/bin/pip install --no-cache-dir --no-compile --target /opt/paceline --no-deps . \
  && /tmp/venv/bin/pip install --no-cache-dir --no-compile --target /opt/paceline \
-      --constraint /tmp/paceline/constraints.txt "/tmp/paceline[operator]" \
+      --constraint constraints.txt --requirement requirements.txt \
  && rm -r /opt/paceline/kubernetes/client/api # 17 MB of synchronous client; the operator uses the async one
 
 FROM ${BASE_IMAGE}

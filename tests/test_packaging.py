@@ -1,10 +1,11 @@
 """The package as people get it: its parts are in it, and it works where nothing of this repository is."""
 
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
-import sysconfig
 import venv
 import zipfile
 from pathlib import Path
@@ -12,15 +13,45 @@ from pathlib import Path
 import pytest
 
 import paceline
-from tests.support.runs import manifest, write
+from tests.releases import FIXTURES
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = "paceline,paceline_core,paceline_credentials,paceline_operator"  # layers: import-linter keeps them apart
+README = (ROOT / "README.md").read_text()
+CONSTRAINTS = ROOT / ".ci/constraints.txt"
+# This covers the modules that commands import only once they have reached a cluster or an object store.
+IMPORT_THE_CLIENT = """
+import importlib, importlib.util, pkgutil
+assert importlib.util.find_spec("torch") is None
+for name in ("paceline.client", "paceline.telemetry.sources", "paceline.checkpoint.storage"):
+    for module in pkgutil.iter_modules(importlib.import_module(name).__path__):
+        importlib.import_module(f"{name}.{module.name}")
+"""
+# The command, its exit code, and a part of its output.
+CLIENT_COMMANDS = [
+    ("paceline --help", 0, "validate"),
+    ("paceline completion bash", 0, "paceline"),
+    ("paceline validate ../stored/manifest.yaml", 0, "is valid"),
+    ("paceline submit train.py --dry-run", 0, "kind: DistributedTraining"),
+    ("paceline top ../stored --once", 0, "worker-1"),
+    ("paceline report ../stored", 0, "report.html"),
+    ("paceline report ../stored ../stored", 0, "comparison.html"),
+    ("paceline explain ../stored", 0, "Asynchronous"),
+    ("paceline trace ../stored -o trace.json", 0, "trace.json"),
+    ("paceline checkpoint verify ../stored", 0, "verified"),
+    ("paceline list", 2, "kubectl"),
+    ("paceline logs digits", 2, "kubectl"),
+    ("paceline stacks digits", 2, "kubectl"),
+    ("paceline run train.py", 2, "paceline[trainer]"),
+    ("paceline doctor", 2, "paceline[trainer]"),
+    ("paceline checkpoint export ../stored weights.safetensors", 2, "paceline[trainer]"),
+    ("python -m paceline_operator", 1, "paceline[operator]"),
+]
 
 
-def run(*command: str | Path, cwd: Path) -> str:
+def run(*command: str | Path, cwd: Path, timeout: float = 280) -> str:
     outside = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    done = subprocess.run(command, cwd=cwd, env=outside, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, cwd=cwd, env=outside, capture_output=True, text=True, timeout=timeout)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -41,22 +72,62 @@ def test_both_distributions_are_in_order(built: Path) -> None:
     with zipfile.ZipFile(files[0]) as wheel:
         (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
         page = wheel.read(metadata).decode()
-    assert page.endswith((ROOT / "README.md").read_text())
+    assert page.endswith(README)
+
+
+def test_every_package_declares_its_types(built: Path) -> None:
+    with zipfile.ZipFile(next(built.glob("*.whl"))) as wheel:
+        assert {f"{package}/py.typed" for package in PACKAGES.split(",")} <= set(wheel.namelist())
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
+def test_the_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path) -> None:
+    venv.create(tmp_path / "new", symlinks=True)
+    programs = tmp_path / "new/bin"
+    pip = [sys.executable, "-m", "pip", "--python", programs / "python"]
+    run(*pip, "install", "--constraint", CONSTRAINTS, *built.glob("*.whl"), cwd=tmp_path)
+    run(programs / "python", "-c", IMPORT_THE_CLIENT, cwd=tmp_path)
+    shutil.copytree(FIXTURES / "a51ea20/trainings/Synchronous", tmp_path / "stored")
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/train.py").touch()
+
+    for command, code, expected in CLIENT_COMMANDS:
+        program, *arguments = command.split()
+        done = subprocess.run(
+            [programs / program, *arguments],
+            cwd=tmp_path / "code",
+            env={"PATH": str(programs), "HOME": str(tmp_path)},  # Without kubectl, no cluster is reached.
+            capture_output=True,
+            text=True,
+        )
+        assert done.returncode == code, (command, done.stderr)
+        assert expected in (done.stderr if code else done.stdout), (command, done.stdout, done.stderr)
+        assert not code or len(done.stderr.splitlines()) == 1, (command, done.stderr)
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
 @pytest.mark.sweep
-def test_the_wheel_trains_where_the_repository_is_not(built: Path, tmp_path: Path) -> None:
-    """Its dependencies are those of this environment, which took minutes to install."""
-    venv.create(tmp_path / "new", with_pip=True)
-    python = tmp_path / "new/bin/python"
-    run(python, "-m", "pip", "install", "--no-deps", "--no-index", *built.glob("*.whl"), cwd=tmp_path)
-    own = run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=tmp_path).strip()
-    Path(own, "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    where = run(python, "-c", "import paceline, paceline_operator; print(paceline.__file__)", cwd=tmp_path)
-    assert where.startswith(own)
-    file = write(tmp_path, "", manifest(["python", "-m", "paceline.examples.digits", "--epochs", "1"], workers=1))
-    assert "Succeeded" in run(tmp_path / "new/bin/paceline", "run", file, cwd=tmp_path)
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("source", ["folder", "wheel", "git"])
+def test_the_readme_s_install_trains_the_digits(built: Path, tmp_path: Path, source: str) -> None:
+    install, train = re.findall(r"^pip install '(.*?)'.*\n(paceline run .*)", README, re.MULTILINE)[0]
+    requirement = {
+        "folder": install.replace("/path/to/paceline", str(ROOT)),
+        "wheel": install.replace("/path/to/paceline", str(next(built.glob("*.whl")))),
+        "git": install.replace("/path/to/", "") + f" @ git+{ROOT.as_uri()}",
+    }[source]
+    venv.create(tmp_path / "new", symlinks=True)
+    uv = [sys.executable, "-m", "uv", "pip", "install", "--python", tmp_path / "new"]  # It links torch from its cache.
+    run(*uv, "--constraint", CONSTRAINTS, requirement, "scikit-learn", cwd=tmp_path, timeout=1500)
+    where = run(tmp_path / "new/bin/python", "-c", "import paceline; print(paceline.__file__)", cwd=tmp_path)
+    assert where.startswith(str(tmp_path))
+    (tmp_path / "train.py").write_text("from paceline.examples import digits\ndigits.main()\n")
+    run(tmp_path / "new/bin/paceline", *train.split()[1:], cwd=tmp_path)
+    (result,) = tmp_path.glob("runs/*/result.json")
+    assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.95
+    shutil.rmtree(tmp_path / "new")  # It takes 6 GB if uv had to copy.
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-# Fine-tunes distilgpt2 with Hugging Face's Trainer and LoRA. It needs `pip install 'paceline[frameworks]'`, and downloads
+# Fine-tunes distilgpt2 with Hugging Face's Trainer and LoRA. It needs Paceline's extra `frameworks`, and downloads
 # 350 MB. To see a worker replaced, add `--kill worker-1@20s` to `paceline run`. In a cluster, create the volume first:
 #   kubectl apply -f manifests/examples/volumes/checkpoints.yaml -f manifests/examples/lora.yaml
 apiVersion: paceline.dev/v1alpha1

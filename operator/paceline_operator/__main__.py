@@ -10,7 +10,10 @@ from functools import partial
 from operator import call
 from urllib.request import getproxies_environment
 
-from kubernetes.aio import client, config
+try:
+    from kubernetes.aio import client, config
+except ModuleNotFoundError as missing:
+    sys.exit(f"the operator needs the extra `operator` ({missing}): pip install '/path/to/paceline[operator]'")
 
 from paceline_operator import garbage_collection, handlers
 from paceline_operator.kubernetes_api import deep_json

@@ -102,11 +102,18 @@ def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_the_pretrained_models_example_says_what_it_needs() -> None:
-    without = "import runpy, sys; sys.modules['transformers'] = None; sys.argv = ['']; "
-    without += "runpy.run_module('paceline.examples.fine_tuning', run_name='__main__')"
+@pytest.mark.parametrize(
+    ("example", "module", "needs"),
+    [
+        ("fine_tuning", "transformers", "the library transformers: pip install transformers"),
+        ("digits", "sklearn", "the extra `examples`: pip install '/path/to/paceline[examples]'"),
+    ],
+)
+def test_an_example_says_what_it_needs(example: str, module: str, needs: str) -> None:
+    without = f"import runpy, sys; sys.modules['{module}'] = None; sys.argv = ['']; "
+    without += f"runpy.run_module('paceline.examples.{example}', run_name='__main__')"
     done = subprocess.run([sys.executable, "-P", "-c", without], capture_output=True, text=True, timeout=60)
-    assert done.stderr == "this example needs the library transformers: pip install transformers\n"
+    assert done.stderr == f"this example needs {needs}\n"
 
 
 @pytest.mark.slow

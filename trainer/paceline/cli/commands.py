@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import __version__, manifest
-from paceline.cli import cluster_options, script_options
+from paceline.cli import cluster_options, extras, script_options
 from paceline.files import private_writing
 from paceline.manifest import scripts
 from paceline.terminal import slow_work, standard_streams
@@ -57,6 +57,8 @@ def _command(arguments: Sequence[str] | None) -> int:
         return 0
     options = parser.parse_args(arguments)
     try:
+        if "extra" in options:
+            extras.check_installed(options.extra)
         code: int = options.command(options)
     except SpecError as error:
         for problem in error.problems:
@@ -113,11 +115,11 @@ def _parser() -> argparse.ArgumentParser:
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
     script_options.add(run, in_cluster=False)
-    run.set_defaults(command=_run)
+    run.set_defaults(command=_run, extra="trainer")
     cluster_options.add(commands, _given)
     doctor = commands.add_parser("doctor", help="check the GPUs, the driver and the collectives with short trainings")
     doctor.add_argument("--workers", type=int, metavar="N", help="worker processes (default: one per GPU, at least 2)")
-    doctor.set_defaults(command=_doctor)
+    doctor.set_defaults(command=_doctor, extra="trainer")
     _add_views(commands)
     return parser
 
@@ -174,6 +176,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         subcommand.add_argument("run", metavar="RUN", help="path or URL of a run, a checkpoint folder or a checkpoint")
         if name == "export":
             subcommand.add_argument("to", type=Path, metavar="FILE")
+            subcommand.set_defaults(extra="trainer")
         subcommand.set_defaults(command=_checkpoint, what=name)
     completion = commands.add_parser("completion", help="print the shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))

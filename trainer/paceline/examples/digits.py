@@ -3,7 +3,6 @@
 import argparse
 
 import torch
-from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -16,6 +15,10 @@ TEST_IMAGES = 360
 
 def data() -> tuple[TensorDataset, TensorDataset]:
     """Return a fixed training and test split of images [n, 1, 8, 8], scaled from 0 to 1, and their labels [n]."""
+    try:
+        from sklearn.datasets import load_digits
+    except ModuleNotFoundError:
+        raise SystemExit("this example needs the extra `examples`: pip install '/path/to/paceline[examples]'") from None
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     labels = torch.tensor(digits.target)
