@@ -123,15 +123,6 @@ PLACE = "spec.workers.template.spec.containers[0]"
             "spec: `workers.minReplicas`: Asynchronous already continues without a lost worker: remove the field",
         ),
         (
-            {
-                "workers": workers()["workers"] | {"minReplicas": 1},
-                "topology": "AllReduce",
-                "allReduce": {"backend": "NCCL"},
-                "checkpoint": {"everySteps": 5},
-            },
-            "spec: `workers.minReplicas`: an NCCL ring cannot be rebuilt without a lost worker: remove the field",
-        ),
-        (
             {"workers": workers()["workers"] | {"onLoss": "Continue"}},
             "spec: `workers.onLoss` needs `workers.minReplicas`: set the minimum number of worker pods",
         ),
@@ -261,3 +252,8 @@ def test_a_manifest_is_not_changed_by_looking_at_it() -> None:
 
 def test_a_right_manifest_has_no_problems() -> None:
     assert problems(manifest()) == []
+
+
+def test_min_replicas_is_accepted_with_nccl() -> None:
+    ring = {"topology": "AllReduce", "allReduce": {"backend": "NCCL"}, "checkpoint": {"everySteps": 5}}
+    assert problems(manifest(**ring, workers=workers()["workers"] | {"minReplicas": 1})) == []

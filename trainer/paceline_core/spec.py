@@ -381,8 +381,6 @@ class TrainingSpec(Strict):
             return f"`workers.minReplicas` is {least}, but there are {self.workers.replicas} worker pods"
         if not knobs.replacement_resumes_step:
             return f"`workers.minReplicas`: {self.mode} already continues without a lost worker: remove the field"
-        if self.all_reduce is not None and self.all_reduce.backend == "NCCL":
-            return "`workers.minReplicas`: an NCCL ring cannot be rebuilt without a lost worker: remove the field"
         if self.checkpoint is None:
             return "`workers.minReplicas` needs `checkpoint`: without it a lost worker cannot be replaced individually"
         return None

@@ -129,12 +129,17 @@ def test_a_lost_worker_does_not_change_the_weights(run, tmp_path, backend, said)
     assert weights == trained(dies=-1)[1]
 
 
-def test_a_minimum_of_workers_is_refused_without_gloo(tmp_path):
+@pytest.mark.parametrize("on_loss", ["Wait", "Continue"])
+@pytest.mark.sweep_except("Continue")
+def test_min_replicas_without_gloo_warns_and_restarts_all_workers(tmp_path, on_loss):
     asked = manifest(["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3})
-    asked["spec"]["workers"]["minReplicas"] = 1
-    file = write(tmp_path, RESUMABLE, asked)
+    asked["spec"]["workers"] |= {"minReplicas": 1, "onLoss": on_loss}
+    file = write(tmp_path, RESUMABLE.replace("DIES", "9"), asked)
     done = subprocess.run(
         command(file, tmp_path / "run"), cwd=tmp_path, env=environment(), capture_output=True, text=True
     )
-    assert done.returncode == 1
-    assert "remove the field, or set allReduce.backend to Gloo" in done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "workers.minReplicas has no effect" in done.stdout + done.stderr
+    result = json.loads((tmp_path / "run/result.json").read_text())
+    assert [restart["alone"] for restart in result["restarts"]] == [False]
+    assert [worker["step"] for worker in result["workers"]] == [result["version"]] * 2

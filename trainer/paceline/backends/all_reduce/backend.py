@@ -29,8 +29,8 @@ from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, UsageEr
 from paceline_core.launch import Launch, Slowdown, Slowed
 
 NO_MINIMUM = (
-    "workers.minReplicas needs a ring that can be rebuilt without a lost worker, which a {backend} ring cannot; remove "
-    "the field, or set allReduce.backend to Gloo"
+    "workers.minReplicas has no effect, because a %s ring cannot continue without a lost worker: all workers restart "
+    "from the last checkpoint; remove the field, or set allReduce.backend to Gloo"
 )
 NO_REPLACEMENT = (
     "a %s ring cannot be repaired, so a lost worker restarts all workers from the last checkpoint; to replace it "
@@ -300,12 +300,12 @@ def _collective_library(launch: Launch, device: torch.device) -> str:
 
 
 def _check_features(launch: Launch, backend: str) -> None:
-    """Refuse, or warn about, the settings that only gloo supports."""
+    """Warn about the settings that only gloo supports."""
     if backend == devices.GLOO:
         return
-    if launch.spec.knobs.minimum is not None:
-        raise UsageError(NO_MINIMUM.format(backend=backend.upper()))
-    if launch.replaced and launch.ordinal == 0:
+    if launch.ordinal == 0 and launch.spec.knobs.minimum is not None:
+        log.warning(NO_MINIMUM, backend.upper())
+    elif launch.ordinal == 0 and launch.replaced:
         log.warning(NO_REPLACEMENT, backend.upper())
     if launch.slowdown and Slowdown.parse(launch.slowdown).part is Slowed.SEND:
         log.warning("--slow send has no effect with %s, whose connections Paceline cannot pace", backend.upper())
