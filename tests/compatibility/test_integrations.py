@@ -109,6 +109,7 @@ def test_a_killed_worker_is_replaced_and_the_weights_are_those_of_one_process(tm
 def test_a_killed_worker_changes_no_bit(tmp_path, integration, mode, undisturbed):
     trained = train(tmp_path, integration, mode, KILL="1")
     assert (tmp_path / "killed").exists()
+    assert "(restart 2 of" not in trained.output
     check_complete(trained, integration)
     check_same(trained, undisturbed(mode))
 

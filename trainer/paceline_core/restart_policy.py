@@ -30,6 +30,17 @@ def is_counted(kind: str, *, count_disruptions: bool) -> bool:
     return kind != BATCH_NEEDED and (count_disruptions or kind != DECLARED_LOST)
 
 
+def follows_from_loss(spec: TrainingSpec, *, lost_a_peer: bool, seconds_since_replacement: float | None) -> bool:
+    """Return True if a failure belongs to an earlier loss in this attempt, and so does not count by itself.
+
+    A replacement can turn out to be impossible, which the processes report as a lost peer. They wait for it to join,
+    and then for its step, so a later failure is a new one. Every attempt starts without replacements, so a script that
+    keeps failing still reaches the limit.
+    """
+    longest_wait = spec.run_policy.start_timeout_seconds + spec.gradients.timeout_seconds
+    return lost_a_peer and seconds_since_replacement is not None and seconds_since_replacement <= longest_wait
+
+
 def exceeds_limit(spec: TrainingSpec, restarts: int) -> bool:
     """Return True if this many counted restarts are more than the training allows."""
     return restarts > spec.run_policy.backoff_limit

@@ -89,12 +89,26 @@ def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Dec
         observed = replace(observed, state=slow_starts.noted(observed, behind))
         if slow_starts.can_retry(observed):
             return slow_starts.begin_retry(observed, behind)
+    attempt = observed.state.attempt
+    replaced_at = max((f.time for f in observed.state.failures if f.attempt == attempt), default=None)
     if not alone:
-        cause = behind if cause.victim and behind is not None else cause
+        cause = behind if cause.victim and behind is not None else _after_loss(observed, cause, replaced_at)
         return _record(observed, [_failure(observed, TRAINING, pod, cause)], cause.permanent)
     others = [(p, c) for p, c in failed if p is not pod and not c.permanent and _is_replaced_alone(observed, p, c)]
-    replaced = [(pod, cause), *others]
+    replaced_at = replaced_at if cause.victim else observed.now
+    # Replacing a replacement counts, or it might never end.
+    replaced = [(p, c if p.failures else _after_loss(observed, c, replaced_at)) for p, c in [(pod, cause), *others]]
     return _record(observed, [_failure(observed, p.replica, p, c) for p, c in replaced], cause.permanent)
+
+
+def _after_loss(observed: Observed, cause: FailureCause, replaced_at: float | None) -> FailureCause:
+    """Return the cause, not counted if it follows from the loss of the pod that was replaced at that time."""
+    follows = restart_policy.follows_from_loss(
+        observed.spec,
+        lost_a_peer=cause.victim and cause.self_reported,
+        seconds_since_replacement=None if replaced_at is None else observed.now - replaced_at,
+    )
+    return replace(cause, counted=False) if follows else cause
 
 
 def _failure(observed: Observed, scope: str, pod: Pod, cause: FailureCause) -> Failure:

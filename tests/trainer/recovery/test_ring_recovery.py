@@ -65,8 +65,7 @@ WORKERS = 3
 def run(folder: Path, script: str = SCRIPT, every: int = 3, **environment: str) -> Outcome:
     folder.mkdir()
     asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": every})
-    # Workers that die a moment apart are each replaced before all restart, and two more kills may follow.
-    asked["spec"]["runPolicy"]["backoffLimit"] = WORKERS + 1 + 2
+    asked["spec"]["runPolicy"]["backoffLimit"] = 5
     outcome = ended(started(folder, asked, script, **environment), folder)
     assert outcome.code == 0, outcome.output
     return outcome

@@ -24,6 +24,7 @@ def root_cause(replicas: Sequence[Replica], retry_errors: bool = False) -> dict[
         "traceback": failure["traceback"],
         "victims": [r.name for r in replicas if r is not replica and r.code() != 0],
         "kind": kind,
+        "victim": failure["victim"],
         "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=retry_errors),
     }
 

@@ -88,9 +88,19 @@ class RunHistory:
     def _can_resume(self) -> bool:
         return (self._spec.checkpoint is not None or self.is_native) and self.request.replay is None
 
-    def _may_restart(self, kind: str = "") -> bool:
-        """Return True if another restart is allowed after a failure of this kind."""
-        return not _is_counted(kind) or not restart_policy.exceeds_limit(self._spec, self._counted + 1)
+    def _may_restart(self, counted: bool = True) -> bool:
+        """Return True if another restart is allowed."""
+        return not counted or not restart_policy.exceeds_limit(self._spec, self._counted + 1)
+
+    def _is_counted(self, failure: Mapping[str, Any], replaced_again: bool = False) -> bool:
+        """Return True if a failure counts against the limit. Replacing a replacement does, or it might never end."""
+        last = self.restarts[-1] if self.restarts else None
+        follows = not replaced_again and restart_policy.follows_from_loss(
+            self._spec,
+            lost_a_peer=bool(failure["kind"] and failure.get("victim")),  # Without a kind, it may have crashed.
+            seconds_since_replacement=self.seconds() - last.seconds if last and last.alone else None,
+        )
+        return not follows and restart_policy.is_counted(failure["kind"], count_disruptions=True)
 
     def seconds(self) -> float:
         """Return the time since the start of the run."""
@@ -116,7 +126,7 @@ class RunHistory:
         """Return True if `replica` should be replaced while the others continue or wait for the replacement."""
         ended = [other for other in self.together(replica, replicas) if other.code()]
         alone = self._replaces_alone and replica.is_worker and replica in ended and all(map(self._is_lost, ended))
-        if not alone or not self._may_restart(replica.failure()["kind"]):
+        if not alone or not self._may_restart(self._is_counted(replica.failure(), self.has_replaced(replica))):
             return False
 
         def servers_continue() -> bool:
@@ -161,14 +171,15 @@ class RunHistory:
         """Record the replacement of one replica, and return a message that describes it."""
         failure = replica.failure()
         self._enable_dry_run(failure["kind"])
-        count = self._record(replica.name, failure, alone=True)
+        counted = self._is_counted(failure, self.has_replaced(replica))
+        count = self._record(Restart(replica.name, failure["message"], True, None, self.seconds()), counted)
         others = "continue" if self._spec.knobs.continues_without_worker or not replica.is_worker else "wait for it"
         return f"{replica.name}: {failure['message']}. It is replaced ({count}); the others {others}"
 
-    def _record(self, replica: str, failure: Mapping[str, Any], alone: bool, step: int | None = None) -> str:
+    def _record(self, restart: Restart, counted: bool) -> str:
         """Record a restart, and return a phrase that says how it counts against the limit."""
-        self.restarts.append(Restart(replica, failure["message"], alone, step, self.seconds()))
-        if not _is_counted(failure["kind"]):
+        self.restarts.append(restart)
+        if not counted:
             return "not counted as a restart"
         self._counted += 1
         return f"restart {self._counted} of {self._spec.run_policy.backoff_limit}"
@@ -179,7 +190,7 @@ class RunHistory:
 
     def should_restart_all(self, failure: Mapping[str, Any]) -> bool:
         """Return True if all processes should be restarted after this failure."""
-        return bool(failure.get("restart")) and self._can_resume and self._may_restart(failure["kind"])
+        return bool(failure.get("restart")) and self._can_resume and self._may_restart(self._is_counted(failure))
 
     def prepare_restart(
         self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False
@@ -192,6 +203,7 @@ class RunHistory:
         Raises OSError, StoreUnreachable, StoreRefused, or CheckpointDamaged if there are checkpoints and all are
         corrupt.
         """
+        counted = self._is_counted(failure)  # Reading the checkpoints can take long.
         self._enable_dry_run(failure["kind"])
         newest = None if self.is_native else lookup.newest(checkpoints_of(self.request))
         if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
@@ -199,7 +211,7 @@ class RunHistory:
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
         problems = newest[2] if newest else []
         step = self.request.resumed_step
-        count = self._record(failure["replica"], failure, alone=False, step=step)
+        count = self._record(Restart(failure["replica"], failure["message"], False, step, self.seconds()), counted)
         self._account(status, step or 0)
         retry_on_full_disk(
             lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over
@@ -262,10 +274,6 @@ class RunHistory:
         """Return the step at which the attempt before the latest restart began."""
         full_restarts = [restart for restart in self.restarts[:-1] if not restart.alone]
         return (full_restarts[-1].step if full_restarts else self._begins_at) or 0
-
-
-def _is_counted(kind: str) -> bool:
-    return restart_policy.is_counted(kind, count_disruptions=True)
 
 
 def killed(replica: Replica) -> bool:

@@ -1,0 +1,102 @@
+"""One lost worker counts once against backoffLimit, whatever follows from it."""
+
+from dataclasses import replace
+
+import pytest
+
+from paceline_core.launch import Role
+from paceline_core.restart_policy import ABORTED
+from paceline_operator.decisions.failure_policy import UNANSWERED_SECONDS
+from paceline_operator.decisions.observe import Trouble
+from paceline_operator.decisions.persisted_state import PersistedState
+from tests.operator.builders import Scene, a_spec
+from tests.support.operator_decide import VICTIM, settle
+
+KILLED = {"code": 137}
+LOST_A_PEER = {"details": VICTIM}
+RAISED = {"details": {"kind": "ValueError", "message": "bad batch", "victim": False}}
+
+
+def training(strategy: str, limit: int = 9) -> Scene:
+    checkpoint = {"everySteps": 50, "to": "/checkpoints"}
+    spec = a_spec(workers=3, strategy=strategy, checkpoint=checkpoint, runPolicy={"backoffLimit": limit})
+    return Scene(spec, joined=True).running()
+
+
+def fail(scene: Scene, replica: str, how: dict) -> None:
+    """Fail a pod, and let an operator that knows only the status record it."""
+    scene.fail(replica, **how)
+    scene.now += UNANSWERED_SECONDS
+    scene.state = PersistedState.from_status(scene.state.to_status())
+    settle(scene)
+
+
+def replace_worker(scene: Scene, how: dict, ordinal: int = 1) -> None:
+    fail(scene, f"worker-{ordinal}", how)
+    assert scene.state.broken is None
+    scene.add(Role.WORKER, ordinal, uid=f"replacement-{scene.now}")
+
+
+@pytest.mark.parametrize(
+    ("strategy", "reporter"),
+    [("AllReduce", "worker-1"), ("AllReduce", "coordinator-0"), ("Synchronous", "worker-0"), ("LocalSteps", "ps-0")],
+)
+def test_a_replacement_that_falls_back_to_a_full_restart_counts_once(strategy: str, reporter: str) -> None:
+    scene = training(strategy, limit=1)
+    replace_worker(scene, KILLED)
+    fail(scene, reporter, LOST_A_PEER)
+    assert scene.state.broken is not None
+    assert (scene.state.result, scene.state.restarts) == (None, 1)
+
+
+def test_a_full_restart_after_an_eviction_does_not_count() -> None:
+    scene = training("AllReduce", limit=0)
+    scene.change("worker-1", disruption=Trouble("Evicted", "the node was drained"), taken=scene.now)
+    replace_worker(scene, KILLED)
+    fail(scene, "worker-1", LOST_A_PEER)
+    assert scene.state.broken is not None
+    assert (scene.state.result, scene.state.restarts) == (None, 0)
+
+
+@pytest.mark.parametrize("together", [True, False])
+def test_workers_that_fail_because_of_the_loss_do_not_count(together: bool) -> None:
+    scene = training("Asynchronous")
+    if together:
+        scene.fail("worker-0", **LOST_A_PEER).fail("worker-2", **LOST_A_PEER)
+    replace_worker(scene, KILLED)
+    if not together:
+        fail(scene.fail("worker-0", **LOST_A_PEER), "worker-2", LOST_A_PEER)
+    assert (scene.state.lost_pods, scene.state.restarts) == (3, 1)
+
+
+@pytest.mark.parametrize("how", [KILLED, RAISED, {"code": ABORTED}], ids=["killed", "raised", "aborted"])
+def test_a_second_crash_counts(how: dict) -> None:
+    scene = training("AllReduce")
+    replace_worker(scene, KILLED)
+    fail(scene, "worker-0", how)
+    assert scene.state.restarts == 2
+
+
+def test_a_timeout_long_after_the_loss_counts() -> None:
+    scene = training("AllReduce")
+    replace_worker(scene, KILLED)
+    scene.now += scene.spec.run_policy.start_timeout_seconds + scene.spec.gradients.timeout_seconds
+    fail(scene, "worker-0", LOST_A_PEER)
+    assert scene.state.restarts == 2
+
+
+def test_a_timeout_in_the_next_attempt_counts() -> None:
+    scene = training("AllReduce")
+    replace_worker(scene, KILLED)
+    fail(scene, "worker-1", LOST_A_PEER)
+    scene.state = replace(scene.state.next_attempt(scene.now, 3), joined=True)
+    fail(scene.running(), "worker-0", LOST_A_PEER)
+    assert scene.state.restarts == 2
+
+
+def test_a_replacement_that_keeps_failing_reaches_the_limit() -> None:
+    scene = training("Asynchronous", limit=2)
+    replace_worker(scene, KILLED)
+    replace_worker(scene, LOST_A_PEER)
+    fail(scene, "worker-1", LOST_A_PEER)
+    assert scene.state.result == "Failed"
