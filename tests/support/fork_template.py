@@ -177,7 +177,7 @@ def imitate_imports() -> None:
         sys.path.insert(0, forking.STARTUP_FOLDER)
         sys.modules.pop("sitecustomize", None)
         hooks = importlib.import_module("sitecustomize")
-        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, hooks._Finder)]
+        sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder) is not hooks._Finder]
         if patch := hooks.ways.get(hooks.DDP):  # The hook waits for an import that has already happened.
             patch(lambda _: None)(sys.modules[hooks.DDP])
 

@@ -11,9 +11,9 @@ from accelerate.data_loader import DataLoaderDispatcher
 from paceline.data.loader_processes import survive_sigterm
 from paceline.data.sampling import mix
 from paceline.integrations import environment
+from paceline.model.description import NEEDS_WHOLE_MODEL
 from paceline.worker.framework_loop import clip_grad_norm, restart_all_on_loss
 from paceline_core.errors import UsageError
-from paceline_core.modes import WITHOUT_SERVERS
 
 
 class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
@@ -28,10 +28,7 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
                 "before creating TrainingArguments, an Accelerator or a PartialState"
             )
         if not self.distributed_type.value.startswith(("MULTI_", "NO")) or self.parallelism_config is not None:
-            raise UsageError(
-                "paceline.integrations needs the whole model on every worker; to use FSDP, DeepSpeed or tensor "
-                f"parallelism, run the unmodified script with topology {WITHOUT_SERVERS}"
-            )
+            raise UsageError(NEEDS_WHOLE_MODEL.format("paceline.integrations"))
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
         """Prepare a model without wrapping it in DistributedDataParallel, which is all that evaluation mode omits."""

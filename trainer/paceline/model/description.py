@@ -1,6 +1,7 @@
 """Describe a model and its optimizer as plain data, and refuse what Paceline cannot train."""
 
 import logging
+import sys
 from collections.abc import Iterable
 
 import torch
@@ -16,7 +17,10 @@ ADDED_LATE = (
     "the optimizer's parameters changed after paceline.distribute(); give it all parameters before that call, "
     "including frozen ones, which requires_grad_(True) can unfreeze at any time"
 )
-
+NEEDS_WHOLE_MODEL = (
+    "{} needs the whole model on every worker; to use FSDP, DeepSpeed or tensor parallelism (DTensor), run the script "
+    f"without it, with topology {WITHOUT_SERVERS}, and let the script save its own checkpoints"
+)
 COMPLEX = "store the parameter with torch.view_as_real(), and apply torch.view_as_complex() in forward"
 
 
@@ -81,6 +85,17 @@ def warn_of_frozen(parameters: Iterable[torch.Tensor]) -> None:
             frozen,
             whole,
         )
+
+
+def is_sharded(model: torch.nn.Module, others: Iterable[torch.Tensor] = ()) -> bool:
+    """Return True if FSDP or DTensor has divided the model's parameters, or the `others`, among the workers."""
+    # A script that shards has imported these modules, which take a second to load.
+    dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
+    wrapper = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", None)
+    wrapped = wrapper.fsdp_modules(model) if wrapper is not None else ()
+    return any(each.sharding_strategy.name != "NO_SHARD" for each in wrapped) or any(
+        isinstance(parameter, dtensor) for parameter in (*model.parameters(), *others)
+    )
 
 
 def refuse_modules(model: torch.nn.Module, world_size: int, sends_gradients: bool = True) -> None:

@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
 from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
@@ -29,7 +30,7 @@ from paceline.data.loop_inference import LoopTracker
 from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
-from paceline.model.description import trained_parameters, warn_of_modules_outside
+from paceline.model.description import NEEDS_WHOLE_MODEL, is_sharded, trained_parameters, warn_of_modules_outside
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.recovery.resume import UNRESTORED, Phase
 from paceline.recovery.script_state import ScriptState
@@ -114,6 +115,8 @@ class Training:
         self._own.check("paceline.distribute()")
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
+        if is_sharded(model, trained_parameters(optimizer)):
+            raise UsageError(NEEDS_WHOLE_MODEL.format("paceline.distribute()"))
         warn_of_modules_outside(model, optimizer)
         self._gpu.check_used(model.parameters())
         self._models.append(model)
@@ -123,20 +126,22 @@ class Training:
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
             return
+        process_counts.refuse_second_process(self.launch, self.store_client)
         self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
         self._joined(native=False)
         self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.backend.abort)
 
-    def torch_store(self, timeout: timedelta | None) -> Any:
+    def torch_store(self, timeout: timedelta | None, rank: int | None = None, world_size: int | None = None) -> Any:
         """Return the store for a script that initializes torch.distributed itself. The first call joins."""
         if not self.launch.spec.ring:
             raise UsageError(NEEDS_RING)
         if not self._has_joined:
+            process_counts.refuse_second_process(self.launch, self.store_client)
             self._gpu.check_visible()
             self._gpu.check_at_first_step()
-            self.backend = NativeBackend(self._context, timeout)
+            self.backend = NativeBackend(self._context, timeout, process_counts.miscount(self.launch, rank, world_size))
             self._joined(native=True)
         return self.backend.torch_store()
 

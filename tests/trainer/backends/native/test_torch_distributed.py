@@ -262,3 +262,42 @@ def test_accelerate_joins_on_cpus_unless_the_script_uses_paceline(
     outcome = run(ACCELERATE.format(imports=imports, prepare=prepare, processes=processes), strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 5
+
+
+OWN_DATA = LOOP.replace("torch.ones(4, 8)", "torch.ones(4, 8) + rank") + "    dist.all_reduce(torch.ones(1))\n"
+SECOND_MODEL = """
+first = nn.Linear(8, 8)
+first(torch.ones(8))
+torch.optim.SGD(first.parameters(), lr=0.01).step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep_except("no-wrapper", "by-hand")
+@pytest.mark.parametrize(
+    ("setup", "part"),
+    [
+        pytest.param("", "the model (Sequential)", id="no-wrapper"),
+        pytest.param(SECOND_MODEL, "the parameters of optimizer SGD", id="second-model"),
+        pytest.param(LAYOUTS["by-hand"][1], None, id="by-hand"),
+        pytest.param("model = nn.Linear(8, 2 + rank)", None, id="different-shapes"),
+        pytest.param(PARALLEL + "fully_shard(model, mesh=init_device_mesh('cpu', (2,)))", None, id="fsdp"),
+    ],
+)
+def test_different_final_models_cause_a_warning(run: Run, setup: str, part: str | None) -> None:
+    outcome = run(START + setup + OWN_DATA, strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    assert (f"ended with different weights in {part or ''}" in outcome.output) == (part is not None), outcome.output
+
+
+@pytest.mark.slow
+def test_distribute_refuses_a_sharded_model(run: Run) -> None:
+    script = """
+import paceline
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+model[0].weight = nn.Parameter(DTensor.from_local(torch.ones(4, 8), init_device_mesh("cpu", (2,)), [Shard(0)]))
+paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
+"""
+    outcome = run(START + script, strategy="AllReduce")
+    assert outcome.code == 1, outcome.output
+    assert "paceline.distribute() needs the whole model on every worker" in outcome.result["error"]["message"]

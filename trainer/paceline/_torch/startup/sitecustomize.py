@@ -7,6 +7,8 @@ compiler is loaded only if the script uses it.
 In a ring, the hooks let a torch.distributed script run unchanged: torch's env:// rendezvous uses the coordinator's
 authenticated store instead of an open port, and the script's steps are measured. A launcher such as torchrun is
 replaced with one that starts no further processes.
+
+In every topology, torchmetrics is watched where it combines the workers' states.
 """
 
 import gc
@@ -20,6 +22,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
+from urllib.parse import parse_qsl
 
 import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
 
@@ -51,6 +54,10 @@ class _Finder(MetaPathFinder):
         if spec is not None and spec.loader is not None:
             spec.loader.exec_module = hook(spec.loader.exec_module)  # type: ignore[method-assign,assignment]
         return spec
+
+
+class _LibraryFinder(_Finder):
+    """A finder for libraries that the script may never import, so that the one for torch can remove itself."""
 
 
 class _CpuDefault(MetaPathFinder):
@@ -128,6 +135,28 @@ def _alone_without_a_group(run: Run) -> Run:
     return exec_module
 
 
+def _with_watched_sync(run: Run) -> Run:
+    def exec_module(module: ModuleType) -> None:
+        run(module)
+        original_sync = module.Metric.sync
+
+        @wraps(original_sync)
+        def sync(self: Any, *arguments: Any, **keywords: Any) -> Any:
+            # compute() passes `should_sync` by name. It is False for the value of one batch.
+            launch = keywords.get("should_sync") and "paceline" in sys.modules and sys.modules["paceline"]._launch()
+            if not launch:
+                return original_sync(self, *arguments, **keywords)
+            from paceline.worker.metric_sync import watched
+
+            is_available = keywords.get("distributed_available") or getattr(self, "distributed_available_fn", None)
+            with watched(launch, type(self).__name__, is_available is None or is_available()):
+                return original_sync(self, *arguments, **keywords)
+
+        module.Metric.sync = sync
+
+    return exec_module
+
+
 def _training() -> Any:
     import paceline
 
@@ -142,13 +171,37 @@ def _is_ours(url: str) -> bool:
 
 
 def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Iterator[tuple[Any, int, int]]:
+    asked = dict(parse_qsl(url.partition("?")[2]))
+    rank, world_size = (int(asked[name]) if asked.get(name, "").isdigit() else None for name in ("rank", "world_size"))
+    is_spawned = (world_size or 1) > 1 and importlib.import_module("multiprocessing").parent_process() is not None
     if not _is_ours(url):
+        if is_spawned and rank == 0:
+            _warn_of_own_group()
         yield from original(url, **options)
         return
     _joining.append(url)
     training = _training()
-    yield training.torch_store(options.get("timeout")), training.launch.ordinal, training.launch.world_size
+    has_own_port = url.startswith("env:") and os.environ.get("MASTER_PORT") != COORDINATOR.rpartition(":")[2]
+    if is_spawned and has_own_port and training.launch.world_size == 1:
+        # The only worker's children form their own group, and the first of them is measured.
+        if rank == 0:
+            training.torch_store(options.get("timeout"))
+        yield from original(url, **options)
+        return
+    store = training.torch_store(options.get("timeout"), rank, world_size)
+    yield store, training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
+
+
+def _warn_of_own_group() -> None:
+    """Warn that each worker's children train apart from the other workers', if training is what they do."""
+    import logging
+
+    import paceline
+    from paceline.backends.native.process_counts import OWN_GROUP
+
+    if paceline.world_size() > 1 and paceline.rank() == 0:
+        logging.getLogger("paceline").warning(OWN_GROUP)
 
 
 def _measure(ddp_class: Any) -> None:
@@ -203,6 +256,7 @@ if os.environ.get("PACELINE_ROLE") == "worker":
     # An elastic agent that the script starts itself has its own run ID and rendezvous.
     if os.environ.get("TORCHELASTIC_RUN_ID") in (None, os.environ.get("PACELINE_TRAINING_ID")):
         ways[DDP] = _with_our_rendezvous
+    sys.meta_path.insert(0, _LibraryFinder({"torchmetrics.metric": _with_watched_sync}))
     if IN_RING:
         sys.meta_path.insert(0, _CpuDefault())
     elif "LOCAL_RANK" in os.environ:

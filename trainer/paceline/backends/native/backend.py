@@ -1,5 +1,6 @@
 """The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
+import logging
 import time
 from collections.abc import Sequence
 from datetime import timedelta
@@ -18,6 +19,7 @@ from paceline._torch.module_hooks import FirstTrainedModule
 from paceline._torch.optimizer_hooks import on_any_step
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.native.final_models import DIFFERENT_MODELS, FinalModels
 from paceline.backends.native.replicated_model import ReplicatedModel
 from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
@@ -50,21 +52,26 @@ TRAINED_ALONE = (
 )
 TORCHS_TIMEOUTS = default_pg_timeout, default_pg_nccl_timeout  # Any other is the script's own choice.
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
+log = logging.getLogger("paceline")
 
 
 class NativeBackend(Backend):
     """One worker of a torch.distributed script.
 
     Measuring starts with the first DDP model, or else with the first optimizer step. Steps are those of the optimizers
-    that update the same parameters.
+    that update the same parameters. `miscount` says how the script's rank or world size differs from the launch's.
     """
 
-    def __init__(self, context: WorkerContext, timeout: timedelta | None) -> None:
+    def __init__(self, context: WorkerContext, timeout: timedelta | None, miscount: str | None = None) -> None:
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
         if timeout and timeout not in TORCHS_TIMEOUTS and timeout.total_seconds() > self.launch.step_limit:
             self._store.allow_waits(timeout)
+        self._miscount = miscount
+        if miscount is not None:
+            self._warn_on_one_worker("miscount", miscount)
+        self._final = FinalModels()
         self._own = OwnProcess()
         self._other_sockets = sockets()
         self._member: RingMember | None = None
@@ -114,7 +121,11 @@ class NativeBackend(Backend):
         return self._member.steps.last if self._member else None
 
     def explain(self, error: BaseException) -> BaseException:
-        """Name the worker that broke the ring."""
+        """Name the worker that broke the ring, or the wrong rank that a sampler has rejected."""
+        if self._miscount and isinstance(error, ValueError) and not (self._member and self._member.number):
+            explained = UsageError(f"{error}: {self._miscount}")
+            explained.__cause__ = error
+            return explained
         return self._member.explain(error) if self._member else error
 
     def abort(self) -> None:
@@ -129,7 +140,13 @@ class NativeBackend(Backend):
             self._replicated.training_ended(member)
         elif self.launch.world_size > 1 and member.number > 1 and self._waits and not self._waits.has_communicated:
             raise UsageError(TRAINED_ALONE.format(name=self.launch.name, steps=member.number))
+        if self.launch.world_size > 1 and (part := self._final.first_difference(self._store)):
+            self._warn_on_one_worker("different-models", DIFFERENT_MODELS % part)
         member.leave()
+
+    def _warn_on_one_worker(self, topic: str, message: str) -> None:
+        if self._store.add(f"paceline/warned/{topic}", 1) == 1:
+            log.warning("%s", message)
 
     def _start(
         self, model: torch.nn.Module | None, parameters: Sequence[torch.Tensor], signature: Signature
@@ -140,6 +157,8 @@ class NativeBackend(Backend):
         if self.launch.spec.gradients.encoding is not Encoding.FLOAT32:
             raise UsageError(ENCODES_ITSELF)
         self._first_module.stop()
+        if model is not None:
+            self._final.add_model(model, is_replicated=self._replicated is None or self._replicated.is_whole)
         self._parameters = parameters
         self._gradient_bytes = gradient_bytes(parameters)
         connections = connections_since(self._other_sockets) if parameters else {}
@@ -219,6 +238,7 @@ class NativeBackend(Backend):
 
     def _is_model_step(self, optimizer: torch.optim.Optimizer) -> bool:
         if optimizer not in self._trains_model:
+            self._final.add_optimizer(optimizer)
             trained = set(map(id, trained_parameters(optimizer)))
             self._trains_model[optimizer] = not trained.isdisjoint(map(id, self._parameters))
         return self._trains_model[optimizer]
