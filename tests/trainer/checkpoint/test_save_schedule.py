@@ -15,6 +15,7 @@ from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control.gathering import Gathering
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
+from paceline.recovery.journal import Journal
 from paceline.telemetry import metrics
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.checkpoint_policy import Checkpoint
@@ -119,6 +120,20 @@ def test_all_workers_get_the_answer_that_the_first_got(asked: Asked) -> None:
     with pytest.raises(ValueError, match="a save request for step 3 arrived after the one for step 4"):
         asked.ask(1, "save", step=3)
     assert not asked.ask(0, "save", step=9)["save"], "one is on its way"
+
+
+def test_a_late_worker_gets_earlier_answers_even_from_a_new_coordinator(asked: Asked, tmp_path: Path) -> None:
+    journal = Journal()
+    answers = {step: asked.ask(0, "save", step=step) for step in (1, 3, 4)}
+    for step, answer in answers.items():
+        journal.answered({"op": "save", "step": step}, answer)
+    replacement = Asked(tmp_path, in_place=True)
+    for part in journal.parts():
+        for entry in part:
+            replacement.checkpoints.restore(entry)
+    replacement.checkpoints.close()
+    for coordinator in (asked, replacement):
+        assert {step: coordinator.ask(1, "save", step=step) for step in answers} == answers
 
 
 @pytest.mark.parametrize("all_are_told", [False, True])

@@ -163,6 +163,14 @@ def test_a_wrong_value_ends_its_connection_alone(attacked: Attacked, name: str, 
     assert ends(channel)
 
 
+def test_a_workers_violation_is_logged_once(attacked, caplog):
+    for _ in range(2):
+        channel = attacked.hello("worker-0", "store")
+        raw(channel, FrameKind.STORE, '{"op": "unheard of"}', step=1)
+        assert ends(channel)
+    assert caplog.messages == ["closed a connection from worker-0: unknown operation 'unheard of'"]
+
+
 def settings_of(attacked: Attacked) -> list[dict[str, Any]]:
     return [dict(s) for s in attacked.signature["settings"]]
 

@@ -13,6 +13,7 @@ from typing import Any
 from paceline.control.membership import superseded
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.terminal.text import printable
 from paceline.transport import endpoint
 from paceline.transport.bounded_connections import BoundedConnections
 from paceline.transport.channel import Channel, error_to_wire
@@ -58,6 +59,7 @@ class Acceptor:
         self._listener = endpoint.listen(launch.listen)
         self._channels: set[Channel | None] = set()
         self._open: Counter[tuple[str, int]] = Counter()  # Connections being served, by kind and peer.
+        self._logged = set[tuple[str, str]]()
         self._lanes = launch.spec.gradients.connections
         self._unidentified = BoundedConnections(MAX_UNIDENTIFIED, HELLO_SECONDS, lambda: self._refused("crowded"))
         peers = sum(map(len, self._peers.values()))
@@ -149,6 +151,8 @@ class Acceptor:
         except ProtocolError as error:
             if known or self._unidentified.remove(connection):
                 self._refused(error.reason)
+            if known and channel:
+                self._log_violation(channel.peer, error)
         except (PeerLost, EOFError) as error:  # The handler decides whether losing this connection matters.
             if not known and isinstance(error, PeerLost) and self._unidentified.remove(connection):
                 self._refused("silent")
@@ -166,6 +170,14 @@ class Acceptor:
             connection.close()
             if self._penalties:
                 self._penalties.ended(source, time.monotonic() - began)
+
+    def _log_violation(self, peer: str, error: ProtocolError) -> None:
+        """Log why a process of this training lost its connection, once for each process and reason."""
+        with self._lock:
+            is_new = (peer, error.reason) not in self._logged
+            self._logged.add((peer, error.reason))
+        if is_new:
+            log.warning("closed a connection from %s: %s", peer, printable(str(error)))
 
     def _greet(self, channel: Channel, names: frozenset[str] | None) -> tuple[ConnectionKind, Header, dict[str, Any]]:
         hello = channel.header()

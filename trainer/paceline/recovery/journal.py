@@ -6,6 +6,7 @@ workers then get the same answer, even if some had already received it from the 
 
 import functools
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -16,6 +17,7 @@ Entry = dict[str, Any]
 # How many of the newest `agree` and `first` entries are kept.
 COMPARED = 64
 FIRSTS = 20_000
+SAVE_ANSWERS = 256  # Kept for workers that are behind, which is at most one answer for each optimizer.
 
 
 class Journal:
@@ -26,6 +28,7 @@ class Journal:
         # By name, with the newest last.
         self._firsts = dict[str, Entry]()
         self._compared = dict[str, Entry]()
+        self._saves = deque[Entry](maxlen=SAVE_ANSWERS)
         self._lock = threading.Lock()
 
     def requested(self, request: Mapping[str, Any]) -> None:
@@ -57,7 +60,9 @@ class Journal:
                 known = {name: answer[name] for name in ("generation", "without")}
                 self._entries["regroup", None] = {"op": op, **known}
                 self._forget(lambda key: key.startswith(f"generation-{request['before']}/"))
-            elif op in ("save", "met"):
+            elif op == "save":
+                self._saves.append({**request, "answer": answer})
+            elif op == "met":
                 self._entries[op, None] = {**request, "answer": answer}
 
     def reported(self, values: Mapping[str, float]) -> None:
@@ -74,7 +79,7 @@ class Journal:
     def parts(self) -> Iterator[list[Entry]]:
         """Yield all entries, in parts that fit into frames."""
         with self._lock:
-            entries = [*self._firsts.values(), *self._entries.values(), *self._compared.values()]
+            entries = [*self._firsts.values(), *self._entries.values(), *self._saves, *self._compared.values()]
         part = list[Entry]()
         size = 0
         for entry in entries:

@@ -2,6 +2,7 @@
 
 Every worker has the same model and could save alone, so they only need to agree on the step. Each answer names the step
 after which to ask next, and all workers get the same answer as the first. No other step waits for the coordinator.
+Optimizers that step after one backward pass need no other worker, so a worker can be several answers ahead.
 
 A worker that waits to join the ring is admitted in the same way, after a step that all agree on.
 """
@@ -16,6 +17,7 @@ from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import folder_probe
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
+from paceline.recovery.journal import SAVE_ANSWERS
 from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
 
@@ -45,13 +47,13 @@ class CoordinatorCheckpoints(CheckpointController):
         self._has_replacement = has_replacement
         self._lock = threading.Lock()
         self._answered = resume_point.step
-        self._answer = _answer(resume_point.step + 1)
+        self._answers = {resume_point.step: _answer(resume_point.step + 1)}  # By step.
         self.operations |= {"save": self._save, "saved": self._saved, "resume": self._resume}
         if resume_point.probe is not None:
             store.keys.set(folder_probe.KEY, resume_point.probe.encode())
 
     def restore(self, entry: Mapping[str, Any]) -> None:
-        """Restore a worker's last request to the lost coordinator, and the answer that it got.
+        """Restore one of a worker's last requests to the lost coordinator, and the answer that it got.
 
         Other workers may still be waiting for the same answer. A checkpoint that was in progress is skipped.
         """
@@ -61,11 +63,9 @@ class CoordinatorCheckpoints(CheckpointController):
             int(answer["ask_after"]), bool(answer["save"]), bool(answer["last"]), bool(answer["meet"])
         )
         with self._lock:
-            if step >= self._answered:
-                self._answered = step
-                self._answer = common_answer
-                if self._completion is not None:
-                    self._schedule.restore(step, time.monotonic())
+            self._keep(step, common_answer)
+            if step == self._answered and self._completion is not None:
+                self._schedule.restore(step, time.monotonic())
 
     def _save(self, _: Requester, ask: dict[str, Any]) -> dict[str, Any]:
         """Tell a worker whether to save or rebuild the ring after a step, and after which step to ask again."""
@@ -76,11 +76,16 @@ class CoordinatorCheckpoints(CheckpointController):
                 # Every worker must write a part.
                 saves, last = (False, False) if self._membership.dropped else self._begin_if_due(step, now)
                 meet = not saves and self._has_replacement()
-                self._answer = _answer(self._schedule.next_poll(step, now), saves, last, meet)
-                self._answered = step
-            elif step != self._answered:
+                self._keep(step, _answer(self._schedule.next_poll(step, now), saves, last, meet))
+            elif step not in self._answers:
                 raise ValueError(f"a save request for step {step} arrived after the one for step {self._answered}")
-            return self._answer
+            return self._answers[step]
+
+    def _keep(self, step: int, answer: dict[str, Any]) -> None:
+        self._answers[step] = answer
+        self._answered = max(self._answered, step)
+        if len(self._answers) > SAVE_ANSWERS:
+            del self._answers[min(self._answers)]
 
     def _saved(self, requester: Requester, ask: dict[str, Any]) -> None:
         """Handle a worker's report that it wrote its part or failed to."""
