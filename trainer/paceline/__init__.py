@@ -67,6 +67,7 @@ __all__ = [
     "report",
     "shard",
     "state",
+    "steps",
     "world_size",
 ]
 __version__ = "0.1.0"
@@ -134,16 +135,16 @@ def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
     Args:
         loader: A DataLoader or another iterable of batches. It is not modified.
         presharded: True if the loader yields only this worker's share. Where each step needs all workers, one whose
-            share is shorter reads it again until the longest ends. False if it is the same stream on every worker,
-            which is then neither compared nor split by shards. By default, a first batch that differs between
-            workers is refused if it is the same in each read, and causes a warning if it is random.
+            share is shorter reads it again until the longest ends. False if it is the same data on every worker,
+            which is then neither compared nor split by shards. By default, a warning reports a dataset, or a
+            stream's first batch, that differs between workers.
 
     Returns:
         An iterable with the loader's `dataset`, `sampler`, `batch_size` and `len`. A standalone run gets the loader.
 
     Raises:
         UsageError: The input cannot be sharded: a dataset without a loader, a data pipe, an iterator that is read
-            twice, a sampler or stream whose order differs between workers, another rank's DistributedSampler, or an
+            twice, a sampler whose order differs between workers, another rank's DistributedSampler, or an
             epoch without a full batch. Some of these are detected when iteration starts. It is also raised when a
             library builds a new DataLoader from the result.
         PeerLost: Worker 0 did not shard this dataset.
@@ -177,6 +178,38 @@ def epochs(batches: Any, count: int) -> Sequence[int]:
     from paceline.data.epoch_range import EpochRange
 
     return EpochRange(training.shard(batches).epochs(count), lambda: training.backend.loop_ended())
+
+
+def steps(batches: Any, total: int) -> Iterable[tuple[int, Any]]:
+    """Yield `(step, batch)` for `total` steps, through as many epochs as that takes, starting at the restored step.
+
+    A step is one batch, so a script that accumulates gradients makes fewer updates than steps. Before each epoch, this
+    calls `set_epoch` on a loader, sampler or dataset that has it. With local steps, a round ends when the loop
+    completes.
+
+    Args:
+        batches: The result of `shard`.
+        total: The number of steps of this worker, including those before a resume.
+
+    Returns:
+        An iterable whose `len` is the number of remaining steps. The first step of a fresh run is 0.
+
+    Raises:
+        UsageError: `batches` does not come from `shard` or yields nothing, `total` is not a count, or `distribute` has
+            not been called yet.
+
+    Example:
+        for step, (x, y) in paceline.steps(batches, 10_000):
+            ...
+    """
+    if not hasattr(total, "__index__") or total < 0:
+        raise UsageError(f"paceline.steps() takes a whole number of steps that is not negative, not {total!r}")
+    training = _training()
+    if training is not None:
+        return training.steps(batches, total)
+    from paceline.data.step_loop import StandaloneSteps
+
+    return StandaloneSteps(batches, total)
 
 
 def completed_steps() -> int:
@@ -285,21 +318,23 @@ def no_sync() -> AbstractContextManager[None]:
 
 
 def state(**objects: Any) -> None:
-    """Include objects such as a scheduler, a GradScaler or a weight average in checkpoints.
+    """Include a scheduler, a GradScaler, a weight average or the script's own variables in checkpoints.
 
     Call this on every worker with the same names, before the training loop. A resumed run restores the objects when it
     reaches the saved data position. Checkpoints always include the model, the optimizer, the data position, and the
     global random state of torch, NumPy and Python. In a standalone run this does nothing.
 
     Args:
-        **objects: Objects with `state_dict()` and `load_state_dict()`. A state may hold numbers, strings and tensors,
-            and lists, tuples and dicts of these.
+        **objects: Objects with `state_dict()` and `load_state_dict()`, dicts, dataclasses, and random generators of
+            torch, NumPy or Python. A state may hold numbers, strings and tensors, and lists, tuples and dicts of
+            these. Restoring a dict or dataclass replaces its values, so always read them through it.
 
     Raises:
         UsageError: An object has no state that can be saved.
 
     Example:
-        paceline.state(scheduler=scheduler, scaler=scaler)
+        best = {"loss": math.inf, "weights": None}
+        paceline.state(scheduler=scheduler, scaler=scaler, best=best)
     """
     training = _training()
     if training:

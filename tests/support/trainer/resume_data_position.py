@@ -37,6 +37,9 @@ class Feeding(Nothing):
     def iteration_ended(self, it: Any) -> None:
         self.own.iteration_ended(it)
 
+    def counts_steps(self) -> bool:
+        return self.own.script_counts_steps
+
     def first_epoch(self, data_set: Any, count: int) -> int:
         first = super().first_epoch(data_set, count)
         if first:

@@ -53,6 +53,9 @@ class Nothing:
     def is_over(self) -> bool:
         return False
 
+    def counts_steps(self) -> bool:
+        return False
+
     def count_samples(self, count: int) -> None:
         self.samples += count
 

@@ -342,3 +342,26 @@ def test_a_ring_does_not_go_on_where_each_worker_made_other_steps(run: Run) -> N
     refused = run(LIMITED, "--resume", str(whole.folder), **RING, **asked)
     assert refused.code == 1
     assert "AllReduce can resume only if every worker took part in all" in refused.output
+
+
+TWO_OPTIMIZERS = """
+import time, torch, paceline
+model = torch.nn.Linear(4, 4)
+optimizers = [torch.optim.SGD([model.weight]), torch.optim.AdamW([model.bias])]
+for optimizer in optimizers:
+    paceline.distribute(model, optimizer)
+for _, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.arange(160.0).view(40, 4), 4)), 8):
+    model.zero_grad()
+    model(x).mean().backward()
+    time.sleep(0.2 if paceline.rank() == 0 else 0)
+    for optimizer in optimizers:
+        optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_two_optimizers_save_with_a_late_worker(run):
+    outcome = run(TWO_OPTIMIZERS, strategy="AllReduce", checkpoint={"everySteps": 5})
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["restarts"] == []
+    assert "is saved" in outcome.output

@@ -445,5 +445,6 @@ def test_it_is_told_in_one_line_of_the_log(caplog: pytest.LogCaptureFixture) -> 
             training_status.report(worker, [row | {"step": step, "loss": 1 / step}], {})
     served.stop()
     assert caplog.messages == [
-        "all workers have reported the same loss for 20 steps: do they all read the same data? see paceline.shard"
+        "paceline warning: all workers have reported the same loss for 20 steps: do they all read the same data? "
+        "see paceline.shard"
     ]

@@ -576,17 +576,17 @@ def test_other_iterables_of_batches() -> None:
     assert len(workers(2)[0].shard([1, 2, 3])) == 1
 
 
-def test_a_stream_that_differs_between_workers_is_refused_unless_the_script_says_why() -> None:
+def test_a_stream_that_differs_gets_a_warning_unless_the_script_says_why(caplog: pytest.LogCaptureFixture) -> None:
     def read(presharded: bool | None) -> list[list[int]]:
         parts = [w.epoch(w.shard(Batches(4, unlike=100 * w.rank), presharded)) for w in workers(2)]
         return [[int(batch["x"][0]) for batch in part] for part in parts]
 
-    with pytest.raises(UsageError, match=r"starts with different batches on worker-1 and worker-0.*presharded=True"):
-        read(None)
     assert read(True) == [[0, 1, 2, 3], [100, 101, 102, 103]]
     assert read(False) == [[0, 2], [101, 103]]
-    with pytest.raises(UsageError, match="starts with different batches"):
-        [w.epoch(w.shard([np.full(2, w.rank)] * 2)) for w in workers(2)]
+    assert not caplog.text
+    assert read(None) == [[0, 2], [101, 103]]
+    [w.epoch(w.shard([np.full(2, w.rank)] * 2)) for w in workers(2)]
+    assert caplog.text.count("starts with different batches on worker-1 and worker-0") == 2
 
 
 class Augmented(torch.utils.data.IterableDataset[float]):

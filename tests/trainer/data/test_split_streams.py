@@ -44,9 +44,10 @@ def test_shards_are_split_if_they_divide_evenly(count: int, presharded: bool | N
 
 
 @pytest.mark.parametrize("split", [split_dataset_by_node, lambda data, rank, count: data.shard(count, rank)])
-def test_a_dataset_that_is_already_split_is_refused(split: Any) -> None:
-    with pytest.raises(UsageError, match="presharded=True"):
-        [w.epoch(w.shard(DataLoader(split(files(4), w.rank, 2), 2))) for w in workers(2)]
+def test_a_dataset_that_is_already_split_gets_a_warning(split: Any, caplog: pytest.LogCaptureFixture) -> None:
+    [w.epoch(w.shard(DataLoader(split(files(4), w.rank, 2), 2))) for w in workers(2)]
+    assert "may lose samples" in caplog.text
+    assert "presharded=True" in caplog.text
 
 
 @pytest.mark.parametrize(

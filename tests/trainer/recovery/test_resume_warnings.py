@@ -21,7 +21,7 @@ def test_a_loop_that_would_repeat_its_epochs_is_warned_once(
     for _ in batches.epochs(epochs) if loop == "epochs" else range(epochs):
         for (x,) in batches:
             script.step(x)
-    assert caplog.messages.count(EPOCHS_REPEAT) == warnings
+    assert caplog.text.count(EPOCHS_REPEAT) == warnings
 
 
 @pytest.mark.parametrize(

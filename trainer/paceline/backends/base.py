@@ -72,6 +72,10 @@ class Backend(ResumeHost):
         """Return True if the training needs no more steps."""
         return False
 
+    def has_loaded_weights(self) -> bool:
+        """Return True if the script has given its parameters other values since the last step."""
+        return False
+
     def torch_store(self) -> Any:
         """Return the store for the script's own call of init_process_group."""
         raise UsageError(

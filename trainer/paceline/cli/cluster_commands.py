@@ -10,6 +10,7 @@ from paceline.client import Client, Submission, TrainingInfo, code_upload
 from paceline.manifest import scripts
 from paceline.telemetry import json_text
 from paceline.terminal import standard_streams
+from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command, printable, printable_lines
 from paceline_core.errors import SpecError
 
@@ -101,20 +102,24 @@ def _dry_run(submission: Submission, options: argparse.Namespace) -> int:
 
 
 def _follow(client: Client, name: str, replicas: Sequence[str] = (), tail: int | None = None) -> int:
+    warnings = ScriptWarnings()
+
+    def show_line(replica: str, line: str) -> None:
+        warnings.add_line(line)
+        print(f"{replica} | {printable_lines(line, 1, LONGEST)}", flush=True)
+
     try:
-        training = client.follow(name, _print_line, _Progress().show, replicas, tail)
+        training = client.follow(name, show_line, _Progress().show, replicas, tail)
     except KeyboardInterrupt:
         _say(f"{name} continues; follow it again with: {_follow_command(client, name)}")
         raise
+    for message in warnings.messages():
+        print(printable(f"warning: {message}", LONGEST))
     return 0 if training.phase == "Succeeded" else FAILED
 
 
 def _follow_command(client: Client, name: str) -> str:
     return f"{own_command()} logs {name} -n {client.namespace} --follow"
-
-
-def _print_line(replica: str, line: str) -> None:
-    print(f"{replica} | {printable_lines(line, 1, LONGEST)}", flush=True)
 
 
 class _Progress:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from paceline.control import divergence
 from paceline.control.membership import Membership, worker_names
 from paceline.recovery.call_results import CallCache
 from paceline.transport.channel import Channel
@@ -17,6 +18,8 @@ from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost, UsageError
 from paceline_core.events import Gathered, Gathers
+
+DEADLOCK_SECONDS = 2.0  # The interval at which an open call is checked for a deadlock.
 
 
 class Call(NamedTuple):
@@ -49,6 +52,7 @@ class GatherRound:
     calls: dict[int, Call] = field(default_factory=dict)
     error: PacelineError | None = None
     number: int = 1
+    checked: float = 0.0  # When its first value arrived, or it was last checked for a deadlock (time.monotonic).
 
 
 class Gathering:
@@ -92,6 +96,25 @@ class Gathering:
         """Return the workers whose values the others are waiting for."""
         with self._membership.changed:
             return {*self._missing(self._open)} if self._open.values else set()
+
+    def check_deadlock(self, blocked_by: Callable[[set[int]], set[int]]) -> None:
+        """Fail the open call if, after a replacement, other workers wait for its callers in a step. Call it regularly.
+
+        `blocked_by` returns the workers that wait in a step which the given ones have not begun.
+        """
+        with self._membership.changed:
+            round_ = self._open
+            callers = set(round_.values)
+            if not (self._in_lockstep and self._membership.replacements and callers) or round_.error is not None:
+                return
+            if time.monotonic() < round_.checked + DEADLOCK_SECONDS:
+                return
+            round_.checked = time.monotonic()
+        blocked = blocked_by(callers)
+        with self._membership.changed:
+            if round_ is self._open and round_.error is None and (blocked := blocked - round_.values.keys()):
+                text = f"worker-{min(callers)} waits in {round_.what}(), and worker-{min(blocked)} in another step"
+                self._membership.fail(PeerLost(self._explain(text)))
 
     def restore(self, sent_calls: Iterable[JournaledCall]) -> None:
         """Restore the rounds on a replacement coordinator from each worker's two latest calls.
@@ -165,16 +188,17 @@ class Gathering:
         round_.calls[worker] = call
         if self._is_elsewhere(worker, call, round_):
             text = f"worker-{worker} was lost and cannot be replaced alone: its replacement calls {what}()"
-            self._fail(round_, PeerLost(f"{text} where the lost worker did not"))
+            self._fail(round_, PeerLost(self._explain(f"{text} where the lost worker did not")))
         if round_.error is None and round_.values and round_.what != what:
             other = next(iter(round_.values))
             text = (
                 f"worker-{worker} called {what}() where worker-{other} called {round_.what}(): every worker must make "
             )
-            self._fail(round_, UsageError(text + "the same calls in the same order"))
+            self._fail(round_, UsageError(self._explain(text + "the same calls in the same order")))
         if round_.error is not None:
             return round_
         round_.what = what
+        round_.checked = round_.checked or time.monotonic()
         round_.values[worker] = value
         self._close_if_complete(round_)
         return round_
@@ -214,7 +238,8 @@ class Gathering:
             return True
         if gone := self._missing_among(away, round_):
             worker = min(gone)
-            self._fail(round_, PeerLost(f"worker-{worker} {away[worker]}: it will not call {round_.what}()"))
+            text = f"worker-{worker} {away[worker]}: it will not call {round_.what}()"
+            self._fail(round_, PeerLost(self._explain(text) if worker in self._membership.left else text))
         return bool(gone)
 
     def _complete(self, round_: GatherRound) -> bool:
@@ -228,6 +253,9 @@ class Gathering:
     def _missing_among(self, workers: Iterable[int], round_: GatherRound) -> list[int]:
         absent = self._membership.dropped_from_ring()
         return [worker for worker in workers if worker not in round_.values and worker not in absent]
+
+    def _explain(self, evidence: str) -> str:
+        return divergence.explain(evidence, self._membership)
 
     def _fail(self, round_: GatherRound, error: PacelineError) -> None:
         round_.error = error

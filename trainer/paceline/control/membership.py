@@ -67,6 +67,7 @@ class Membership:
         self._by_status = {status: set[int]() for status in Status} | {Status.AWAITED: set(self.members)}
         self.started = set[int]()  # Workers that may have done some work. In a ring, that starts once all have met.
         self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
+        self.replacements = set[int]()  # Workers whose process has taken the place of one that had started.
         self.irreplaceable = set[int]()  # Workers whose loss restarts the whole training, in any strategy.
         self.script_timeout = 0.0  # The longest timeout that a script has passed to init_process_group, in seconds.
         self.signatures: dict[int, Signature] = {}  # Worker 0's, by optimizer group.
@@ -148,6 +149,8 @@ class Membership:
                 member.incarnation = incarnation
                 member.port = None
                 member.has_exited = False
+            if is_replacement and member.has_connected and worker in self.started:
+                self.replacements.add(worker)
             member.connections += 1
             member.has_connected = True
             member.has_vanished = False

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from paceline.checkpoint.commit import LAST, REASON_LENGTH
 from paceline.checkpoint.controller import CheckpointController
 from paceline.checkpoint.storage.checkpoint_folder import reason
+from paceline.control import divergence
 from paceline.control.membership import Membership, lost
 from paceline.model.signature import Signature
 from paceline.recovery.snapshot_store import ANY, SnapshotStore
@@ -105,7 +106,7 @@ class Reports:
         try:
             self._checksums.record(worker, [checksums])
         except WeightsDiffer as error:
-            self._fail(error)
+            self._fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
 
     def _check_snapshot(self, worker: int, incarnation: int) -> None:
         """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
@@ -245,7 +246,9 @@ class Reports:
                 self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
             self._checksums.record(worker, value.get("weights", ()), self._membership.dropped)
             self._training_status.check_finite()
-        except (OSError, WeightsDiffer, NotFinite) as error:  # OSError means that the step log cannot be written.
+        except WeightsDiffer as error:
+            self._fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
+        except (OSError, NotFinite) as error:  # OSError means that the step log cannot be written.
             self._fail(error)
             return
         except UNREADABLE as error:

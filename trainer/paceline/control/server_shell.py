@@ -21,11 +21,16 @@ from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.telemetry.server.watch_page import WatchPage
 from paceline.telemetry.stalls.monitor import StallMonitor
+from paceline.terminal import script_warnings
 from paceline_core import metric_series
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch
 
 TICK_SECONDS = 0.1
+NO_UPDATE = (
+    "the training applied no update, so its weights are the initial ones; call step() on the optimizer that you "
+    "passed to paceline.distribute(), and do not replace it with a new one"
+)
 log = logging.getLogger("paceline")
 
 
@@ -63,6 +68,8 @@ class ServerShell(ABC):
                 self.training_status.set_absent(self.membership.presence(0.0)[1])
                 self.stalls.poll()
                 self.membership.rest(TICK_SECONDS)
+            if self.first and self._has_trained_nothing():
+                script_warnings.warn(NO_UPDATE)
         finally:
             self.training_status.end()
             self._write_output()
@@ -74,6 +81,12 @@ class ServerShell(ABC):
             self._close()
             web.shutdown()
             web.server_close()
+
+    def _has_trained_nothing(self) -> bool:
+        """Return True if the scripts have ended, and neither this attempt nor a restored one has made an update."""
+        status = self.training_status
+        is_continued = self.checkpoints.restored is not None or self.launch.in_place
+        return not (status.version or status.native or is_continued or self.termination)
 
     def _live_status(self) -> dict[str, Any]:
         return self.training_status.to_json() | {"stall": self.stalls.current}

@@ -3,6 +3,7 @@
 import logging
 import sys
 import weakref
+import zlib
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -19,15 +20,23 @@ from paceline.data.position import DataPosition, Iteration, Run, add_discarded
 from paceline.data.random_state import CommonRandom
 from paceline.data.remainder import Division, Remainder
 from paceline.data.sampling import mix
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
 # After the training is over, this many empty iterations cause a warning, and this many end the script.
 WARN_AFTER = 1_000
 EXIT_AFTER = 100_000
-STREAM_ADVICE = (
-    "If each worker reads only its own share, call paceline.shard(loader, presharded=True). If all read the same "
-    "samples in the same order, and only their random augmentation differs, pass presharded=False. Otherwise shuffle "
-    "with a fixed seed"
+COMPARED_DATASETS = 16  # A script that creates a dataset in each round is warned about the first ones only.
+STREAM_DIFFERS = (
+    "the stream %s starts with different batches on worker-%d and worker-%d, so sharding it may lose samples. If each "
+    "worker reads only its own share, call paceline.shard(loader, presharded=True). If all read the same samples in "
+    "the same order, and only their random augmentation differs, pass presharded=False. Otherwise shuffle with a "
+    "fixed seed"
+)
+SAMPLES_DIFFER = (
+    "worker-%d and worker-%d seem to hold different samples in %s, so sharding it skips some and repeats others, and "
+    "one worker may train on another's validation data. Create, shuffle and split the data with a fixed seed, and "
+    "sort file lists. If each worker holds only its own share, call paceline.shard(loader, presharded=True)"
 )
 log = logging.getLogger("paceline")
 
@@ -83,7 +92,8 @@ class DataSet:
         self._seed: int | None = None
         self._first_value = ""  # Worker 0's seed and description.
         self._compared = -1
-        self._is_random = False  # It is a stream whose first batch could not be reproduced.
+        self._has_warned = False  # Of a stream that differs between workers.
+        self._has_compared_samples = False
         self._idle_iterations = 0  # Iterations since the training ended.
         if self.rank == 0:
             self._first()  # Publish now, so that other workers need not wait until this one reads the data.
@@ -161,19 +171,23 @@ class DataSet:
                 "depend on nothing else that differs between workers"
             )
 
-    def check_stream(self, epoch: int, text: str, is_reproducible: Callable[[], bool]) -> None:
-        """Compare a stream's first batch, which may differ between workers because of random augmentation.
-
-        Raises UsageError if it differs although this worker can reproduce it, because sharding would lose samples.
-        """
+    def check_stream(self, epoch: int, text: str) -> None:
+        """Warn once if a stream's first batch differs between workers. Augmentation alone may be the reason."""
         other = self.differs_from(epoch, text)
-        if other is None or other == self.rank or self._is_random:  # A replacement is compared with its predecessor.
+        if other not in (None, self.rank) and not self._has_warned:  # A replacement is compared with its predecessor.
+            self._has_warned = True
+            script_warnings.warn(STREAM_DIFFERS, self._about, self.rank, other)
+
+    def check_samples(self, fingerprint: Callable[[], str]) -> None:
+        """Warn if another process holds other samples in this map-style dataset. Only the first call compares."""
+        is_due = not self._has_compared_samples and self.number < COMPARED_DATASETS and self.world_size > 1
+        self._has_compared_samples = True
+        if not is_due or self.epochs.is_seeking():
             return
-        differs = f"the stream {self._about} starts with different batches on worker-{self.rank} and worker-{other}"
-        if is_reproducible():
-            raise UsageError(f"{differs}, so sharding it would lose samples. {STREAM_ADVICE}")
-        self._is_random = True
-        log.warning("%s, so sharding it may lose samples. %s", differs, STREAM_ADVICE)
+        # A script may replace its samples between epochs, and a resumed worker starts in a later one.
+        name = f"data/{self.number}/samples/{self.epochs.next_epoch()}/{zlib.crc32(self._about.encode())}"
+        if (other := self._store.differs_from(name, fingerprint())) not in (None, self.rank):
+            script_warnings.warn(SAMPLES_DIFFER, self.rank, other, self._about)
 
     def any_worker_has_data(self, has_data: bool) -> bool:
         """Wait for all workers, and return True if one of them has another batch of its own."""

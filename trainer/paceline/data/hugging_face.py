@@ -1,4 +1,4 @@
-"""Recognize and split the iterable datasets of Hugging Face's `datasets`, which only the script imports."""
+"""Recognize, sample and split the datasets of Hugging Face's `datasets`, which only the script imports."""
 
 import sys
 from typing import Any
@@ -14,6 +14,13 @@ def dataset_of(loader: Any) -> Any:
     dataset = loader.dataset if isinstance(loader, DataLoader) else loader
     is_theirs = isinstance(kind, type) and hasattr(kind, "shard") and isinstance(dataset, kind)
     return dataset if is_theirs else None
+
+
+def stored_rows(dataset: Any, indices: range) -> Any:
+    """Return rows of a Hugging Face map-style dataset, without the script's transform; None for any other object."""
+    kind = getattr(sys.modules.get("datasets"), "Dataset", None)
+    is_theirs = isinstance(kind, type) and isinstance(dataset, kind)
+    return dataset.with_format(None)[indices] if is_theirs else None
 
 
 def can_split(loader: Any, workers: int) -> bool:

@@ -1,11 +1,10 @@
 """Shard each kind of loader: by index, by batch, or not at all if the script has sharded it."""
 
-import copy
-import hashlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from itertools import chain, islice
+from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 import torch
@@ -21,7 +20,7 @@ from torch.utils.data import (
 )
 
 from paceline._torch.introspection import copy_loader
-from paceline.data import hugging_face
+from paceline.data import digests, hugging_face
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.drawn_items import DrawnItems
 from paceline.data.loader_processes import surviving_sigterm
@@ -37,8 +36,6 @@ def nothing() -> None:
     """Do nothing."""
 
 
-HASHED_BYTES = 1 << 16  # Hashed per tensor in a stream's first batch.
-REREADS = 4  # The reads that must give the same first batch. A random flip may repeat by chance.
 READ_ONCE = (
     "paceline.shard() was given an iterator, which can be read only once, even if only to peek at a batch; pass an "
     "object whose __iter__ starts from the beginning"
@@ -107,11 +104,11 @@ def batch_source(
     data_set = sets.get(loader.dataset, _about(loader), loader.generator, apart)
     if divided is not None:
         _check_division(divided, rank, world_size)
-        return Divided(loader, data_set)
+        return Divided(loader, data_set, compares=presharded is None)
     is_custom = type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
     if presharded or is_custom or isinstance(loader.dataset, IterableDataset):
         return _stream_source(loader, data_set, sets.policy, presharded)
-    return Indexed(loader, data_set)
+    return Indexed(loader, data_set, compares=presharded is None)
 
 
 def _stream_source(loader: Any, data_set: DataSet, policy: DataPolicy, presharded: bool | None) -> BatchSource:
@@ -123,9 +120,13 @@ def _stream_source(loader: Any, data_set: DataSet, policy: DataPolicy, presharde
 
 
 class Indexed:
-    """A DataLoader over a map-style dataset. Only this worker's samples are read."""
+    """A DataLoader over a map-style dataset. Only this worker's samples are read.
 
-    def __init__(self, loader: DataLoader[Any], data_set: DataSet) -> None:
+    If `compares` is True, the dataset is compared between workers.
+    """
+
+    def __init__(self, loader: DataLoader[Any], data_set: DataSet, compares: bool = True) -> None:
+        self._compares = compares
         self.data_set = data_set
         self.is_rereadable = True
         self._drawn = DrawnItems(_drawn_by(loader), data_set)
@@ -151,6 +152,8 @@ class Indexed:
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
         """Yield an epoch's batches. A nested iteration cannot share the persistent worker processes."""
+        if self._compares:
+            self.data_set.check_samples(partial(digests.of_dataset, self._loader.dataset))
         self._drawn.epoch = epoch
         self._drawn.before = before
         self._drawn.rest = rest
@@ -181,10 +184,12 @@ class Divided:
     """A loader that the script has sharded itself. Its sampler, seed and `set_epoch` are left alone.
 
     If `pads` is True, the workers' shares may differ in length. Once an iteration has made a step, they agree before
-    each batch on whether the epoch continues, and a worker whose share has ended reads it again.
+    each batch on whether the epoch continues, and a worker whose share has ended reads it again. If `compares` is True,
+    the loader's sampler shards a dataset that is compared between workers.
     """
 
-    def __init__(self, loader: Any, data_set: DataSet, pads: bool = False) -> None:
+    def __init__(self, loader: Any, data_set: DataSet, pads: bool = False, compares: bool = False) -> None:
+        self._compares = compares
         self._loader = loader
         self._pads = pads
         self._used = False
@@ -210,6 +215,8 @@ class Divided:
         if self._used and not self.is_rereadable:
             raise UsageError(READ_ONCE)
         self._used = True
+        if self._compares:
+            self.data_set.check_samples(partial(digests.of_dataset, self._loader.dataset))
         states = self.data_set.loader_states
         with closing(states.read(self._loader, epoch, before, share=self.data_set.division)) as source:
             on_start()
@@ -276,22 +283,19 @@ class SplitByShards:
     def batches(
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
-        """Yield the batches of this worker's shards. Raises UsageError if the script has already split the dataset."""
+        """Yield the batches of this worker's shards, with a warning if the script has already split the dataset."""
         if self._stream is not None:
             return self._stream.batches(epoch, before, on_start, rest)
         _set_epoch(self._loader, epoch)
         if not self._has_compared:
             self._has_compared = True
-            first = self._first_digest(epoch)
-            self.data_set.check_stream(
-                epoch, first, lambda: all(self._first_digest(epoch) == first for _ in range(REREADS))
-            )
+            self.data_set.check_stream(epoch, self._first_digest(epoch))
         own = hugging_face.split(self._loader, self.data_set.rank, self.data_set.world_size)
         return Divided(own, self.data_set, self._pads).batches(epoch, before, on_start)
 
     def _first_digest(self, epoch: int) -> str:
         with self.data_set.random(epoch, ()).drawing():
-            return _digest(next(iter(hugging_face.dataset_of(self._loader)), None))
+            return digests.of_batch(next(iter(hugging_face.dataset_of(self._loader)), None))
 
 
 class Stream:
@@ -371,30 +375,11 @@ class Stream:
     def _read(self, epoch: int, skip: int) -> Generator[Any]:
         def compare(batch: Any) -> None:
             if self._compares:
-                first = _digest(batch)
-                self.data_set.check_stream(epoch, first, lambda: self._always_starts_with(first, epoch))
+                self.data_set.check_stream(epoch, digests.of_batch(batch))
 
         common = self.data_set.random(epoch, self._owners)
         _set_epoch(self._loader, epoch)
         return self.data_set.loader_states.read(self._loader, epoch, skip, common, on_first_batch=compare)
-
-    def _always_starts_with(self, digest: str, epoch: int) -> bool:
-        """Return True if the first batch can be read again and stays the same. Shallow copies spare the open read."""
-        if self._once or isinstance(getattr(self._loader, "dataset", self._loader), Iterator):
-            return False  # Reading it again could consume its batches.
-        try:
-            return all(self._first_digest(epoch) == digest for _ in range(REREADS))
-        except Exception:  # The script's stream need not support copies or two readers.
-            return False
-
-    def _first_digest(self, epoch: int) -> str:
-        if isinstance(self._loader, DataLoader):
-            loader = copy_loader(self._loader, dataset=copy.copy(self._loader.dataset), persistent_workers=False)
-        else:
-            loader = copy.copy(self._loader)
-        common = self.data_set.random(epoch, self._owners)
-        with closing(LoaderStates(is_enabled=False).read(loader, epoch, 0, common)) as batches:
-            return _digest(next(batches))
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:
@@ -452,27 +437,3 @@ def _size(value: Any) -> str:
         return f" of {len(value)}"
     except (TypeError, NotImplementedError):
         return ""
-
-
-def _digest(batch: Any) -> str:
-    """Hash a batch. Of values that are not tensors, arrays, numbers or strings, only the type counts."""
-    digest = hashlib.blake2b(digest_size=16)
-    for part in _parts(batch):
-        digest.update(part)
-    return digest.hexdigest()
-
-
-def _parts(batch: Any) -> Iterator[bytes]:
-    if isinstance(batch, torch.Tensor) and batch.layout == torch.strided:
-        part = batch.detach().flatten()[: HASHED_BYTES // batch.element_size()].cpu()
-        yield f"{batch.dtype}{tuple(batch.shape)}{part.tolist()}".encode()
-    elif type(batch).__module__ == "numpy" and not batch.dtype.hasobject:
-        yield batch.reshape(-1)[:HASHED_BYTES].tobytes()
-    elif isinstance(batch, Mapping):
-        yield from chain.from_iterable(_parts(v) for v in batch.values())
-    elif isinstance(batch, Sequence) and not isinstance(batch, str | bytes):
-        yield from chain.from_iterable(_parts(v) for v in batch)
-    elif isinstance(batch, int | float | str | bytes):
-        yield repr(batch).encode()
-    else:
-        yield _name(batch).encode()

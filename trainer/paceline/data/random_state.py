@@ -98,7 +98,7 @@ def _global_generators() -> list[RandomGenerator]:
 
 def _generators_in(owners: Iterable[object]) -> list[RandomGenerator]:
     generators = {id(v): v for owner in owners for v in _attributes(owner)}
-    return [g for g in map(_generator, generators.values()) if g is not None]
+    return [g for g in map(generator_of, generators.values()) if g is not None]
 
 
 def _attributes(owner: object) -> list[Any]:
@@ -106,7 +106,8 @@ def _attributes(owner: object) -> list[Any]:
     return values + [each for v in values if isinstance(v, list | tuple) and len(v) <= NESTED for each in v]
 
 
-def _generator(value: Any) -> RandomGenerator | None:
+def generator_of(value: Any) -> RandomGenerator | None:
+    """Return the functions of a generator of torch, NumPy or Python, or None for any other value."""
     if isinstance(value, torch.Generator):
         return RandomGenerator(
             value.get_state, value.set_state, lambda seed: torch.Generator(value.device).manual_seed(seed).get_state()

@@ -1,9 +1,10 @@
 """The iterable that paceline.shard returns."""
 
+import sys
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
 from itertools import islice
 from typing import Any, Protocol
@@ -53,6 +54,9 @@ class RunningTraining(Protocol):
     def accepted_steps(self) -> int:
         """Return the number of steps that were accepted so far."""
 
+    def counts_steps(self) -> bool:
+        """Return True if the script has asked for its completed steps."""
+
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts."""
 
@@ -72,6 +76,8 @@ class ShardedLoader:
     With `onStale: Recompute`, all batches since the last optimizer step stay in memory.
     """
 
+    _is_finalizing = staticmethod(sys.is_finalizing)
+
     def __init__(self, loader: Any, source: BatchSource, training: RunningTraining) -> None:
         self._loader = loader
         self._source = source
@@ -90,6 +96,11 @@ class ShardedLoader:
     def unsharded(self) -> Any:
         """Return the loader that was passed to paceline.shard()."""
         return self._loader
+
+    @property
+    def data_set(self) -> DataSet:
+        """Return the dataset whose position this loader advances."""
+        return self._source.data_set
 
     def __len__(self) -> int:
         """Return the number of batches per epoch, or of those that remain in a resumed one."""
@@ -114,10 +125,21 @@ class ShardedLoader:
         return iterator
 
     def _iterate(self, is_cycled: Callable[[], bool]) -> Iterator[Any]:
+        """Run one iteration, and more if a script that counts its steps would fail on an epoch that a resume skips.
+
+        Such a script requests this batch in `except StopIteration`, where it cannot handle another end.
+        """
+        needs_batch = isinstance(sys.exception(), StopIteration) and self._training.counts_steps()
+        iteration = yield from self._iterate_once(is_cycled)
+        while needs_batch and iteration.is_resumed and not iteration.yielded_here:
+            self._source.data_set.epochs.iter_called()
+            iteration = yield from self._iterate_once(is_cycled)
+
+    def _iterate_once(self, is_cycled: Callable[[], bool]) -> Generator[Any, None, Iteration]:
         """Run one iteration. `is_cycled` returns True if itertools.cycle reads it, and so never starts another."""
         epochs = self._source.data_set.epochs
         self._training.batch_requested(self._source.data_set, None)
-        if self._is_over():
+        if self.is_over():
             self._source.data_set.count_idle_iteration()
         iteration = epochs.begin()
         iteration.size = self._source.items
@@ -133,7 +155,7 @@ class ShardedLoader:
                 self._source.passes(iteration.epoch)
             if before is None:
                 epochs.reach(iteration)
-                return  # The resumed run had completed this epoch.
+                return iteration  # The resumed run had completed this epoch.
             put_back = kept() if iteration.is_resumed else nothing
 
             def on_start() -> None:
@@ -147,10 +169,12 @@ class ShardedLoader:
                 iteration.given = 0
                 yield from self._with_recomputes(iteration, islice(self._batches(iteration, 0, kept()), before))
             iteration.is_exhausted = True
+            return iteration
         finally:
             self._left_out = 0
-            epochs.end(iteration)
-            self._training.iteration_ended(iteration)
+            if not self._is_finalizing():  # Python has cleared the modules, if the script ended within an iteration.
+                epochs.end(iteration)
+                self._training.iteration_ended(iteration)
 
     def _is_sharded_here(self) -> bool:
         """Return True if the loader itself has the data of all workers."""
@@ -192,7 +216,7 @@ class ShardedLoader:
         training = self._training
         given = list[Any]()
         again = deque[Any]()
-        while not self._is_over() and (batch := again.popleft() if again else self._next(batches)) is not _END:
+        while not self.is_over() and (batch := again.popleft() if again else self._next(batches)) is not _END:
             before = training.last_step()
             accepted = training.accepted_steps()
             if training.recomputes:
@@ -214,7 +238,7 @@ class ShardedLoader:
                     iteration.yielded_here = iteration.yielded_here - len(trained)
             training.batch_requested(self._source.data_set, iteration)
 
-    def _is_over(self) -> bool:
+    def is_over(self) -> bool:
         """Return True if the training needs no more of these batches. Evaluation data is still read."""
         return self._training.is_over() and self._source.data_set.epochs.has_trained
 

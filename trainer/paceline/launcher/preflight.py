@@ -46,6 +46,7 @@ class Request:
     metrics_port: int = 0  # First port for metrics; 0 means any.
     needs_dry_runs: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
     timeouts: Timeouts = field(default_factory=Timeouts)
+    extra: Mapping[str, str] = field(default_factory=dict)  # More variables for every process.
 
     @property
     def container(self) -> Container:

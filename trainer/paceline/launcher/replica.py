@@ -24,6 +24,7 @@ from paceline_core.errors import SpecError
 TAIL_LINES = 15
 TAIL_BYTES = 256 << 10  # Only the tail is read, because a log can be gigabytes long.
 SIGNALLED = 128  # A shell exits with this plus the number of the signal that killed its command.
+MEMORY_HINT = " (out of memory?)"
 CHUNK = 64 << 10  # Bytes per read.
 # Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
@@ -135,9 +136,7 @@ class Replica:
         if code >= 0:
             return f"exited with code {code}"
         names = {known.value: known.name for known in signal.Signals}  # Most real-time signals have no name.
-        return f"was killed by signal {names.get(-code, -code)}" + (
-            " (out of memory?)" if -code == signal.SIGKILL else ""
-        )
+        return f"was killed by signal {names.get(-code, -code)}" + (MEMORY_HINT if -code == signal.SIGKILL else "")
 
     def _last_output(self) -> str:
         """Return the last traceback in the log, or else the last lines."""

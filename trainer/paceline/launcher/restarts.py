@@ -29,6 +29,7 @@ from paceline.launcher.planned_kills import PlannedKills
 from paceline.launcher.preflight import Request
 from paceline.launcher.replica import SIGNALLED, Replica
 from paceline.telemetry.sources.run_folders import MANIFEST
+from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command
 from paceline_core import restart_policy
 from paceline_core.errors import PacelineError
@@ -64,6 +65,7 @@ class RunHistory:
         )
         self.began = time.monotonic()
         self.restarts = list[Restart]()
+        self.warnings = ScriptWarnings()
         self.started = datetime.now(UTC)
         self.kills = PlannedKills(request.kills)
         self.first_request = request

@@ -86,6 +86,11 @@ class RunMonitor:
             self._over.set()
             poller.join(POLL_SECONDS + 2)
 
+    def show_line(self, name: str, line: str) -> None:
+        """Show one line of a process's output, and keep its warning for the summary."""
+        self._history.warnings.add_line(line)
+        self._display.line(name, line)
+
     def _have_ended(self) -> bool:
         return all(replica.code() is not None for replica in self._processes.replicas)
 
@@ -192,7 +197,7 @@ class RunMonitor:
                 lost = self._history.together(replica, replicas)
                 self._display.note(self._history.replaced(lost[0]))
                 for member in lost:
-                    self._processes.start_replacement(member, self._display.line)
+                    self._processes.start_replacement(member, self.show_line)
         if self._failure is None and any(
             self._history.replaces_coordinator(candidate, replicas) for candidate in replicas
         ):
@@ -206,7 +211,7 @@ class RunMonitor:
         self._display.note(self._history.replaced(replica))
         self._began = time.monotonic()
         try:
-            self._processes.start_replacement(replica, self._display.line)
+            self._processes.start_replacement(replica, self.show_line)
         except SpecError as error:  # Another process has taken the coordinator's port.
             self._failure = runner_failure(replica.name, str(error)) | {"restart": True}
 
@@ -397,6 +402,7 @@ class RunMonitor:
             "gradients_not_finite": status.get("gradients_not_finite") or {},
             "quarantined": status.get("quarantined", []),
             "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
+            "warnings": self._history.warnings.messages(),
             "error": self._failure if result == "Failed" else None,
             "replay_of": str(request.replay) if request.replay else None,
             "resumed_from": str(resumed) if resumed else None,

@@ -254,6 +254,7 @@ class RunProcesses:
             grace=self._grace,
             shares_gpu=0 < len(self._gpus) < self.spec.world_size,
             needs_dry_runs=request.needs_dry_runs,
+            extra=request.extra,
             timeouts=request.timeouts,
         )
 

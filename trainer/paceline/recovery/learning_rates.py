@@ -1,9 +1,10 @@
 """Report a resumed run whose learning rate differs from its checkpoint's."""
 
-import logging
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
+
+from paceline.terminal import script_warnings
 
 Groups = Sequence[Mapping[str, Any]]  # An optimizer's parameter groups, or their saved settings.
 DIFFERS = (
@@ -13,7 +14,6 @@ DIFFERS = (
 OVERRIDDEN = (
     "the script sets the learning rate %.6g, but the checkpoint's %.6g is used; to change it, set it in the loop"
 )
-log = logging.getLogger("paceline")
 
 
 class LearningRateCheck:
@@ -31,14 +31,14 @@ class LearningRateCheck:
         self._made[number] += 1
         if rates := _first_difference(groups, self._saved[number]):
             self._steps = 0
-            log.warning(DIFFERS, self._made[number], *rates)
+            script_warnings.warn(DIFFERS, self._made[number], *rates)
 
 
 def warn_if_overridden(groups: Groups, saved: Groups) -> None:
     """Warn if restoring the saved settings replaces the script's rate, or its scheduler's initial one."""
     key = "initial_lr" if all("initial_lr" in group for group in (*groups, *saved)) else "lr"
     if rates := _first_difference(groups, saved, key):
-        log.warning(OVERRIDDEN, *rates)
+        script_warnings.warn(OVERRIDDEN, *rates)
 
 
 def _first_difference(groups: Groups, saved: Groups, key: str = "lr") -> tuple[float, float] | None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from paceline.control import divergence
 from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership, superseded, worker_names
 from paceline_core import limits
@@ -274,9 +275,9 @@ class Regrouping:
             return
         missing = set(range(membership.world_size)) - meeting.arrivals.keys()
         if left := missing & membership.left:
-            raise PeerLost(
-                f"{worker_names(left)} left before the others: in a ring every worker must make the same steps"
-            )
+            text = f"{worker_names(left)} left before the others: in a ring every worker must make the same steps"
+            is_late = all(arrival.is_new for arrival in meeting.arrivals.values())
+            raise PeerLost(text if is_late else divergence.explain(text, membership))
         raise PeerLost(
             f"cannot rebuild the ring: neither {worker_names(missing)} nor a replacement arrived within "
             f"{limits.words(self._timeout)}"

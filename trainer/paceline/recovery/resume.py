@@ -8,6 +8,7 @@ from functools import partial
 
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
+from paceline.data import step_loop
 from paceline.data.position import Iteration
 from paceline.recovery.capture import (
     DataState,
@@ -21,6 +22,7 @@ from paceline.recovery.host import ResumeHost
 from paceline.recovery.learning_rates import LearningRateCheck
 from paceline.recovery.script_state import ScriptState
 from paceline.recovery.snapshot_schedule import SnapshotSchedule
+from paceline.terminal import script_warnings
 from paceline_core.errors import ModelMismatch, PeerLost
 
 FINAL = 0  # Instead of a checkpoint's step: the snapshot that a worker ends with.
@@ -33,14 +35,18 @@ SAME_BATCH = (
     "spec.checkpoint.everySteps a multiple of the number of steps per batch"
 )
 STEPS_EARLY = "the script steps before it requests a batch from paceline.shard(), so the resumed run repeats that step"
-OWN_COUNT = "resuming after step %d; if the script counts its steps, start the count at paceline.completed_steps()"
+OWN_COUNT = (
+    "resuming after step %d; if the script counts its steps, loop with paceline.steps(), or start the count at "
+    "paceline.completed_steps()"
+)
 SCHEDULE = (
     "the learning rate schedule restarts, because the scheduler is not in the checkpoint; call "
     "paceline.state(scheduler=scheduler) before the loop"
 )
 EPOCHS_REPEAT = (
     "after a resume, a loop over range(n) runs the code between its completed epochs again, such as evaluating and "
-    "saving, with the newest weights; loop with `for epoch in paceline.epochs(batches, n)` to skip those epochs"
+    "saving, with the newest weights; loop with `for epoch in paceline.epochs(batches, n)` to skip those epochs, or "
+    "with paceline.steps()"
 )
 log = logging.getLogger("paceline")
 
@@ -74,7 +80,7 @@ class Resume:
         self._schedule = SnapshotSchedule(self._loop.data_sets.division.workers)
         self.snapshot: WorkerSnapshot | None = None  # The one that this process started from.
         self._has_position = False  # The snapshot has a data position to seek to.
-        self._script_counts_steps = False
+        self.script_counts_steps = False
         self._pending: PendingSnapshot | None = None
         self._data_at_step_end: DataState | None = None
         self._learning_rates = LearningRateCheck()
@@ -94,7 +100,7 @@ class Resume:
     @property
     def would_end_early(self) -> bool:
         """Return True if a script that ends now has trained nothing by mistake. One that counts its steps may end."""
-        return self._phase is Phase.SEEKING and not self._script_counts_steps
+        return self._phase is Phase.SEEKING and not self.script_counts_steps
 
     # Restoring.
 
@@ -103,7 +109,7 @@ class Resume:
         if not state:
             return
         snapshot = self.snapshot = WorkerSnapshot.decode(state)
-        self._script_counts_steps = self._script.framework is not None
+        self.script_counts_steps = self._script.framework is not None
         self._script.loaded.compare_with(snapshot.initial_state_digests)
         self._loop.max_steps_per_batch = snapshot.max_steps_per_batch
         positions = snapshot.positions_for(self._loop.data_sets.division.workers)
@@ -125,8 +131,15 @@ class Resume:
 
     def completed_steps(self) -> int:
         """Return the restored step count for the script, which is taken to count its steps from now on."""
-        self._script_counts_steps = True
+        self.script_counts_steps = True
         return self._completed_steps()
+
+    def step_progress(self, dataset: int) -> step_loop.Progress:
+        """Return where paceline.steps() resumes in a dataset. The snapshot of another loop has only a step count."""
+        completed = self.completed_steps()
+        if self.snapshot is None or not self.is_before_position or dataset not in self.snapshot.positions:
+            return step_loop.Progress()
+        return step_loop.Progress(*self.snapshot.objects.get(step_loop.NAME, {}).get(str(dataset), (0, completed)))
 
     def check_group(self, group: int) -> None:
         """Raise ModelMismatch if the script distributes an optimizer that it did not have at the snapshot."""
@@ -227,7 +240,7 @@ class Resume:
     def script_ended(self) -> None:
         """Send the final snapshot, for a checkpoint in progress and for later ones."""
         if self._phase is Phase.SEEKING:
-            log.warning("the script ended before it reached the data position of the checkpoint")
+            script_warnings.warn("the script ended before it reached the data position of the checkpoint")
         self._loop.between_iterations = True
         self._send_pending()
         self._host.send_snapshot(FINAL, _encode(partial(capture_for_checkpoint, self._script, self._host)))
@@ -237,17 +250,17 @@ class Resume:
         self._host.reload_model()
         self._apply(snapshot)
         self._host.training_batch_requested()
-        for name in snapshot.objects.keys() - self._script.objects.keys():
-            log.warning("the checkpoint has a state for %s, which was not passed to paceline.state()", name)
+        for name in snapshot.objects.keys() - self._script.objects.keys() - {step_loop.NAME}:
+            script_warnings.warn("the checkpoint has a state for %s, which was not passed to paceline.state()", name)
 
     def _apply(self, snapshot: WorkerSnapshot) -> None:
         self._script.load(snapshot.objects)
         if not self._script.may_hold_schedule() and self._learning_rate_differs(snapshot):
-            log.warning(SCHEDULE)
+            script_warnings.warn(SCHEDULE)
         elif self._loop.data_sets.rank == 0 and any(snapshot.steps):
             # A scheduler that restarts overwrites the restored rate only after the first step.
             self._learning_rates = LearningRateCheck(snapshot.param_groups, 1 if self._script.has_scheduler() else 2)
-        if self._completed_steps() and not self._script_counts_steps and self._loop.data_sets.rank == 0:
+        if self._completed_steps() and not self.script_counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
         self._host.load_local_state(snapshot)
         self.snapshot = snapshot.without_local_state()
@@ -259,7 +272,7 @@ class Resume:
         data_sets = self._loop.data_sets
         if not data_sets.policy.saves_checkpoints or data_sets.has_epoch_loop or data_sets.rank != 0:
             return
-        if iteration.is_rereadable and (iteration.epoch > 0 or not self._script_counts_steps):
+        if iteration.is_rereadable and (iteration.epoch > 0 or not self.script_counts_steps):
             self._warn_once(EPOCHS_REPEAT)
 
     def _learning_rate_differs(self, snapshot: WorkerSnapshot) -> bool:
@@ -306,7 +319,7 @@ class Resume:
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)
-            log.warning(message)
+            script_warnings.warn(message)
 
 
 def _encode(capture_snapshot: Callable[[], WorkerSnapshot]) -> bytes | str:

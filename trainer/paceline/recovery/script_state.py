@@ -13,9 +13,11 @@ from torch.utils.data import DataLoader
 from paceline.checkpoint import state_values
 from paceline.data.loop_inference import LoopTracker
 from paceline.data.sharded_loader import ShardedLoader
-from paceline.recovery import framework_progress
+from paceline.data.step_loop import StepCounts
+from paceline.recovery import framework_progress, plain_state
 from paceline.recovery.framework_progress import FrameworkProgress
 from paceline.recovery.loaded_states import LoadedStates
+from paceline.recovery.plain_state import GeneratorState, PlainState
 from paceline_core.errors import UsageError
 
 UPDATED_AFTER_A_STEP = (LRScheduler, GradScaler, torch.nn.Module, torch.optim.Optimizer)
@@ -58,17 +60,15 @@ class ScriptState:
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
-        for name, value in objects.items():
-            if not all(callable(getattr(value, method, None)) for method in ("state_dict", "load_state_dict")):
-                raise UsageError(
-                    f"paceline.state({name}=...): a {type(value).__qualname__} has no state_dict() and "
-                    "load_state_dict()"
-                )
+        for name, given in objects.items():
+            is_stateful = all(callable(getattr(given, method, None)) for method in ("state_dict", "load_state_dict"))
+            value = given if is_stateful else plain_state.adapt(name, given)
             try:
                 if not isinstance(value, DataLoader | ShardedLoader):  # Their state_dict() may start an iteration.
                     state_values.encode(value.state_dict())
             except TypeError as error:
-                raise UsageError(f"paceline.state({name}=...): its state_dict(){error}") from None
+                where = "its state_dict()" if is_stateful else name
+                raise UsageError(f"paceline.state({name}=...): {where}{error}") from None
             self._registered[name] = value
 
     def modules(self) -> dict[str, torch.nn.Module]:
@@ -90,7 +90,8 @@ class ScriptState:
 
     def may_hold_schedule(self) -> bool:
         """Return True if a registered object could hold a learning rate schedule."""
-        return any(not isinstance(value, GradScaler | torch.nn.Module) for value in self.objects.values())
+        without = GradScaler | torch.nn.Module | StepCounts | GeneratorState
+        return any(not isinstance(value, without) for value in self.objects.values())
 
     def has_scheduler(self) -> bool:
         """Return True if one of torch's learning rate schedulers is registered, or a framework saves its own."""
@@ -99,14 +100,15 @@ class ScriptState:
     def depends_on_weights(self, excluded: Iterable[object]) -> bool:
         """Return True if an object follows losses or weights, so that a replay would give it a different state.
 
-        Any object that holds tensors is assumed to, except the `excluded` ones. A framework's scalars, such as its best
-        score, do not count: it requests a snapshot after each evaluation.
+        Plain state, such as a best loss, and any object that holds tensors are assumed to, except the `excluded` ones.
+        A framework's scalars do not count: it requests a snapshot after each evaluation.
         """
         excluded_ids = {id(value) for value in excluded}
         return any(
-            isinstance(value, ReduceLROnPlateau)
+            isinstance(value, ReduceLROnPlateau | PlainState)
             or (id(value) not in excluded_ids and _has_tensor(value.state_dict(), int(value is self.framework)))
             for value in self.objects.values()
+            if not isinstance(value, GeneratorState)
         )
 
 

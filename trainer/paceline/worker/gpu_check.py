@@ -1,6 +1,5 @@
 """Check that a worker whose pod was given a GPU sees it and trains on it."""
 
-import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -10,13 +9,13 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline._torch.device import memory_use
 from paceline.model.description import trained_parameters
+from paceline.terminal import script_warnings
 from paceline.worker import gpu_driver
 from paceline_core.devices import CUDA_DEVICES
 from paceline_core.errors import GpuMissing
 from paceline_core.launch import PREFIX, Launch
 
 MOVE_IT = "move the model to the GPU before paceline.distribute() or the first step, or remove the GPU from the pod"
-log = logging.getLogger("paceline")
 
 
 class GpuCheck:
@@ -48,7 +47,9 @@ class GpuCheck:
         if all(parameter.is_cpu for parameter in parameters) and not _has_allocated():
             self.check_visible()
             advice = MOVE_IT if torch.accelerator.is_available() else "PyTorch sees none"
-            log.warning("%s trains on the CPU, although its pod was given a GPU: %s", self._launch.name, advice)
+            script_warnings.warn(
+                "%s trains on the CPU, although its pod was given a GPU: %s", self._launch.name, advice
+            )
             self._report_unused()
         self._is_due = False
 

@@ -23,6 +23,7 @@ from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
+from paceline.data import step_loop
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.legacy_shard import legacy_batch_source
 from paceline.data.loader_kinds import batch_source
@@ -30,7 +31,9 @@ from paceline.data.loop_inference import LoopTracker
 from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
+from paceline.data.step_loop import StepCounts, StepLoop
 from paceline.model.description import NEEDS_WHOLE_MODEL, is_sharded, trained_parameters, warn_of_modules_outside
+from paceline.recovery.check_files import CheckPlan
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.recovery.resume import UNRESTORED, Phase
 from paceline.recovery.script_state import ScriptState
@@ -39,9 +42,11 @@ from paceline.telemetry.http_pages import serve
 from paceline.telemetry.stalls.progress_watch import ProgressWatch
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
-from paceline.worker import framework_recipes, script_end
+from paceline.terminal import script_warnings
+from paceline.worker import final_weights, framework_recipes, script_end
 from paceline.worker.gpu_check import GpuCheck
 from paceline.worker.preemption import Preemption
+from paceline.worker.step_recorder import StepRecorder
 from paceline.worker.undistributed_optimizers import UndistributedOptimizers
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.launch import Launch, Slowed
@@ -53,7 +58,15 @@ ENDED_EARLY = (
 )
 COUNTS_BATCHES = (
     "the script requested more batches than remain in the resumed epoch; loop with `for x, y in batches` instead of "
-    "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`"
+    "`range(len(batches))`, inside `for epoch in paceline.epochs(batches, n)`, or with paceline.steps()"
+)
+RAN_OUT = (
+    "the script counts its steps and requested a batch from an epoch that the resume skips; loop with "
+    "`for step, batch in paceline.steps(batches, total)`, which continues at the right step and batch"
+)
+NOT_SHARDED = (
+    "paceline.steps() takes the result of paceline.shard(), not a {kind}; put any wrapper, such as tqdm, around "
+    "paceline.steps() instead"
 )
 NEVER_DISTRIBUTED = (
     "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
@@ -79,6 +92,7 @@ class Training:
         self.store_client = StoreClient(launch, call_site=self._collective_called)
         self._data_sets = DataSets(self.store_client, self._position_reached, DataPolicy.of(launch))
         self.script = ScriptState(LoopTracker(self._data_sets, self.clock))
+        self._step_counts = StepCounts()
         self._context = WorkerContext(launch, telemetry, self.script, self._hold)
         self.backend = Backend(self._context)
         self._preemption: Preemption | None = None
@@ -90,6 +104,8 @@ class Training:
         self._has_stepped_alone = False
         self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
         self._undistributed = UndistributedOptimizers(self.store_client, self._live_step)
+        plan = CheckPlan.from_environment(os.environ)
+        self._recorder = StepRecorder(plan, self.store_client, self._live_step) if plan else None
         self._gpu = GpuCheck(launch, self.store_client.report_unused_gpu)
         self._has_read_data = False
         self._has_failed = False
@@ -125,7 +141,20 @@ class Training:
         self._undistributed.add(model, optimizer)
         if self.has_distributed:
             self.backend.add(model, optimizer, total_steps)
-            return
+        else:
+            self._connect(model, optimizer, total_steps)
+        if self._recorder is not None:
+            self._recorder.add(model, optimizer)
+            if self._recorder.restarts_all:
+                self.restart_all_on_loss()
+
+    def restart_all_on_loss(self) -> None:
+        """Make the loss of this worker restart the whole training from its newest checkpoint."""
+        if self.script.is_replayable:
+            self.script.is_replayable = False
+            self.store_client.declare_irreplaceable()
+
+    def _connect(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         process_counts.refuse_second_process(self.launch, self.store_client)
         self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
         self._joined(native=False)
@@ -163,6 +192,16 @@ class Training:
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
 
+    def steps(self, batches: Any, total: int) -> StepLoop:
+        """Return a loop of `total` steps over a sharded loader, without those that a resumed run has made."""
+        if not isinstance(batches, ShardedLoader):
+            raise UsageError(NOT_SHARDED.format(kind=type(batches).__qualname__))
+        self._check_distributed("paceline.steps()")
+        self._data_sets.has_epoch_loop = True
+        self.script.register({step_loop.NAME: self._step_counts})
+        saved = self.backend.resume.step_progress(batches.data_set.number)
+        return StepLoop(batches, total, self._step_counts, saved, self.backend.loop_ended)
+
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots."""
         self.script.register(objects)
@@ -170,10 +209,13 @@ class Training:
 
     def completed_steps(self) -> int:
         """Return the restored step count."""
+        self._check_distributed("paceline.completed_steps()")
+        return self.backend.resume.completed_steps()
+
+    def _check_distributed(self, call: str) -> None:
         may_resume = self.launch.spec.checkpoint is not None or self.launch.resume is not None
         if not self._has_joined or (may_resume and not self.has_distributed):
-            raise UsageError("call paceline.distribute() before paceline.completed_steps()")
-        return self.backend.resume.completed_steps()
+            raise UsageError(f"call paceline.distribute() before {call}")
 
     def report(self, values: dict[str, Any]) -> None:
         """Send values to the live table and the step log."""
@@ -204,6 +246,10 @@ class Training:
         """Return the number of this process's steps that the servers accepted."""
         return self.backend.accepted_steps
 
+    def counts_steps(self) -> bool:
+        """Return True if the script has asked for its completed steps."""
+        return self.backend.resume.script_counts_steps
+
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts."""
         first = self._data_sets.first_epoch(data_set, count)
@@ -233,6 +279,8 @@ class Training:
                 framework_recipes.check_lightning_resume(self._models[0])
             self._has_read_data = True
             self._dry_run.close()
+        if self._recorder is not None:
+            self._recorder.batch_requested(iteration)
         self._data_sets.record_request(data_set.number)
         self.backend.resume.batch_requested(data_set.number, iteration)
 
@@ -270,6 +318,8 @@ class Training:
         return CallSite(position, in_epoch, resume.is_before_position, self._data_sets.has_stable_label())
 
     def _hold(self, checkpoint: int, is_last: bool) -> None:
+        if self._recorder is not None:
+            self._recorder.snapshot_sent(checkpoint)
         if self._preemption is not None:
             self._preemption.hold(checkpoint, is_last)
 
@@ -318,17 +368,25 @@ class Training:
             self._write_trace()  # A device's last steps are known only now.
 
     def _check_last_steps(self) -> None:
-        """Check the steps of undistributed optimizers after the last distributed one.
+        """Check the steps of undistributed optimizers, and the weights that were loaded, after the last update.
 
         Where workers end with different weights anyway, even the same data gives other gradients.
         """
         knobs = self.launch.spec.knobs
         try:
             self._undistributed.compare()
+            self._check_final_weights()
         except PacelineError as problem:
             if isinstance(problem, WeightsDiffer) and knobs.waits_for_all and knobs.local is None:
                 self._fail_at_exit(problem, str(problem))
-            log.warning("%s", problem)
+            script_warnings.warn("%s", problem)
+
+    def _check_final_weights(self) -> None:
+        if self.backend.is_exact and self._optimizers and self.backend.has_loaded_weights():
+            parameters = [parameter for optimizer in self._optimizers for parameter in trained_parameters(optimizer)]
+            remembers = self.script.framework is not None or self.script.depends_on_weights(())
+            forgotten_steps = 0 if remembers else self.backend.resume.restored_steps(0)
+            final_weights.check(parameters, self.store_client, forgotten_steps)
 
     def _has_ended_early(self) -> bool:
         """Return True if a resumed script trained nothing. That is harmless in a replacement that nobody waits for."""
@@ -367,8 +425,11 @@ class Training:
         error = self.backend.explain(error)
         resume = self.backend.resume
         in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.needs_dry_runs
-        if in_skipped_epoch and not isinstance(error, PacelineError):
-            explained: PacelineError = BatchNeeded(
+        ran_out = isinstance(error, StopIteration) or isinstance(error.__cause__, StopIteration)
+        if ran_out and resume.is_before_position and resume.script_counts_steps:
+            explained: PacelineError = UsageError(RAN_OUT)  # It would count each dry-run batch as a step.
+        elif in_skipped_epoch and not isinstance(error, PacelineError):
+            explained = BatchNeeded(
                 f"{type(error).__name__}: {error}: the script failed in an epoch that the resume skips and that has no "
                 "batches; it will be restarted, and get one dry-run batch in each such epoch"
             )

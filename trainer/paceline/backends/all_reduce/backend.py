@@ -75,6 +75,7 @@ class AllReduceBackend(Backend):
             total_steps,
             store,
             generation=lambda: self._recovery.generation(),  # It is created below.
+            reductions=lambda: sum(group.shared[0] for group in self._groups),
         )
         self._store = self._member.store
         meet(launch, self._store)
@@ -163,6 +164,10 @@ class AllReduceBackend(Backend):
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
         return self._member.steps.last
+
+    def has_loaded_weights(self) -> bool:
+        """Return True if the script has given its parameters other values since the last step."""
+        return any(group.since_step.was_overwritten() for group in self._groups)
 
     def explain(self, error: BaseException) -> BaseException:
         """Name the worker that broke the ring. An error in a replayed step is not the script's fault either."""

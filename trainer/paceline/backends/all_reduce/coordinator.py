@@ -119,6 +119,7 @@ class Coordinator(ServerShell):
             self.returning.poll()
             self._check_absent_workers()
             self._check_lost_workers()
+            self.store.gathering.check_deadlock(self.diagnosis.blocked_by)
         except (PeerLost, WeightsDiffer, NotFinite, OSError) as error:
             self.membership.fail(error)
             self._refuse_peers(for_peers(error, "the coordinator"), linger=self.store.gathering.waiting)

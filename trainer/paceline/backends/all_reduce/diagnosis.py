@@ -1,8 +1,9 @@
 """Find the worker that broke a ring. Workers only know that a collective failed, so the coordinator polls them all."""
 
 from collections.abc import Collection
-from typing import Any
+from typing import Any, NamedTuple
 
+from paceline.control import divergence
 from paceline.control.membership import Membership, worker_names
 from paceline.control.worker_lines import WorkerLines
 from paceline.transport.channel import Channel
@@ -13,6 +14,13 @@ from paceline_core.launch import Launch
 
 ANSWER_SECONDS = 5.0  # A worker that takes longer to answer is considered hung.
 LATE_SECONDS = 1.0  # The wait for a worker to report its timeout. The others see its connections close first.
+
+
+class Progress(NamedTuple):
+    """A worker's count of completed reductions and steps, and whether it waits for the others."""
+
+    completed: int
+    waits: bool
 
 
 class RingDiagnosis:
@@ -29,6 +37,7 @@ class RingDiagnosis:
         self._timeout = launch.step_limit
         self._lines = WorkerLines()
         self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
+        self._progress: dict[int, Progress] = {}  # The answers to the latest call of `blocked_by`.
         self._asked = False
         self._is_late = False  # A worker has timed out.
         self._news = self._lines.news
@@ -58,6 +67,19 @@ class RingDiagnosis:
         if self.verdict is not None:
             raise PeerLost(self.verdict)
 
+    def blocked_by(self, workers: set[int]) -> set[int]:
+        """Ask all workers, and return those that wait in a reduction which none of `workers` has begun."""
+        with self._news:
+            self._progress = {}
+        self._lines.send({"progress": True})
+        with self._news:
+            self._news.wait_for(lambda: self._lines.workers <= self._progress.keys(), LATE_SECONDS)
+            answers = dict(self._progress)
+        if not workers <= answers.keys() or any(answers[worker].waits for worker in workers):
+            return set()
+        furthest = max(answers[worker].completed for worker in workers)
+        return {worker for worker, answer in answers.items() if answer.waits and answer.completed >= furthest}
+
     def announce_broken(self, workers: Collection[int], generation: int) -> None:
         """Tell `workers` that this ring generation is broken. A lost worker's connections may close late or never."""
         self._lines.send({"broken": generation}, workers)
@@ -65,10 +87,14 @@ class RingDiagnosis:
     def _answered(self, worker: int, answer: dict[str, Any]) -> None:
         try:
             step = int(answer["step"])
+            completed = int(answer["completed"]) if "completed" in answer else None
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"malformed WAITING: {error}") from error
         with self._news:
-            self._answers.setdefault(worker, step)
+            if completed is None:
+                self._answers.setdefault(worker, step)
+            else:
+                self._progress[worker] = Progress(completed, waits=step > 0)
             self._news.notify_all()
 
     def _culprits(self, step: int) -> list[int]:
@@ -88,7 +114,8 @@ class RingDiagnosis:
             return None
         names = worker_names(culprits)
         if self._membership.left.issuperset(culprits):
-            return f"{names} left before step {step}: in a ring every worker must make the same number of steps"
+            text = f"{names} left before step {step}: in a ring every worker must make the same number of steps"
+            return divergence.explain(text, self._membership)
         if too_late:
             return f"waited {limits.words(self._timeout)} for {names}, which did not finish step {step}"
         return f"{names} disconnected in step {step}"

@@ -49,7 +49,9 @@ class RingMember:
         total_steps: int | None,
         store: RendezvousStore | None = None,
         generation: Callable[[], int] = lambda: 0,
+        reductions: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._reductions = reductions  # Returns the number of completed reductions.
         self._generation = generation  # Returns the generation of the current ring.
         self.launch = launch
         self.clock = telemetry.clock
@@ -118,7 +120,7 @@ class RingMember:
 
     def weights_due(self) -> bool:
         """Return True if the workers' weights are compared after the step that just ended."""
-        return weight_checksum.due(self.number, self._total)
+        return weight_checksum.due(self.number, self._total, was_rebuilt=self._generation() > 0)
 
     def ends_uncompared(self) -> bool:
         """Return True if the weights of the last step have not been compared yet."""
@@ -174,6 +176,9 @@ class RingMember:
 
     def _answer(self, message: Mapping[str, Any]) -> dict[str, Any] | None:
         """Answer whether this worker is waiting too, or shut down a generation that the coordinator declares broken."""
+        if "progress" in message:
+            completed = self.number + self._reductions()  # Read first: a later wait is at least this far on.
+            return {"completed": completed, "step": self.number + 1 if self.waiting.active else 0}
         broken = message.get("broken")
         if broken is None:
             return {"step": self._waits_in()}

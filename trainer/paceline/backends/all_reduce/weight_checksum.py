@@ -5,12 +5,13 @@ from collections.abc import Mapping, Sequence
 import torch
 
 STEPS = 500  # Between checksums. One costs about a tenth of a step.
+STEPS_AFTER_REBUILD = 20  # A replacement has lost the script's variables, and may change its weights differently.
 FIRST = (1, 10, 100)  # Early checks, because most divergence starts at the beginning.
 
 
-def due(step: int, last: int | None) -> bool:
+def due(step: int, last: int | None, was_rebuilt: bool = False) -> bool:
     """Return True if the weights are compared after this step. `last` is the final step, if it is known."""
-    return step % STEPS == 0 or step in FIRST or step == last
+    return step % (STEPS_AFTER_REBUILD if was_rebuilt else STEPS) == 0 or step in FIRST or step == last
 
 
 def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -1,6 +1,5 @@
 """The backend in which the script's own optimizer makes the steps, and the servers merge the changes of each round."""
 
-import logging
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,13 +15,13 @@ from paceline.backends.parameter_server.client.session import ServerSession
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.model.description import refuse_modules, trained_parameters
 from paceline.recovery.learning_rates import warn_if_overridden
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
 UNMERGED = (
     "the script ended with %d unmerged steps, so a model that it saved or evaluated after its loop was this worker's "
     "own, not the merged one; pass total_steps to paceline.distribute(), or loop with paceline.epochs()"
 )
-log = logging.getLogger("paceline")
 
 
 class LocalStepsBackend(ServerSession[LocalExchange]):
@@ -83,7 +82,7 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
         """Leave the training, with a warning if the script never held the model that includes its last steps."""
         steps = self.exchanges[0].unmerged_steps
         if steps and self.launch.ordinal == 0 and self.launch.world_size > self.learner_size:
-            log.warning(UNMERGED, steps)
+            script_warnings.warn(UNMERGED, steps)
         super().leave()
         if self._learner is not None:
             self._learner.close()

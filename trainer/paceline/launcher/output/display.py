@@ -252,6 +252,7 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     loss = OddLossAnswer.model_validate(non_finite) if non_finite else None
     lines += formatting.not_finite(loss, result.get("weights_not_finite"))
     lines += [entry["message"] for entry in result.get("quarantined") or ()]
+    lines += [f"warning: {message}" for message in result.get("warnings", ())]
     if result["verdict"]:
         lines.append(formatting.waiting(VerdictAnswer.model_validate(result["verdict"]), past=True))
     elif result["result"] == "Succeeded":

@@ -1,6 +1,6 @@
 """Warn if all workers give their models the same inputs step after step."""
 
-import logging
+from paceline.terminal import script_warnings
 
 STEPS = 20  # Steps with identical inputs. Each process samples this many.
 MIN_BATCHES = 5  # Distinct inputs among them. With a constant input, such as a whole graph, the targets may differ.
@@ -9,7 +9,6 @@ SAME_BATCHES = (
     "all workers have trained on the same batches for %d steps, so more workers add nothing; read the data through "
     "paceline.shard() or a DistributedSampler, or seed the sampling with the worker's rank"
 )
-log = logging.getLogger("paceline")
 
 
 class SameBatches:
@@ -34,4 +33,4 @@ class SameBatches:
         self._common.append(checksum)
         self._is_over = len(self._common) == STEPS
         if self._is_over and len(set(self._common)) >= MIN_BATCHES:
-            log.warning(SAME_BATCHES, STEPS)
+            script_warnings.warn(SAME_BATCHES, STEPS)

@@ -1,9 +1,9 @@
 """Check at the end of a training with parameter servers that each worker made its share of the steps."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Knobs
 from paceline_core.number_ranges import ranges
@@ -11,15 +11,14 @@ from paceline_core.number_ranges import ranges
 EARLY_FRACTION = 0.9  # A worker with less than this fraction of the most steps has ended well before the others.
 NOT_ITS_SHARE = (
     "worker-{worker} did not do its share: it was replaced, and its script then ended after {steps} of {expected} "
-    "steps. Make the loop continue where it was, with paceline.epochs() and paceline.completed_steps(), or with the "
-    "class in paceline.integrations for its framework. If it is meant to end early, pass its own number of steps to "
-    "paceline.distribute() as total_steps"
+    "steps. Make the loop continue where it was, with paceline.epochs() or paceline.steps(), or with the class in "
+    "paceline.integrations for its framework, and keep the variables that end it in paceline.state(). If it is meant "
+    "to end early, pass its own number of steps to paceline.distribute() as total_steps"
 )
 ENDED_EARLY = (
     "worker-%d ended after %d steps, but worker-%d made %d%s; if that is intended, pass each worker's own number of "
     "steps to paceline.distribute() as total_steps"
 )
-log = logging.getLogger("paceline")
 
 
 @dataclass(frozen=True)
@@ -58,4 +57,4 @@ def check_shares(shares: Mapping[int, Share], knobs: Knobs) -> None:
     early = [worker for worker, share in short.items() if share.steps < min(EARLY_FRACTION * most, most - 1)]
     if early and not knobs.repeats:  # Otherwise a slow worker's count includes its repeated steps.
         others = f" (also early: workers {ranges(early[1:])})" if early[1:] else ""
-        log.warning(ENDED_EARLY, early[0], shares[early[0]].steps, leader, most, others)
+        script_warnings.warn(ENDED_EARLY, early[0], shares[early[0]].steps, leader, most, others)

@@ -19,6 +19,7 @@ from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.verdicts import Verdicts, of_workers, with_cause
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, mean, new_workers
+from paceline.terminal import script_warnings
 from paceline_core.attribution import Lags, Round, by_arrival, by_wait
 from paceline_core.errors import WorkerQuarantined
 from paceline_core.goodput import Absence, Goodput, Loss
@@ -395,7 +396,7 @@ class TrainingStatus:
 
     def _compare_loss(self, worker: int, row: Mapping[str, Any]) -> None:
         if self._same_loss.add(worker, int(row["step"]), row.get("loss")):
-            log.warning(
+            script_warnings.warn(
                 "all workers have reported the same loss for %d steps: do they all read the same data? "
                 "see paceline.shard",
                 STEPS,

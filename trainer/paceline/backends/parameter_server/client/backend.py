@@ -25,6 +25,10 @@ class ParameterServerBackend(ServerSession[Exchange]):
                 return True
         return False
 
+    def has_loaded_weights(self) -> bool:
+        """Return True if the script has given its parameters other values since the last step."""
+        return any(exchange.has_changed_parameters() for exchange in self.exchanges)
+
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot from which a replacement replays the steps of all optimizers."""
         self._publish(step, len(self.exchanges), state)

@@ -25,6 +25,7 @@ from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
+from paceline.terminal import script_warnings
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.buckets import Bucket, Slice
 from paceline_core.errors import UsageError
@@ -242,6 +243,10 @@ class Exchange:
         state = self.group.optimizer.state
         return {number: state[parameter] for number, parameter in enumerate(self.parameters) if state.get(parameter)}
 
+    def has_changed_parameters(self) -> bool:
+        """Return True if the script has changed a parameter's values since the last step."""
+        return bool(self._still_fitting(self._watcher.changes()).certain)
+
     def leave(self, changed: Changed | None = None) -> None:
         """Send what the script changed after its last step, such as reloading the best weights, and disconnect."""
         if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
@@ -413,7 +418,7 @@ class Exchange:
         if answer.ignored and not self._ignored:
             self._ignored = True
             names = ", ".join(self.group.signature.parameters[i].name for i in changed.certain[:SHOWN])
-            log.warning(
+            script_warnings.warn(
                 "this worker changed %s between two steps, but when updates do not wait for all workers, only "
                 "worker-%d's changes are applied",
                 names,

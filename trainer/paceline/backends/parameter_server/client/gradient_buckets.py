@@ -6,7 +6,6 @@ GradScaler's kernel and writes through `.grad.data`. If one has changed, all buc
 and later steps send nothing early. Gradients on an accelerator are copied and checked by DeviceGradients.
 """
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from paceline.backends.parameter_server.client.device_gradients import DeviceGra
 from paceline.model.finite_gradients import first_not_finite
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import memory, memory_of
+from paceline.terminal import script_warnings
 from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
@@ -30,7 +30,6 @@ Send = Callable[[int, int, list[memoryview], Sequence[Any]], None]
 Flat = Any  # A flat gradient on the CPU: a tensor, or a NumPy array, which is faster to slice.
 ARRAYS = {torch.float32, torch.float64}
 WATCHED_STEPS = 2  # Steps that are checked for clipping, in order to warn about it, even if nothing is sent early.
-log = logging.getLogger("paceline")
 
 
 class Stamp:
@@ -194,7 +193,7 @@ class GradientBuckets:
         if self._warned:
             return
         self._warned = True
-        log.warning(
+        script_warnings.warn(
             "gradients were changed between backward() and step(): with parameter servers, each worker clips its own "
             "gradient before averaging; to clip the mean, as a single process would, set gradients.maxNorm in the "
             "manifest instead (docs/scripts.md)"

@@ -453,7 +453,7 @@ class Executor:
             raise UsageError(
                 f"worker-{worker} changed {', '.join(names[:SHOWN])} between two steps, but the lowest rank did not: "
                 "make the same change to shared state on every worker (not only where rank() is "
-                f"{worker})"
+                f"{worker}); after a replacement, the variables behind the change must be in paceline.state()"
             )
 
     def _postpone(self, action: Postpone) -> None:

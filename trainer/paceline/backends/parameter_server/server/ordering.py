@@ -109,6 +109,12 @@ class Ordering:
         """Return the workers that the others are waiting for. Only shard 0 knows them."""
         return () if self._leader else self._sequencer(group).waiting_for()
 
+    def blocked_by(self, workers: set[int]) -> set[int]:
+        """Return the workers whose push waits for one from each of `workers`. Every update must need all workers."""
+        present, _ = self._membership.presence(0.0)
+        awaited = (set(self.waiting_for(group)) for group in self._groups())
+        return {worker for missing in awaited if workers <= missing for worker in present - missing}
+
     def local_steps(self, group: int, worker: int, step: int) -> int:
         """Return the number of local steps for a worker's push in a replay, or 0 in a live run."""
         return self._sequencer(group).local_steps(worker, step) if self._launch.replay and not self._leader else 0

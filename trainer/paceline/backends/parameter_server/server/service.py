@@ -22,6 +22,7 @@ from paceline.backends.parameter_server.server.worker_connections import WorkerC
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.snapshot import with_replay
 from paceline.checkpoint.storage import folder_probe
+from paceline.control import divergence
 from paceline.control.acceptor import Acceptor, Handler
 from paceline.control.gathering import Gathering
 from paceline.control.key_value_store import KeyValueStore
@@ -62,6 +63,7 @@ class ParameterService(ServerShell):
         if knobs.greatest_delay is not None:
             self.metrics.set(metrics.MAX_STALENESS, knobs.greatest_delay)
         self._over = threading.Event()  # Set when shard 0 declares the training over.
+        self._has_diverged = False
         self.executors: dict[int, Executor] = {}  # By optimizer group.
         self.termination = Termination(launch.end_limit, self._can_exit)
         self.norms = Norms(shards, launch.step_limit)
@@ -261,6 +263,7 @@ class ParameterService(ServerShell):
             raise failure
         if self.first:  # Only shard 0 receives the workers' reports.
             self._check_lost_workers()
+            self.store.gathering.check_deadlock(self.ordering.blocked_by)
         if (gone := self.followers.lost()) is not None:
             self.fail(gone)
         self.checkpoints.poll(None if self.knobs.waits_for_all else self._snapshot_of)
@@ -278,7 +281,9 @@ class ParameterService(ServerShell):
 
     def _finished(self) -> bool:
         if self.first:
-            return self.membership.finished() and self.checkpoints.idle() and self.followers.end(TICK_SECONDS)
+            have_ended = self.membership.finished()
+            self._check_replacements_end()  # Afterwards, so that it sees the last reports.
+            return have_ended and self.checkpoints.idle() and self.followers.end(TICK_SECONDS)
         return self._over.is_set()
 
     def _can_exit(self) -> bool:
@@ -297,6 +302,22 @@ class ParameterService(ServerShell):
                 self._drop(worker, incarnation)
         for worker in self.membership.not_replaced() if self.knobs.replacement_resumes_step else ():
             self.fail(lost(worker))
+
+    def _check_replacements_end(self) -> None:
+        """Warn once if a replacement trains on alone after the others, which were in step with it, have ended."""
+        membership = self.membership
+        if self._has_diverged or not membership.replacements or self.knobs.continues_without_worker:
+            return
+        with membership.changed:
+            replaced = set(membership.replacements)
+            others = membership.members.keys() - replaced
+            if not others or not others <= membership.left:
+                return
+        workers = self.training_status.workers
+        last = max(workers[worker].step for worker in others)
+        if any(workers[worker].step > last for worker in replaced):
+            self._has_diverged = True
+            divergence.explain(f"the others ended after step {last}, but it continues alone", membership)
 
     def _on_lost(self, worker: int) -> None:
         is_replaceable = self.knobs.replaces_alone and worker not in self.membership.irreplaceable

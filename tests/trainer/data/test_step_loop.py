@@ -1,0 +1,149 @@
+"""paceline.steps, and hand-written loops over steps, from a snapshot after any step."""
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+import paceline
+from paceline.data import step_loop
+from paceline.telemetry.worker.step_metrics import LastStep
+from paceline_core.errors import UsageError
+from tests.support.trainer.resume_data_position import WORLD_SIZE, Script, shuffled
+from tests.support.trainer.sampling import no_counting_for_others, numbers  # noqa: F401 - a fixture
+
+
+def steps(script, batches, total):
+    """Start a loop as Training.steps does."""
+    counts = script.script_state.objects.get(step_loop.NAME) or step_loop.StepCounts()
+    script.script_state.register({step_loop.NAME: counts})
+    return step_loop.StepLoop(batches, total, counts, script.own.step_progress(batches.data_set.number), lambda: None)
+
+
+def plain(script):
+    for step, (x,) in steps(script, script.shard(shuffled()), 10):
+        script.step(x, torch.tensor(step))
+
+
+def whole_epochs(script):
+    for step, (x,) in steps(script, script.shard(shuffled()), 8):
+        script.step(x, torch.tensor(step))
+
+
+def accumulation(script):
+    for step, (x,) in steps(script, script.shard(shuffled(30)), 16):
+        if step % 2:
+            script.step(x, torch.tensor(step))
+
+
+def distributed_sampler(script):
+    data = numbers(24)
+    loader = DataLoader(data, 3, sampler=DistributedSampler(data, WORLD_SIZE, 0))
+    for step, (x,) in steps(script, script.shard(loader), 10):
+        script.step(x, torch.tensor(step))
+
+
+def two_loops(script):
+    batches = script.shard(shuffled())
+    for total in (6, 5):
+        for step, (x,) in steps(script, batches, total):
+            script.step(x, torch.tensor(step))
+
+
+def evaluation_within(script):
+    batches = script.shard(shuffled())
+    held_out = script.shard(shuffled(12))
+    for _, (x,) in steps(script, batches, 10):
+        with torch.no_grad():
+            evaluated = [step for step, _ in steps(script, held_out, 3)]
+        script.step(x, torch.tensor(evaluated))
+
+
+def hand_written(script):
+    batches = script.shard(shuffled())
+    source = iter(batches)
+    for step in range(script.own.completed_steps(), 14):
+        try:
+            (x,) = next(source)
+        except StopIteration:
+            source = iter(batches)
+            (x,) = next(source)
+        script.step(x, torch.tensor(step))
+
+
+@pytest.mark.parametrize(
+    ("train", "updates"),
+    [
+        (plain, 10),
+        (whole_epochs, 8),
+        (accumulation, 8),
+        (distributed_sampler, 10),
+        (two_loops, 11),
+        (evaluation_within, 10),
+        (hand_written, 14),
+    ],
+)
+def test_resume_after_any_step_is_exact(train, updates):
+    whole = Script(0, {}, b"", tuple(range(1, updates + 1)))
+    train(whole)
+    assert len(whole.seen) == updates
+    assert whole.seen[0][0] != whole.seen[4][0], "each epoch has its own order"
+    assert set(whole.states) >= set(range(1, updates))
+    for step, state in whole.states.items():
+        resumed = Script(0, {}, state, ())
+        train(resumed)
+        assert resumed.seen == whole.seen[step:], step
+
+
+def test_steps_resumes_the_checkpoint_of_a_hand_written_loop():
+    whole = Script(0, {}, b"", (6,))
+    hand_written(whole)
+    resumed = Script(0, {}, whole.states[6], ())
+    plain(resumed)
+    assert resumed.seen == whole.seen[6:10]
+
+
+def test_a_finished_loop_can_be_extended():
+    longer = Script(0, {}, b"", ())
+    plain(longer)
+    shorter = Script(0, {}, b"", (8,))
+    whole_epochs(shorter)
+    resumed = Script(0, {}, shorter.states[8], ())
+    loop = steps(resumed, resumed.shard(shuffled()), 10)
+    assert len(loop) == 2
+    assert [(x.tolist(), step) for step, (x,) in loop] == [seen[:2] for seen in longer.seen[8:]]
+
+
+def test_a_recomputed_batch_keeps_its_step():
+    script = Script(0, {}, b"", ())
+    training = script.worker.training
+    training.recomputes = True
+    seen = []
+    for step, (x,) in steps(script, script.shard(shuffled()), 3):
+        seen.append((step, x.tolist()))
+        script.step(x)
+        is_stale = len(seen) == 3
+        training.last = LastStep(len(seen), 0, not is_stale, "stale" if is_stale else "")
+    assert [step for step, _ in seen] == [0, 1, 2, 2]
+    assert seen[2] == seen[3]
+
+
+def test_standalone_steps_pass_through_epochs():
+    data = numbers(4)
+    sampler = DistributedSampler(data, 1, 0)
+    loop = paceline.steps(DataLoader(data, 2, sampler=sampler), 5)
+    assert len(loop) == 5
+    assert [(step, sampler.epoch) for step, _ in loop] == [(0, 0), (1, 0), (2, 1), (3, 1), (4, 2)]
+
+
+def test_an_exhausted_loader_is_refused():
+    with pytest.raises(UsageError, match="no batch from its loader after 2 of 5 steps"):
+        list(paceline.steps(iter([1, 2]), 5))
+    script = Script(0, {}, b"", ())
+    with pytest.raises(UsageError, match="no batch from its loader after 0 of 5 steps"):
+        list(steps(script, script.worker.shard([], presharded=True), 5))
+
+
+@pytest.mark.parametrize("total", [-1, 1e3, None])
+def test_total_must_be_a_count(total):
+    with pytest.raises(UsageError, match="whole number of steps"):
+        paceline.steps([1], total)

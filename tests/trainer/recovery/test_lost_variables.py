@@ -1,0 +1,112 @@
+"""A run whose replacement has lost the script's variables says so, and names the call that keeps them."""
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+START = """
+import copy, glob, os, signal, time, torch, paceline
+def die_once():
+    if paceline.rank() == 0 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        while not glob.glob("run-*/checkpoints/step-*/checkpoint.json"):
+            time.sleep(0.1)
+        time.sleep(1)
+        os.kill(os.getpid(), signal.SIGKILL)
+def update(x):
+    optimizer.zero_grad()
+    (-model(x).mean()).backward()
+    optimizer.step()
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+torch.nn.init.zeros_(model.bias)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
+batches = paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), 4, shuffle=True))
+"""
+EPOCHS = """
+best = {"loss": float("inf"), "patience": 0}
+REGISTER
+for epoch in paceline.epochs(batches, 12):
+    for index, x in enumerate(batches):
+        if (epoch, index) == (2, 3):
+            die_once()
+        update(x)
+    best["patience"] += 1
+    if 1.0 + epoch < best["loss"]:
+        best.update(loss=1.0 + epoch, patience=0, weights=copy.deepcopy(model.state_dict()))
+    if best["patience"] == 4:
+        TURN
+"""
+STEPS = """
+source = iter(batches)
+for step in range(paceline.completed_steps(), 30):
+    FETCH
+    if step == 18:
+        die_once()
+    update(x)
+print("updates", round(model.bias.item()))
+"""
+DIVERGED = "the workers took different paths after worker-0 was replaced"
+# The checkpoint comes with a snapshot in epoch 2. A run that waited for the timeout would fail the test.
+SPEC = {"checkpoint": {"everySteps": 11}, "gradients": {"timeoutSeconds": 600}, "runPolicy": {}}
+
+
+def epochs(turn, end="", register=""):
+    return START + EPOCHS.replace("TURN", turn).replace("REGISTER", register) + end
+
+
+@pytest.mark.parametrize(
+    ("strategy", "turn", "end", "evidence"),
+    [
+        pytest.param("AllReduce", "break", "paceline.mean(1)", "waits in paceline.mean()", id="ring deadlock"),
+        pytest.param("Synchronous", "break", "paceline.mean(1)", "waits in paceline.mean()", id="server deadlock"),
+        pytest.param("AllReduce", "break", "", "worker-1 left before", id="ring early stop"),
+        pytest.param("Synchronous", "break", "", "ended after step 25", id="server early stop"),
+        pytest.param("AllReduce", "model.load_state_dict(best['weights'])", "", "differ", id="ring rollback"),
+    ],
+)
+@pytest.mark.sweep_except("ring deadlock", "server deadlock", "server early stop")
+def test_different_paths_are_reported(run, strategy, turn, end, evidence):
+    outcome = run(epochs(turn, end), strategy=strategy, **SPEC)
+    warnings = [warning for warning in outcome.result["warnings"] if DIVERGED in warning]
+    assert warnings, outcome.output
+    assert evidence in warnings[0]
+    assert "paceline.state()" in warnings[0]
+    assert f"\nwarning: {warnings[0]}" in outcome.output
+
+
+@pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous"])
+@pytest.mark.sweep_except("AllReduce")
+def test_forgotten_best_weights_are_reported(run, strategy):
+    outcome = run(epochs("pass", "model.load_state_dict(best['weights'])"), strategy=strategy, **SPEC)
+    assert outcome.code == 0, outcome.output
+    warnings = " ".join(outcome.result["warnings"])
+    assert "loaded different weights after their last step" in warnings
+    assert "they are the best since that step only" in warnings
+
+
+@pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous"])
+@pytest.mark.sweep_except("Synchronous")
+def test_registered_best_weights_survive(run, strategy):
+    end = "model.load_state_dict(best['weights'])\nprint('stopped', epoch, 'with', paceline.mean(model.bias.item()))"
+    outcome = run(epochs("break", end, "paceline.state(best=best)"), strategy=strategy, **SPEC)
+    assert outcome.code == 0, outcome.output
+    assert len(outcome.result["restarts"]) == 1
+    assert outcome.output.count("stopped 4 with 5.0") == 2
+    assert outcome.result["warnings"] == []
+
+
+@pytest.mark.sweep
+def test_a_loop_that_restarts_its_loader_makes_all_updates(run):
+    fetch = "try: x = next(source)\n    except StopIteration: source = iter(batches); x = next(source)"
+    outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
+    assert outcome.code == 0, outcome.output
+    assert outcome.output.count("updates 30") == 2
+    assert "Exception ignored" not in outcome.output
+
+
+def test_a_loop_that_cannot_skip_epochs_is_told_to_use_steps(run):
+    fetch = "if (x := next(source, None)) is None: source = iter(batches); x = next(source)"
+    outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
+    assert outcome.code == 1, outcome.output
+    assert "paceline.steps(batches, total)" in outcome.result["error"]["message"]

@@ -1,0 +1,67 @@
+"""What `paceline check-resume` and the workers of its runs tell each other: a plan, and a record of each step."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from paceline.telemetry import json_text
+
+VARIABLE = "PACELINE_RESUME_CHECK"
+Records = dict[int, dict[int, "StepRecord"]]  # By step, and then by worker.
+
+
+class StepRecord(BaseModel):
+    """One optimizer step of one worker. Steps are counted from 1, over all optimizers."""
+
+    model_config = ConfigDict(frozen=True)
+
+    worker: int
+    step: int
+    epoch: int  # 0 if it is unknown.
+    inputs: int  # A checksum of the data that the modules received.
+    learning_rates: str  # The distinct ones, as they are shown.
+    weights: str  # A checksum of the parameters and buffers after the step.
+
+
+class CheckPlan(BaseModel):
+    """The instructions for the workers of one run."""
+
+    model_config = ConfigDict(frozen=True)
+
+    folder: Path  # For the records.
+    last_step: int  # The script is stopped after it.
+    victim: int | None = None  # This worker kills itself once, shortly after the first checkpoint.
+    restarts_all: bool = False  # The victim must not be replaced alone.
+
+    @classmethod
+    def from_environment(cls, environment: Mapping[str, str]) -> Self | None:
+        """Return the plan of this process's run, or None in an ordinary run."""
+        return cls.model_validate_json(environment[VARIABLE]) if VARIABLE in environment else None
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variable that passes this plan to the workers."""
+        return {VARIABLE: json_text.dumps(self.model_dump(mode="json"))}
+
+    @property
+    def kill_marker(self) -> Path:
+        """Return the file that the victim creates before it dies."""
+        return self.folder / "killed"
+
+    def append(self, record: StepRecord) -> None:
+        """Add a record to its worker's file."""
+        with (self.folder / f"worker-{record.worker}.jsonl").open("a") as file:
+            file.write(json_text.dumps(record.model_dump()) + "\n")
+
+    def records(self) -> Records:
+        """Read all records. Of a step that was repeated after a restart, the last one counts."""
+        found: Records = {}
+        for file in sorted(self.folder.glob("worker-*.jsonl")):
+            for line in file.read_text().splitlines():
+                try:
+                    record = StepRecord.model_validate_json(line)
+                except ValidationError:  # A restart ended the worker while it wrote this line.
+                    continue
+                found.setdefault(record.step, {})[record.worker] = record
+        return found
