@@ -25,6 +25,7 @@ FAILED = 1
 BAD_INPUT = 2
 INTERRUPTED = 130
 WRITE_HINT = "choose another folder with --run-dir"
+CHECKED_STEPS = 200
 LONGEST = 2000  # Characters printed per message.
 EXAMPLES = (
     "examples:\n"
@@ -116,6 +117,12 @@ def _parser() -> argparse.ArgumentParser:
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
     script_options.add(run, in_cluster=False)
     run.set_defaults(command=_run, extra="trainer")
+    check = commands.add_parser("check-resume", help="test whether a script resumes exactly, by killing short runs")
+    check.add_argument("file", type=_given, metavar="FILE", help="a script (.py) or a DistributedTraining in YAML")
+    steps = f"stop each run after this many optimizer steps (default: {CHECKED_STEPS})"
+    check.add_argument("--steps", type=script_options.count, default=CHECKED_STEPS, metavar="N", help=steps)
+    script_options.add(check, in_cluster=False)
+    check.set_defaults(command=_check_resume, extra="trainer")
     cluster_options.add(commands, _given)
     doctor = commands.add_parser("doctor", help="check the GPUs, the driver and the collectives with short trainings")
     doctor.add_argument("--workers", type=int, metavar="N", help="worker processes (default: one per GPU, at least 2)")
@@ -205,9 +212,7 @@ def _run(options: argparse.Namespace) -> int:
     from paceline.launcher.preflight import Request, earlier_checkpoints, parse_slow
     from paceline.launcher.run import run
 
-    script = script_options.script_of(options)
-    # A manifest is read only once, because it may be a pipe.
-    text = manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
+    text = _manifest_text(options)
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))
@@ -216,10 +221,7 @@ def _run(options: argparse.Namespace) -> int:
         if location is None and options.replay is None:
             location = earlier_checkpoints(training)
         resume = location and checkpoint_of(location)
-    try:
-        timeouts = Timeouts.from_environment(os.environ)
-    except ValueError as error:
-        raise SpecError([str(error)]) from None
+    timeouts = _timeouts()
     folder = options.run_dir or new_folder(training.metadata.name)
     request = Request(
         options.file,
@@ -243,6 +245,25 @@ def _run(options: argparse.Namespace) -> int:
             with suppress(OSError):
                 folder.rmdir()  # It was created for this run and is still empty.
         raise
+
+
+def _check_resume(options: argparse.Namespace) -> int:
+    from paceline.resume_check.command import check_resume
+
+    return check_resume(options.file, _manifest_text(options), options.steps, _timeouts())
+
+
+def _manifest_text(options: argparse.Namespace) -> str:
+    """Return the manifest that the options name, or generate one for their script. Call it once: it may be a pipe."""
+    script = script_options.script_of(options)
+    return manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
+
+
+def _timeouts() -> Timeouts:
+    try:
+        return Timeouts.from_environment(os.environ)
+    except ValueError as error:
+        raise SpecError([str(error)]) from None
 
 
 def _doctor(options: argparse.Namespace) -> int:

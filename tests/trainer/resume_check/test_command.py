@@ -1,0 +1,104 @@
+"""`paceline check-resume` on real scripts."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.runs import environment, manifest, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+EXAMPLES = Path(__file__).parents[3] / "manifests/examples"
+SCRIPT = """
+import torch, paceline
+torch.manual_seed(0)
+data = torch.randn(40, 4)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.5)
+counter = {"steps": 0}
+sampler = torch.Generator().manual_seed(paceline.rank())
+registered = {"scheduler": scheduler, "counter": counter, "sampler": sampler}
+registered.pop("FORGOTTEN", None)
+paceline.state(**registered)
+for step, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(data, 4, shuffle=True)), 1000):
+    extra = data[torch.randint(40, (2,), generator=sampler)]
+    optimizer.zero_grad()
+    (model(torch.cat([x, extra])).pow(2).mean() * (1 + counter["steps"] / 10)).backward()
+    optimizer.step()
+    scheduler.step()
+    counter["steps"] += 1
+"""
+
+
+def check(folder, *arguments):
+    return subprocess.run(
+        [sys.executable, "-P", "-m", "paceline.cli", "check-resume", *map(str, arguments)],
+        cwd=folder,
+        env=environment() | {"TMPDIR": str(folder)},
+        capture_output=True,
+        text=True,
+        timeout=850,
+    )
+
+
+def test_a_script_that_registers_everything_is_exact_and_its_checkpoints_are_untouched(tmp_path):
+    real = tmp_path / "real" / "test"
+    real.mkdir(parents=True)
+    checkpoint = {"everySteps": 1, "to": str(real.parent), "resume": "Auto"}
+    file = write(tmp_path, SCRIPT, manifest(["python", "train.py"], checkpoint=checkpoint))
+    done = check(tmp_path, file, "--steps", 16)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines() == [
+        "undisturbed twice: the same 16 steps",
+        "worker-0 killed: exact; all resumed from step 9",
+        "worker-1 killed: exact; all resumed from step 9",
+        "all restarted: exact; all resumed from step 9",
+        "The runs stopped after 16 steps; raise --steps to check the rest of the script.",
+        "The script resumes exactly.",
+    ]
+    assert "writes its own output files each time" in done.stderr
+    assert not list(real.iterdir())
+    assert not list(tmp_path.glob("paceline-*"))
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("forgotten", "difference", "cure"),
+    [
+        ("scheduler", "learning rate is", "paceline.state(scheduler=scheduler)"),
+        ("counter", "the weights differ", "such as a counter"),
+        ("sampler", "trains on another batch", "paceline.state(sampler=sampler"),
+    ],
+    ids=["scheduler", "counter", "sampler"],
+)
+@pytest.mark.sweep_except("counter")
+def test_forgotten_state_is_found_with_its_cure(tmp_path, forgotten, difference, cure):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("FORGOTTEN", forgotten))
+    done = check(tmp_path, "train.py", "--steps", 16)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert done.stdout.count(difference) == 3, done.stdout
+    assert done.stdout.count(cure) == 3, done.stdout
+
+
+def test_a_script_without_a_seed_is_not_deterministic(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("torch.manual_seed(0)", "torch.seed()"))
+    done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "The script is not deterministic" in done.stdout
+
+
+def test_a_failing_script_shows_its_error(tmp_path):
+    (tmp_path / "train.py").write_text("import paceline\npaceline.steps([1], 5)")
+    done = check(tmp_path, "train.py", "--workers", 1)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "undisturbed: the run failed: worker-0: UsageError: paceline.steps() takes the result of" in done.stdout
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora"])
+def test_examples_resume_exactly(tmp_path, name):
+    done = check(tmp_path, EXAMPLES / f"{name}.yaml", "--steps", 60 if name.startswith("digits") else 10)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,82 @@
+"""The comparison of recorded runs, the choice of the kill's step, and the manifest of the runs."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from paceline.recovery.check_files import CheckPlan, StepRecord
+from paceline.resume_check.command import checkpoint_step
+from paceline.resume_check.comparison import Cause, different_end, first_different_step
+from paceline.resume_check.trials import Trial, Trials
+from paceline_core.timeouts import Timeouts
+from tests.support.runs import manifest
+
+
+def record(worker, step, **changes):
+    usual = {"epoch": 0, "inputs": step, "learning_rates": "0.1", "weights": str(step)}
+    return StepRecord(worker=worker, step=step, **usual | changes)
+
+
+def records(steps=10, since=0, **changes):
+    """Return the records of two workers, in which worker 1 has `changes` from step `since` on."""
+    return {
+        step: {0: record(0, step), 1: record(1, step, **changes if step >= since else {})}
+        for step in range(1, steps + 1)
+    }
+
+
+@pytest.mark.parametrize(
+    ("changes", "cause", "text"),
+    [
+        ({"learning_rates": "1", "weights": ""}, Cause.LEARNING_RATE, "worker-1's learning rate is 1 instead of 0.1"),
+        ({"inputs": 0, "weights": ""}, Cause.BATCH, "worker-1 trains on another batch"),
+        ({"weights": ""}, Cause.WEIGHTS, "the weights differ"),
+    ],
+)
+def test_the_first_difference_is_named(changes, cause, text):
+    difference = first_different_step(records(), records(since=7, **changes))
+    assert difference.cause is cause
+    assert "step 7," in difference.text
+    assert text in difference.text
+
+
+def test_replayed_steps_and_passes_that_train_nothing_are_no_difference():
+    other = records(inputs=0)
+    del other[5][1]
+    assert first_different_step(records(), other) is None
+
+
+@pytest.mark.parametrize(
+    ("steps", "has_same_weights", "cause"),
+    [(9, False, Cause.STEPS), (11, False, Cause.STEPS), (10, False, Cause.FINAL_WEIGHTS), (10, True, None)],
+)
+def test_the_ends_are_compared(steps, has_same_weights, cause):
+    difference = different_end(records(), records(steps), has_same_weights)
+    assert (difference and difference.cause) is cause
+
+
+@pytest.mark.parametrize(("second_epoch", "expected"), [(20, 51), (80, 80), (98, 51), (200, 51)])
+def test_the_kill_follows_the_first_epoch_if_it_is_in_reach(second_epoch, expected):
+    assert checkpoint_step(Trial(records(100, second_epoch, epoch=1), {}, was_killed=False)) == expected
+
+
+def test_the_last_record_of_a_repeated_step_counts(tmp_path):
+    plan = CheckPlan(folder=tmp_path, last_step=10)
+    plan.append(record(0, 1, weights="first attempt"))
+    plan.append(record(0, 1))
+    assert CheckPlan.from_environment(plan.to_environment()).records() == {1: {0: record(0, 1)}}
+
+
+@pytest.mark.parametrize(
+    ("spec", "changes"),
+    [
+        ({"strategy": "Synchronous"}, []),
+        ({"strategy": "Asynchronous"}, ["with AllReduce instead of Asynchronous"]),
+        ({"strategy": "LocalSteps"}, ["with AllReduce instead of LocalSteps"]),
+        ({"strategy": "AllReduce", "gradients": {"encoding": "Int8"}}, ["without gradients.encoding"]),
+    ],
+)
+def test_settings_that_are_never_exact_are_replaced(spec, changes):
+    written = yaml.safe_dump(manifest(["python", "train.py"], **spec))
+    assert Trials(Path("training.yaml"), written, Timeouts(), print).changes == changes

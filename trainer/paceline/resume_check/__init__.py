@@ -1,0 +1,1 @@
+"""`paceline check-resume`: test whether a script resumes exactly after a kill."""

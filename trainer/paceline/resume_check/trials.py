@@ -1,0 +1,124 @@
+"""Run a training for `paceline check-resume`, with checkpoints of its own and with its steps recorded."""
+
+import copy
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from paceline import manifest
+from paceline.launcher.preflight import Request
+from paceline.launcher.replica import MEMORY_HINT
+from paceline.launcher.run import run
+from paceline.manifest import scripts
+from paceline.recovery.check_files import CheckPlan, Records
+from paceline_core import modes, validation
+from paceline_core.errors import SpecError
+from paceline_core.spec import SERVERS_FIELD
+from paceline_core.timeouts import Timeouts
+
+PROGRESS_SECONDS = 10.0
+# Settings under which no script resumes exactly, and those that would keep the runs from being made.
+INEXACT_FIELDS = (("workers", "minReplicas"), ("workers", "onLoss"), ("gradients", "encoding"))
+OBSTACLES = (("runPolicy", "backoffLimit"), ("runPolicy", "suspend"))
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One finished run."""
+
+    records: Records
+    result: Mapping[str, Any]  # As in result.json.
+    was_killed: bool
+
+    @property
+    def steps(self) -> int:
+        """Return the number of steps that the run made."""
+        return max(self.records, default=0)
+
+
+class QuietDisplay:
+    """A run's display that hides the script's output, shows its progress now and then, and keeps its result."""
+
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
+        self._shown_at = time.monotonic()
+        self.ending: Mapping[str, Any] = {}
+        self.error = ""
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Ignore the start."""
+
+    def line(self, name: str, line: str) -> None:
+        """Ignore a line of output, which the run's logs have."""
+
+    def note(self, text: str) -> None:
+        """Show a note, such as that of a replacement."""
+        self._show(f"  {text.replace(MEMORY_HINT, '')}")
+
+    def waits(self) -> None:
+        """Show that the processes are starting."""
+        self._show_if_due("starting")
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Show the step."""
+        self._show_if_due(f"step {status['version']}" if status["version"] else "starting")
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Keep the root cause."""
+        self.error = str(failure["message"])
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Keep the result."""
+        self.ending = result
+
+    def _show_if_due(self, text: str) -> None:
+        if time.monotonic() > self._shown_at + PROGRESS_SECONDS:
+            self._shown_at = time.monotonic()
+            self._show(f"  {text}")
+
+
+class Trials:
+    """The runs of one manifest. `changes` says how they depart from it. The constructor raises SpecError."""
+
+    def __init__(self, file: Path, written: str, timeouts: Timeouts, show: Callable[[str], None]) -> None:
+        self._file = file
+        self._timeouts = timeouts
+        self._show = show
+        original = manifest.one(written, file).spec
+        self._document = copy.deepcopy(manifest.document(written, file))
+        spec = self._document["spec"]
+        self.world_size = original.world_size
+        self.changes = [f"without {'.'.join(path)}" for path in INEXACT_FIELDS if _remove(spec, *path)]
+        for path in OBSTACLES:
+            _remove(spec, *path)
+        if not original.knobs.waits_for_all or original.knobs.local is not None:
+            self.changes.append(f"with {modes.WITHOUT_SERVERS} instead of {original.mode}")
+            spec.pop(SERVERS_FIELD, None)
+            spec["topology"] = modes.WITHOUT_SERVERS
+
+    def run(self, plan: CheckPlan, checkpoint_step: int) -> Trial:
+        """Make one run in the plan's folder, which also gets its checkpoints. Raises SpecError, KeyboardInterrupt."""
+        document = self._document | {"spec": self._document["spec"] | {"checkpoint": {"everySteps": checkpoint_step}}}
+        plan.folder.mkdir()
+        request = Request(
+            self._file,
+            scripts.to_yaml(document),
+            validation.training(document),
+            plan.folder / "run",
+            timeouts=self._timeouts,
+            extra=plan.to_environment(),
+        )
+        display = QuietDisplay(self._show)
+        run(request, display)
+        if not display.ending:
+            raise SpecError([display.error])
+        if display.ending["result"] == "Interrupted":
+            raise KeyboardInterrupt
+        return Trial(plan.records(), display.ending, plan.kill_marker.exists())
+
+
+def _remove(spec: dict[str, Any], section: str, field: str) -> bool:
+    """Remove a field from a manifest's spec, and return True if it was set."""
+    return (spec.get(section) or {}).pop(field, None) is not None
