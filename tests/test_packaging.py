@@ -86,7 +86,7 @@ def test_the_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path
     venv.create(tmp_path / "new", symlinks=True)
     programs = tmp_path / "new/bin"
     pip = [sys.executable, "-m", "pip", "--python", programs / "python"]
-    run(*pip, "install", "--constraint", CONSTRAINTS, *built.glob("*.whl"), cwd=tmp_path)
+    run(*pip, "install", "--no-compile", "--constraint", CONSTRAINTS, *built.glob("*.whl"), cwd=tmp_path)
     run(programs / "python", "-c", IMPORT_THE_CLIENT, cwd=tmp_path)
     shutil.copytree(FIXTURES / "a51ea20/trainings/Synchronous", tmp_path / "stored")
     (tmp_path / "code").mkdir()
@@ -146,5 +146,6 @@ def test_a_release_has_one_version_everywhere(tmp_path: Path) -> None:
     }  # fmt: skip
     assert "\n## 7.8.9, " in (tmp_path / "CHANGELOG.md").read_text()
     assert 'appVersion: "7.8.9"' in (tmp_path / "charts/paceline/Chart.yaml").read_text()
-    left = subprocess.run(["git", "grep", "-lF", paceline.__version__], cwd=tmp_path, capture_output=True, text=True)
+    search = ["git", "grep", "-lF", paceline.__version__, "--", ":!tests/releases/fixtures"]  # Those never change.
+    left = subprocess.run(search, cwd=tmp_path, capture_output=True, text=True)
     assert {name for name in left.stdout.split() if "go." not in name} <= {".ci/constraints.txt", "CHANGELOG.md"}

@@ -2,6 +2,6 @@
 
 from pathlib import Path
 
-RELEASES = ("f05779f", "a51ea20")
+RELEASES = ("f05779f", "a51ea20", "5c49047")
 FIXTURES = Path(__file__).with_name("fixtures")
 SCRIPTS = Path(__file__).with_name("scripts")

@@ -28,12 +28,22 @@ def python_api(_: Path) -> Iterator[str]:
         yield f"paceline.{name}"
         if inspect.isclass(getattr(paceline, name)):
             continue
-        for position, parameter in enumerate(inspect.signature(getattr(paceline, name)).parameters.values()):
-            yield f"paceline.{name} argument {position}: {parameter.name}"
-            if parameter.default is not parameter.empty:
-                yield f"paceline.{name} default: {parameter.name}={parameter.default!r}"
+        yield from _parameters(getattr(paceline, name), f"paceline.{name}")
     for name, error in inspect.getmembers(errors, inspect.isclass):
         yield from (f"errors.{name} is a {base.__name__}" for base in error.__mro__[1:-2])
+
+
+def client_api(root: Path) -> Iterator[str]:
+    if not (root / "trainer/paceline/client").exists():  # Before 5c49047.
+        return
+    client = importlib.import_module("paceline.client")
+    for name in client.__all__:
+        exported = getattr(client, name)
+        yield from _parameters(exported, name)
+        for attribute in (attribute for attribute in vars(exported) if not attribute.startswith("_")):
+            yield f"{name}.{attribute}"
+            if inspect.isroutine(method := getattr(exported, attribute)):
+                yield from _parameters(method, f"{name}.{attribute}")
 
 
 def command_line(_: Path) -> Iterator[str]:
@@ -70,8 +80,15 @@ def metric_names(root: Path) -> Iterator[str]:
 
 INTERFACES: dict[str, Callable[[Path], Iterator[str]]] = {
     lister.__name__: lister
-    for lister in (python_api, command_line, resource_fields, manifest_fields, chart_values, metric_names)
+    for lister in (python_api, client_api, command_line, resource_fields, manifest_fields, chart_values, metric_names)
 }
+
+
+def _parameters(function: Callable[..., Any], name: str) -> Iterator[str]:
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        yield f"{name} argument {position}: {parameter.name}"
+        if parameter.default is not parameter.empty and not callable(parameter.default):
+            yield f"{name} default: {parameter.name}={parameter.default!r}"
 
 
 def _arguments(parser: argparse.ArgumentParser, command: str) -> Iterator[str]:

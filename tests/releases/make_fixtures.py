@@ -19,6 +19,8 @@ from tests.releases import FIXTURES, RELEASES, SCRIPTS
 
 HERE = Path(__file__).parent
 WITHOUT_CHECKPOINTS = "f05779f"
+WITHOUT_CLIENT_AND_FRAMEWORKS = ("f05779f", "a51ea20")
+FRAMEWORKS = {"Trainer": "with_trainer.py", "Lightning": "with_lightning.py"}
 LOCAL_STEPS = {"steps": 3, "outer": {"learningRate": 0.5, "momentum": 0.5}}
 
 
@@ -33,10 +35,17 @@ def main(commits: list[str]) -> None:
             for script, folder in (("interfaces.py", "interfaces"), ("record_resources.py", "resources")):
                 (target / folder).mkdir(parents=True)
                 python(source, HERE / script, target / folder)
+            shutil.copytree(SCRIPTS, source, dirs_exist_ok=True)
             for strategy, spec in specs(commit).items():
                 record_run(source, strategy, spec, target / "trainings" / strategy)
                 if "checkpoint" in spec:
                     record_resumed_weights(source, strategy, target / "resumed" / strategy)
+            if commit not in WITHOUT_CLIENT_AND_FRAMEWORKS:
+                for name in FRAMEWORKS:
+                    record_framework(source, name, target)
+                (source / "recorded").mkdir()
+                python(source, HERE / "record_submission.py", SCRIPTS / "train.py", "recorded")
+                copy_files(source, "recorded", target / "submitted")
 
 
 def specs(commit: str) -> dict[str, dict[str, Any]]:
@@ -59,20 +68,34 @@ def specs(commit: str) -> dict[str, dict[str, Any]]:
 
 
 def record_run(source: Path, strategy: str, spec: dict[str, Any], target: Path) -> None:
-    container = {"name": "trainer", "command": ["python", "train.py"]}
+    slow = ["--slow", "worker-0=5ms", "--slow", "worker-1=20ms"]  # Makes some asynchronous gradients too stale.
+    train(source, strategy, spec, "train.py", 2, *slow)
+    copy_files(source, strategy, target)
+
+
+def record_framework(source: Path, name: str, target: Path) -> None:
+    """Store only what a resume needs. One worker is enough, and halves the time that tests spend on imports."""
+    train(source, name, {"topology": "AllReduce", "checkpoint": {"everySteps": 8}}, FRAMEWORKS[name], 1)
+    copy_files(source, name, target / "frameworks" / name, ("manifest.yaml", "checkpoints/*/*", "weights.safetensors"))
+    record_resumed_weights(source, name, target / "resumed" / name)
+
+
+def train(source: Path, name: str, spec: dict[str, Any], script: str, workers: int, *options: str) -> None:
+    container = {"name": "trainer", "command": ["python", script]}
     manifest = {
         "apiVersion": "paceline.dev/v1alpha1",
         "kind": "DistributedTraining",
-        "metadata": {"name": strategy.lower()},
-        "spec": {**spec, "workers": {"replicas": 2, "template": {"spec": {"containers": [container]}}}},
+        "metadata": {"name": name.lower()},
+        "spec": {**spec, "workers": {"replicas": workers, "template": {"spec": {"containers": [container]}}}},
     }
     (source / "training.yaml").write_text(yaml.safe_dump(manifest))
-    shutil.copy(SCRIPTS / "train.py", source)
-    slow = ["--slow", "worker-0=5ms", "--slow", "worker-1=20ms"]  # Makes some asynchronous gradients too stale.
-    python(source, "-m", "paceline.cli", "run", "training.yaml", "--run-dir", strategy, *slow)
-    for file in (source / strategy).rglob("*"):
-        if file.is_file():
-            copy = target / file.relative_to(source / strategy)
+    python(source, "-m", "paceline.cli", "run", "training.yaml", "--run-dir", name, *options)
+
+
+def copy_files(source: Path, folder: str, target: Path, patterns: tuple[str, ...] = ("**/*",)) -> None:
+    for pattern in patterns:
+        for file in filter(Path.is_file, (source / folder).glob(pattern)):
+            copy = target / file.relative_to(source / folder)
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_bytes(anonymous(file, source))
 
@@ -80,7 +103,7 @@ def record_run(source: Path, strategy: str, spec: dict[str, Any], target: Path) 
 def record_resumed_weights(source: Path, strategy: str, target: Path) -> None:
     """Store the weights that the release reaches from its own checkpoint.
 
-    With LocalSteps they differ from the uninterrupted run's, because the workers' optimizers restart empty.
+    With a51ea20's LocalSteps they differ from the uninterrupted run's, because the workers' optimizers restart empty.
     """
     folder = source / f"{strategy}-resumed"
     python(source, "-m", "paceline.cli", "run", f"{strategy}/manifest.yaml", "--resume", strategy, "--run-dir", folder)

@@ -10,9 +10,10 @@ from tests.releases import FIXTURES, SCRIPTS
 from tests.support.runs import LONGEST_SECONDS, Outcome, command, environment
 
 
-def copy_run(release: str, strategy: str, tmp_path: Path) -> Path:
+def copy_run(release: str, name: str, tmp_path: Path) -> Path:
     """Copy a stored run, because commands write into the folder that they read."""
-    return shutil.copytree(FIXTURES / release / "trainings" / strategy, tmp_path / "stored")
+    (stored,) = (path for kind in ("trainings", "frameworks") for path in FIXTURES.glob(f"{release}/{kind}/{name}"))
+    return shutil.copytree(stored, tmp_path / "stored")
 
 
 def run_again(stored: Path, folder: Path, *arguments: str) -> Outcome:

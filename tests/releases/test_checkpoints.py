@@ -1,4 +1,4 @@
-"""Checkpoints of format 1, saved by a51ea20, resume to the weights that this release reaches from them."""
+"""Checkpoints that a release saved resume to the weights that this release reaches from them."""
 
 from pathlib import Path
 
@@ -8,21 +8,22 @@ from paceline import cli
 from tests.releases import FIXTURES
 from tests.releases.stored_runs import copy_run, run_again, weights
 
-STEPS_LEFT = {"Synchronous": 7, "AllReduce": 7, "LocalSteps": 6}
+STEPS_LEFT = {"Synchronous": 7, "AllReduce": 7, "LocalSteps": 6, "Trainer": 7, "Lightning": 7}
+CHECKPOINTS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/resumed/*"))
+pytestmark = pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", STEPS_LEFT)
-def test_a_released_checkpoint_resumes(tmp_path: Path, strategy: str) -> None:
-    stored = copy_run("a51ea20", strategy, tmp_path)
+def test_a_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) -> None:
+    stored = copy_run(release, name, tmp_path)
     resumed = run_again(stored, tmp_path / "resumed", "--resume", str(stored))
-    assert resumed.output.count(f"this process trained {STEPS_LEFT[strategy]} steps") == 2, resumed.output
-    assert weights(resumed.folder) == weights(FIXTURES / "a51ea20/resumed" / strategy)
+    workers = len(resumed.result["workers"])
+    assert resumed.output.count(f"this process trained {STEPS_LEFT[name]} steps") == workers, resumed.output
+    assert weights(resumed.folder) == weights(FIXTURES / release / "resumed" / name)
 
 
-@pytest.mark.parametrize("strategy", STEPS_LEFT)
-def test_a_released_checkpoint_opens_in_the_checkpoint_commands(tmp_path: Path, strategy: str) -> None:
-    stored = copy_run("a51ea20", strategy, tmp_path)
+def test_a_released_checkpoint_opens_in_the_checkpoint_commands(tmp_path: Path, release: str, name: str) -> None:
+    stored = copy_run(release, name, tmp_path)
     for action in ("list", "verify", "show"):
         assert cli.main(["checkpoint", action, str(stored)]) == 0
     assert cli.main(["checkpoint", "export", str(stored), str(tmp_path / "weights.safetensors")]) == 0

@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases import FIXTURES, RELEASES, SCRIPTS
+from tests.releases import FIXTURES, SCRIPTS
 from tests.releases.interfaces import INTERFACES
 from tests.support.runs import Run
 from tests.trainer.conftest import run  # noqa: F401 - a fixture
 
 ROOT = Path(__file__).parents[2]
-PUBLIC_API = (SCRIPTS / "public_api.py").read_text()
+PUBLIC_API = "".join(file.read_text() for file in sorted(SCRIPTS.glob("public_api*.py")))
 
 
 def released(interface: str) -> set[str]:
-    files = [FIXTURES / release / "interfaces" / f"{interface}.txt" for release in RELEASES]
+    files = FIXTURES.glob(f"*/interfaces/{interface}.txt")
     return {line for file in files for line in file.read_text().splitlines()}
 
 

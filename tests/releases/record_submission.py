@@ -1,0 +1,55 @@
+"""Records what a release stores for a submitted training: its code, its manifest and the report that its pods save.
+
+Run it in the root of a release, with the script to train and a folder for the results as its arguments.
+"""
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+from paceline.client import Script, Submission, code_delivery, code_upload
+from paceline_core import validation
+from paceline_core.launch import Launch, Role
+from tests.support.runs import manifest
+
+
+def record_code(script: Path, target: Path) -> None:
+    submission = Submission.of_script(Script(script), code=script.parent)
+    with code_upload.packed(submission.code, submission.name, None) as code:
+        shutil.copyfile(code.file, target / code.file.name)
+        document = code_delivery.with_code(submission.manifest, code.archive)
+    (target / "training.json").write_text(json.dumps(document, indent=1) + "\n")
+
+
+def record_report(script: Path, target: Path) -> None:
+    """Start each process as a pod would. The first pod of worker 1 fails, and its replacement succeeds."""
+    saved = Path("saved").absolute()
+    settings = {"checkpoint": {"everySteps": 100, "to": str(saved)}, "security": {"transport": "Insecure"}}
+    spec = validation.training(manifest(["python", script.name], "AllReduce", **settings)).spec
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+
+    def start(role: Role, ordinal: int, *arguments: str) -> subprocess.Popen[bytes]:
+        launch = Launch(role, ordinal, "test", "a" * 32, spec, (address,), listen=address)
+        command = [sys.executable, "-m", "paceline.entrypoint", sys.executable, *arguments]
+        return subprocess.Popen(command, env=os.environ | launch.to_environment())
+
+    assert start(Role.WORKER, 1, "-c", "raise SystemExit('the first pod failed')").wait() == 1
+    pods = [start(Role.COORDINATOR, 0, "-m", "paceline.server")]
+    pods += [start(Role.WORKER, ordinal, str(script)) for ordinal in range(2)]
+    assert [pod.wait() for pod in pods] == [0, 0, 0]
+    reports = shutil.copytree(saved / "test/reports", target / "reports")
+    (stored,) = reports.glob("*/manifest.yaml")
+    stored.write_text(stored.read_text().replace(str(saved), "/checkpoints"))
+
+
+if __name__ == "__main__":
+    script = Path("submitted/train.py")
+    script.parent.mkdir()
+    shutil.copyfile(sys.argv[1], script)
+    record_code(script, Path(sys.argv[2]))
+    record_report(script, Path(sys.argv[2]))
