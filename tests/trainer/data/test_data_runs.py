@@ -131,7 +131,7 @@ def test_workers_that_read_the_same_are_told_so_once(
     script = SAME.replace("SEED", "0").replace("OWN", own).replace("AVERAGED", averaged)
     outcome = run(script, strategy=strategy)
     assert outcome.code == 0, outcome.output
-    assert outcome.output.count(TOLD) == times, outcome.output
+    assert outcome.output.count(f"paceline warning: {TOLD}") == times, outcome.output
 
 
 UNLIKE = "import paceline\npaceline.mean(1) if paceline.rank() else paceline.all_gather(1)\n"

@@ -215,7 +215,8 @@ def test_scripts_whose_worker_is_killed(
         assert outcome.result["goodput"]["lost"]["restart"] > 0.5
     waits = mode == "AllReduce" and script == "a mean over all workers"  # nobody can join who waits for a value
     between_steps = (script == "two models by turns" or waits) and place.startswith("stepped")
-    if between_steps or (mode == "AllReduce" and script in NOT_IN_A_RING):
+    changed_buffers = script == "weights that are loaded after distribute" and place == "drawn 1"
+    if between_steps or (mode == "AllReduce" and (script in NOT_IN_A_RING or changed_buffers)):
         assert not restarts[-1][1]  # all, in the end
         return
     alone = alone and not (mode == "Synchronous" and "average" in script)

@@ -93,4 +93,5 @@ def test_a_run_warns_once(run: Run, mode: str) -> None:
     script = SCRIPT.replace("JOIN", DDP if mode == "DDP" else DISTRIBUTE)
     outcome = run(script, strategy="AllReduce" if mode == "DDP" else mode)
     assert outcome.code == 0, outcome.output
-    assert outcome.output.count(WARNING) == 1, outcome.output
+    log, _, summary = outcome.output.partition("Succeeded in")
+    assert log.count(WARNING) == summary.count(WARNING) == 1, outcome.output
