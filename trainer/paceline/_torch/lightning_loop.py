@@ -39,6 +39,43 @@ def load_loop_state(trainer: Any, state: dict[str, Any]) -> None:
     trainer.fit_loop.reset()
 
 
+def call_hook(trainer: Any, owner: Any, hook: str, *arguments: Any) -> None:
+    """Call a hook of one callback or of the module, in which `self.log` works as it does when Lightning calls it."""
+    module = trainer.lightning_module
+    before = module._current_fx_name
+    module._current_fx_name = hook
+    try:
+        getattr(owner, hook)(*(() if owner is module else (trainer, module)), *arguments)
+    finally:
+        module._current_fx_name = before
+
+
+def repeat_lottery_reset(pruning: Any, epoch: int) -> None:
+    """Reset pruned parameters again, if a ModelPruning did so before this epoch. The caller puts their values back.
+
+    On a CPU, a reset makes the parameters share memory with the callback's originals, which changes all later resets.
+    """
+    resets = pruning._use_lottery_ticket_hypothesis
+    has_reset = any(map(resets, range(epoch))) if callable(resets) else resets
+    is_pruned = any(hasattr(module, f"{name}_mask") for module, name in pruning._parameters_to_prune)
+    if has_reset and is_pruned and not pruning._resample_parameters:
+        pruning.apply_lottery_ticket_hypothesis()
+
+
+def reload_training_data(trainer: Any) -> None:
+    """With `reload_dataloaders_every_n_epochs`, request the loader of the epoch in which it was last reloaded."""
+    loop = trainer.fit_loop
+    if not loop._should_reload_train_dl:
+        return
+    counts = loop.epoch_progress.current
+    epoch = counts.completed  # It is `trainer.current_epoch`.
+    counts.completed -= (epoch - loop._last_train_dl_reload_epoch) % trainer.reload_dataloaders_every_n_epochs
+    try:
+        loop.setup_data()
+    finally:
+        counts.completed = epoch
+
+
 def skip_trained_batches(trainer: Any) -> None:
     """Restart the training data in the current epoch, and read the batches that were trained on."""
     loop = trainer.fit_loop

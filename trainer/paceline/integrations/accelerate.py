@@ -10,6 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
+from paceline.integrations.other_models import OtherModels
 from paceline.integrations.prepared_loader import PreparedBatches, PreparedLoader
 from paceline.model.description import trained_parameters
 from paceline.worker.framework_loop import StepLoss, adapt_to_framework
@@ -26,8 +27,9 @@ class Accelerator(AcceleratorWithoutDDP):
     """An `accelerate.Accelerator` that trains with the topology and strategy of its DistributedTraining.
 
     It takes the same arguments. A standalone run gets a plain `accelerate.Accelerator`. Checkpoints include the
-    prepared loaders and schedulers, the loss scale, and what the script passes to `register_for_checkpointing`. The
-    loop remains the script's, so use `paceline.epochs` and `paceline.completed_steps` as in any other loop.
+    prepared models, loaders and schedulers, the loss scale, and what the script passes to
+    `register_for_checkpointing`. The loop remains the script's, so use `paceline.epochs` and
+    `paceline.completed_steps` as in any other loop.
 
     Raises:
         UsageError: It is configured for FSDP or DeepSpeed, or an optimizer is prepared before its model or not at all.
@@ -44,6 +46,7 @@ class Accelerator(AcceleratorWithoutDDP):
         self.check_setup()
         self._loss: StepLoss | None = None
         self._saved_objects = 0
+        self._other_models = OtherModels(self._models_without_optimizer)
         self._checked_optimizers = WeakSet[torch.optim.Optimizer]()
         register_optimizer_step_pre_hook(self._refuse_unprepared)
         if self.scaler is not None:
@@ -54,7 +57,14 @@ class Accelerator(AcceleratorWithoutDDP):
         order = sorted(range(len(objects)), key=lambda index: not isinstance(objects[index], torch.nn.Module))
         placements = device_placement and [device_placement[index] for index in order]
         prepared = super().prepare(*(objects[index] for index in order), device_placement=placements)
+        self._include_other_models()
         return prepared if len(objects) == 1 else tuple(prepared[order.index(index)] for index in range(len(objects)))
+
+    def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
+        """Prepare a model, which checkpoints include even if it gets no optimizer."""
+        prepared = super().prepare_model(model, device_placement, evaluation_mode)
+        self._include_other_models()
+        return prepared
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Join the training with this optimizer and the prepared models whose parameters it trains."""
@@ -100,6 +110,7 @@ class Accelerator(AcceleratorWithoutDDP):
         """Compute gradients, and record the loss."""
         if self._loss is None:
             raise UsageError(NOT_PREPARED)
+        self._other_models.watch()
         self._loss.add(loss.detach() / self.gradient_accumulation_steps)
         super().backward(loss, **keywords)
 
@@ -109,10 +120,19 @@ class Accelerator(AcceleratorWithoutDDP):
         super().end_training()
 
     def _include_in_checkpoints(self, value: Any) -> None:
-        training = environment.training()
-        if training.launch.spec.checkpoint is not None or training.launch.resume is not None:
-            training.register({f"accelerate_{self._saved_objects}": value})
-            self._saved_objects += 1
+        _register(f"accelerate_{self._saved_objects}", value)
+        self._saved_objects += 1
+
+    def _include_other_models(self) -> None:
+        if self._optimizers and self._models_without_optimizer():
+            _register("accelerate_models", self._other_models)
+
+    def _models_without_optimizer(self) -> dict[int, torch.nn.Module]:
+        """Return the prepared models that checkpoints do not hold otherwise."""
+        trained = {parameter for each in self._optimizers for parameter in trained_parameters(each)}
+        registered = environment.training().script.modules().values()
+        models = enumerate(self._models)
+        return {n: model for n, model in models if trained.isdisjoint(model.parameters()) and model not in registered}
 
     def _refuse_unprepared(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Refuse a step on a prepared model's parameters whose gradients nobody averages."""
@@ -123,6 +143,12 @@ class Accelerator(AcceleratorWithoutDDP):
         own = set(trained_parameters(optimizer)) - averaged
         if any(not own.isdisjoint(model.parameters()) for model in self._models):
             raise UsageError(NOT_PREPARED)
+
+
+def _register(name: str, value: Any) -> None:
+    training = environment.training()
+    if training.launch.spec.checkpoint is not None or training.launch.resume is not None:
+        training.register({name: value})
 
 
 if not environment.is_worker():

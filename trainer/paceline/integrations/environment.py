@@ -1,6 +1,8 @@
 """Make a worker look to a framework like one process of a torch.distributed job, in every topology."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import torch
@@ -26,6 +28,18 @@ def training() -> "Training":
     found = _training()
     assert found is not None, "only a worker asks for it"
     return found
+
+
+@contextmanager
+def alone(is_alone: bool = True) -> Iterator[None]:
+    """Return a context in which collectives involve no other worker, and see this one's value for each."""
+    store = training().store_client
+    before = store.is_alone
+    store.is_alone = before or is_alone
+    try:
+        yield
+    finally:
+        store.is_alone = before
 
 
 def selected_gpu() -> int | None:

@@ -1,6 +1,5 @@
 """Lightning on Paceline: `Trainer(strategy=PacelineStrategy())`."""
 
-import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -10,19 +9,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lightning.fabric.utilities.seed import pl_worker_init_function
-from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder
-from lightning.pytorch.plugins import Precision
-from lightning.pytorch.plugins.environments import LightningEnvironment
-from lightning.pytorch.strategies import ParallelStrategy
-from lightning.pytorch.utilities import GradClipAlgorithmType, rank_zero_only
 from torch.utils.data import DataLoader
 
 import paceline
 from paceline._torch import lightning_loop
 from paceline.control.collectives import store_group
 from paceline.data.loader_processes import survive_sigterm
-from paceline.integrations import environment
+from paceline.integrations import environment, lightning_packages
+from paceline.integrations.lightning_packages import is_a, pl
 from paceline.integrations.lightning_progress import LightningProgress
 from paceline.model.description import trained_parameters
 from paceline.worker.framework_loop import StepLoss
@@ -30,13 +24,12 @@ from paceline_core.errors import UsageError
 
 __all__ = ["PacelineStrategy"]
 
-log = logging.getLogger("paceline")
 
-
-class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
+class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
     """A Lightning strategy that trains with the topology and strategy of its DistributedTraining.
 
     The manifest sets the number of workers, and each uses one device. A standalone run trains on the first device.
+    It serves the Trainer of both `lightning` and `pytorch_lightning`.
 
     Raises:
         UsageError: The Trainer has several devices, `sync_batchnorm` or a Tuner, or `fit` is called twice.
@@ -52,13 +45,21 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
     _layer_sync: Any
 
     def __init__(self) -> None:
-        if "pytorch_lightning" in sys.modules:
-            log.warning("PacelineStrategy needs the Trainer of `lightning.pytorch`, not that of `pytorch_lightning`")
+        self._own_class = type(self)
+        if lightning_packages.OTHER in sys.modules:  # Only `connect` learns which package's Trainer this serves.
+            self.__class__ = lightning_packages.for_other_package(self._own_class)
         super().__init__(cluster_environment=_Workers())
         self.is_distributed = environment.is_worker()  # Lightning then adds a DistributedSampler.
         self._progress: LightningProgress | None = None
         self._loss: StepLoss | None = None
-        rank_zero_only.rank = paceline.rank()
+        self._default_folders: list[Any] = []
+        pl.utilities.rank_zero_only.rank = paceline.rank()
+
+    def connect(self, model: Any) -> None:
+        """Attach the model, and take the defaults of its package."""
+        is_other = lightning_packages.is_of_other_package(model)
+        self.__class__ = lightning_packages.for_other_package(self._own_class) if is_other else self._own_class
+        super().connect(model)
 
     @property
     def root_device(self) -> torch.device:
@@ -81,8 +82,9 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
                 "`sync_batchnorm` from the Trainer, and set workers.replicas or the GPU limit in the manifest"
             )
         callbacks = self.lightning_module.trainer.callbacks
-        if self.is_distributed and any(isinstance(each, BatchSizeFinder | LearningRateFinder) for each in callbacks):
+        if self.is_distributed and any(is_a(each, "BatchSizeFinder", "LearningRateFinder") for each in callbacks):
             raise UsageError("a Tuner's trial steps would be part of the training; run the search in a standalone run")
+        self._default_folders += [each for each in callbacks if is_a(each, "ModelCheckpoint") and each.dirpath is None]
         super().setup_environment()
         if store_group.is_default():
             dist.destroy_process_group()
@@ -124,7 +126,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         if is_saved and isinstance(dataloader, DataLoader):
             if dataloader.worker_init_fn is None and os.environ.get("PL_SEED_WORKERS") == "1":
                 # Lightning would add this afterwards, but only to a loader without such a function.
-                dataloader.worker_init_fn = partial(pl_worker_init_function, rank=self.global_rank)
+                dataloader.worker_init_fn = partial(lightning_packages.worker_init_function, rank=self.global_rank)
             survive_sigterm(dataloader)
         return dataloader
 
@@ -137,7 +139,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         for optimizer in self.optimizers:
             if type(optimizer).__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS):
                 optimizer.register_step_pre_hook(_call_closure_first)
-        self._progress = LightningProgress(trainer)
+        self._progress = LightningProgress(trainer, self._default_folders)
         self._progress.start()
         trainer.callbacks.insert(0, self._progress)
         lightning_loop.before_each_fetch(trainer, self._progress.loop.begin_fetch)
@@ -191,7 +193,7 @@ class PacelineStrategy(ParallelStrategy):  # type: ignore[misc]
         super().save_checkpoint(*arguments, **keywords)
 
 
-class _Workers(LightningEnvironment):  # type: ignore[misc]
+class _Workers(lightning_packages.LightningEnvironment):  # type: ignore[misc]
     """The ranks that Paceline has assigned."""
 
     @property
@@ -224,13 +226,11 @@ def _call_closure_first(_: Any, arguments: tuple[Any, ...], keywords: dict[str, 
     return arguments, {**keywords, "closure": None}
 
 
-def _clip_gradients(
-    plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = GradClipAlgorithmType.NORM
-) -> None:
+def _clip_gradients(plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = "norm") -> None:
     """Clip the norm of the workers' mean gradient, also where only the servers know it."""
     if clip_val <= 0:
         return
     parameters = trained_parameters(optimizer)
-    is_norm = gradient_clip_algorithm == GradClipAlgorithmType.NORM
+    is_norm = gradient_clip_algorithm == pl.utilities.GradClipAlgorithmType.NORM
     if not (is_norm and environment.training().backend.clip_on_servers(parameters, clip_val)):
-        Precision.clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)
+        pl.plugins.Precision.clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)

@@ -1,30 +1,32 @@
 """Save and restore where a Lightning Trainer is in its loop."""
 
-import logging
+from collections.abc import Collection, Mapping
 from typing import Any
 
-from lightning.pytorch import Callback
-from lightning.pytorch.utilities.model_helpers import is_overridden
-
 from paceline._torch import lightning_loop
+from paceline._torch.lightning_totals import EpochTotals
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.integrations import environment
-from paceline.worker.framework_loop import FrameworkLoop
+from paceline.integrations.lightning_objects import LightningObjects
+from paceline.integrations.lightning_packages import pl
+from paceline.integrations.model_changes import ModelChanges
+from paceline.worker.framework_loop import FrameworkLoop, restart_all_on_loss
 
 NAME = "paceline.integrations.lightning.PacelineStrategy"
-log = logging.getLogger("paceline")
 
 
-class LightningProgress(Callback):  # type: ignore[misc]
+class LightningProgress(pl.Callback):  # type: ignore[misc]
     """The progress of one call of `fit`. It must be the first callback, so that a step starts before the others run."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, default_folders: Collection[Any]) -> None:
         self._trainer = trainer
-        self.loop = FrameworkLoop(environment.training(), NAME, self._capture)
+        self._objects = LightningObjects(trainer, default_folders)
+        self._changes = ModelChanges(trainer.lightning_module, trainer.optimizers)
+        self._totals = EpochTotals(trainer)
+        self.loop = FrameworkLoop(environment.training(), NAME, self._capture, self._changes)
         self._has_ended = False
-        self._metrics: dict[
-            str, Any
-        ] = {}  # As of the last validation. Callbacks and schedulers may monitor them later.
+        self._may_have_grown = False  # The hooks of an epoch or a validation have run since the last batch.
+        self._metrics: dict[str, Any] = {}  # As of the last validation. Callbacks and schedulers may monitor them.
         self._random_at_epoch_start: dict[str, Any] | None = None  # Some samplers draw their order from it.
         self._resumed_loop: dict[str, Any] | None = None  # Until the first batch after a resume.
 
@@ -35,28 +37,13 @@ class LightningProgress(Callback):  # type: ignore[misc]
         is_known = 0 < estimate < float("inf") and trainer.lightning_module.automatic_optimization
         total_steps = estimate - trainer.global_step if is_known else None
         saved = self.loop.start(trainer.lightning_module, trainer.optimizers, total_steps)
-        if environment.training().launch.spec.checkpoint is not None and trainer.is_global_zero:
-            self._warn_of_checkpoint_hooks()
-        if saved is None:
-            return
-        if saved["workers"] != trainer.world_size:
-            self._reshard(saved["loop"], saved["workers"])
-        for name, owner in self._stateful().items():
-            if saved["objects"].get(name):
-                owner.load_state_dict(saved["objects"][name])
-        lightning_loop.load_loop_state(trainer, saved["loop"])
-        trainer.should_stop = saved["should_stop"]
-        self._metrics = saved["metrics"]
-        trainer.callback_metrics.update(saved["metrics"])
-        self._resumed_loop = saved["loop"]
-        self._random_at_epoch_start = saved["random"]
-        if saved["random"] is not None:
-            set_random_states(saved["random"])
-        lightning_loop.skip_trained_batches(trainer)
+        if saved is not None:
+            self._restore(saved)
 
     def on_train_epoch_start(self, *_: Any) -> None:
         """Remember the random state from which the epoch's order is drawn."""
         self._random_at_epoch_start = random_states()
+        self._may_have_grown = True
 
     def on_train_batch_start(self, trainer: Any, _: Any, batch: Any, index: int) -> None:
         """Start a step, unless this batch adds to accumulated gradients."""
@@ -64,16 +51,25 @@ class LightningProgress(Callback):  # type: ignore[misc]
         if self._resumed_loop is not None:
             lightning_loop.end_restart(trainer, self._resumed_loop)
             self._resumed_loop = None
+        if self._may_have_grown and self._changes.has_grown():
+            restart_all_on_loss(environment.training())  # A replacement would prune by later weights.
+        self._may_have_grown = False
         if index % trainer.accumulate_grad_batches == 0:
             self.loop.begin_step()
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Stop once the training has made all its updates."""
+        self._totals.add_restored()
         trainer.should_stop = trainer.should_stop or environment.training().is_over()
+
+    def on_train_epoch_end(self, *_: Any) -> None:
+        """Complete the epoch's totals before other callbacks read them."""
+        self._totals.end_epoch()
 
     def on_validation_end(self, trainer: Any, _: Any) -> None:
         """Show the validation metrics in Paceline's table."""
         self.loop.request_snapshot()
+        self._may_have_grown = True
         self._metrics = dict(trainer.callback_metrics)
         environment.training().report({name: each for name, each in self._metrics.items() if name.startswith("val")})
 
@@ -86,32 +82,41 @@ class LightningProgress(Callback):  # type: ignore[misc]
     def _capture(self) -> dict[str, Any]:
         return {
             "loop": lightning_loop.loop_state(self._trainer, is_in_batch=not self._has_ended),
-            "objects": {name: owner.state_dict() for name, owner in self._stateful().items()},
+            **self._objects.capture(),
+            "totals": self._totals.state_dict(),
+            "accumulation": self._trainer.accumulate_grad_batches,
             "metrics": self._metrics,
             "random": self._random_at_epoch_start,
             "should_stop": bool(self._trainer.should_stop),
             "workers": self._trainer.world_size,
         }
 
-    def _stateful(self) -> dict[str, Any]:
+    def _restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore the Trainer. The checkpoints of earlier releases lack some keys."""
         trainer = self._trainer
-        found = {f"callback {callback.state_key}": callback for callback in trainer.callbacks}
-        found |= {f"scheduler {number}": each.scheduler for number, each in enumerate(trainer.lr_scheduler_configs)}
-        found["precision"] = trainer.precision_plugin
-        return found | ({"datamodule": trainer.datamodule} if trainer.datamodule is not None else {})
+        if saved["workers"] != trainer.world_size:
+            self._reshard(saved["loop"], saved["workers"], saved.get("accumulation", trainer.accumulate_grad_batches))
+        lightning_loop.load_loop_state(trainer, saved["loop"])
+        self._objects.restore(saved)
+        self._metrics = saved["metrics"]
+        trainer.callback_metrics.update(saved["metrics"])
+        self._resumed_loop = saved["loop"]
+        self._random_at_epoch_start = saved["random"]
+        if saved["random"] is not None:  # Otherwise the loop had ended.
+            with environment.alone(environment.training().launch.incarnation > 0):
+                lightning_loop.reload_training_data(trainer)
+            set_random_states(saved["random"])
+            self._objects.repeat_epoch_start()
+            self._objects.restore(saved)  # The hooks needed the state, and may have advanced it a second time.
+        self._objects.restore_optimization(saved)
+        for name in self._totals.load_state_dict(saved.get("totals")):
+            self._objects.warn(f"what the metric {name} had seen in this epoch", "its state is a list, or too large")
+        trainer.should_stop = saved["should_stop"]
+        self._may_have_grown = True
+        lightning_loop.skip_trained_batches(trainer)
 
-    def _reshard(self, loop: dict[str, Any], workers: int) -> None:
+    def _reshard(self, loop: dict[str, Any], workers: int, accumulation: int) -> None:
         """Convert the position in the epoch. A DistributedSampler's workers have used a prefix of one order."""
-        trainer = self._trainer
         counts = loop["epoch_loop.batch_progress"]["current"]
-        batches = counts["completed"] * workers // trainer.world_size
-        counts.update(dict.fromkeys(counts, batches - batches % trainer.accumulate_grad_batches))
-
-    def _warn_of_checkpoint_hooks(self) -> None:
-        for owner in (self._trainer.lightning_module, *self._trainer.callbacks):
-            if is_overridden("on_save_checkpoint", owner):
-                log.warning(
-                    "Paceline's checkpoints lack what %s.on_save_checkpoint adds; return it from a callback's "
-                    "state_dict(), or register it with paceline.state()",
-                    type(owner).__qualname__,
-                )
+        batches = counts["completed"] * workers // self._trainer.world_size
+        counts.update(dict.fromkeys(counts, batches - batches % accumulation))

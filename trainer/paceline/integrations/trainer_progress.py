@@ -1,12 +1,15 @@
 """Save and restore where a Hugging Face Trainer is in its loop."""
 
 import logging
-from collections.abc import Callable, Iterator
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from transformers.trainer_callback import ExportableState
 
+from paceline.checkpoint import state_values
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import order_by_epoch
@@ -29,12 +32,12 @@ log = logging.getLogger("paceline")
 class TrainerProgress:
     """The progress of one call of `train`. The constructor joins the training.
 
-    `unlogged` returns the sum of the losses since the last log entry, and that entry's step.
+    `totals` returns the sums of losses and time that the Trainer keeps in private attributes, as entries of the state.
     """
 
-    def __init__(self, trainer: Any, name: str, unlogged: Callable[[], tuple[float, int]]) -> None:
+    def __init__(self, trainer: Any, name: str, totals: Callable[[], dict[str, Any]]) -> None:
         self._trainer = trainer
-        self._unlogged = unlogged
+        self._totals = totals
         self._epoch = 0
         self._batches = 0  # Those of the epoch that were trained on.
         self._random_at_epoch_start: dict[str, Any] | None = None  # Some samplers draw their order from it.
@@ -51,6 +54,10 @@ class TrainerProgress:
         vars(trainer.state).update(saved["state"])
         for callback, attributes in zip(self._callbacks(), saved["callbacks"], strict=False):
             vars(callback).update(attributes)
+        if trainer.args.restore_callback_states_from_checkpoint:
+            for callback, arguments in zip(self._callbacks(), saved.get("callback_arguments", ()), strict=False):
+                vars(callback).update({name: value for name, value in arguments.items() if name in vars(callback)})
+        self._forget_missing_best()
         trainer.current_flos = saved["flos"]
         trainer.args.eval_on_start = False
         self._epoch = saved["epoch"]
@@ -82,6 +89,10 @@ class TrainerProgress:
         self._epoch = epoch
         self._batches = skipped
         order_by_epoch(loader, self._trainer.args.seed, epoch)
+        if skipped:  # Trainer sets the epoch on a loader that skips, through which it does not reach the samplers.
+            for owner in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
+                if (set_epoch := getattr(owner, "set_epoch", None)) is not None:
+                    set_epoch(epoch)
 
     def fetch(self, source: Iterator[Any], count: int) -> list[Any]:
         """Return up to `count` batches, and start the step that trains on them."""
@@ -107,16 +118,26 @@ class TrainerProgress:
         return {
             "state": {name: getattr(state, name) for name in STATE_FIELDS},
             "callbacks": [callback.state().get("attributes", {}) for callback in self._callbacks()],
+            "callback_arguments": [_savable(callback.state().get("args", {})) for callback in self._callbacks()],
             "scheduler": trainer.lr_scheduler.state_dict(),
             "scaler": scaler.state_dict() if scaler is not None else None,
             "epoch": self._epoch,
             "samples": self._batches * self._samples_per_step // trainer.args.gradient_accumulation_steps,
             "samples_per_step": self._samples_per_step,
             "random": self._random_at_epoch_start,
-            "unlogged": self._unlogged(),
+            **self._totals(),
             "flos": trainer.current_flos,
             "stopped_early": trainer.control.should_training_stop and state.global_step < state.max_steps,
         }
+
+    def _forget_missing_best(self) -> None:
+        """Forget a best checkpoint that is gone, as Trainer's own resume does. A replacement agrees with the others."""
+        state = self._trainer.state
+        best = state.best_model_checkpoint
+        if best is not None and not os.path.isdir(best) and not environment.training().launch.incarnation:
+            state.best_model_checkpoint = None
+            if state.is_world_process_zero:
+                log.warning("the best checkpoint so far, %s, no longer exists and cannot be loaded at the end", best)
 
     def _batches_to_skip(self, samples: int) -> int:
         steps: int = samples // self._samples_per_step
@@ -124,3 +145,13 @@ class TrainerProgress:
 
     def _callbacks(self) -> list[Any]:
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)]
+
+
+def _savable(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that a snapshot can hold. The script passes the others again."""
+    found = {}
+    for name, value in arguments.items():
+        with suppress(TypeError):
+            state_values.check(value)
+            found[name] = value
+    return found

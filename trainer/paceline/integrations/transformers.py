@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -42,6 +43,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     """
 
     _progress: TrainerProgress | None = None  # Set once a Paceline worker trains.
+    _has_totals = False  # The totals of a resumed run have been restored.
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create an Accelerator that leaves gradient averaging to Paceline."""
@@ -85,7 +87,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if not environment.is_worker():
             return position
         self.create_optimizer()
-        self._progress = TrainerProgress(self, NAME, lambda: (self._tr_loss.item(), self._globalstep_last_logged))
+        self._progress = TrainerProgress(self, NAME, self._totals)
+        self._began = time.monotonic()
         self._step_loss = StepLoss(environment.training(), self.optimizer)
         return self._progress.restore_position() if self._progress.saved else position
 
@@ -105,8 +108,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if is_first and progress.saved is not None:
             # Trainer skips batches only if it has a folder to resume from. It finds no random state in this one.
             keywords["resume_from_checkpoint"] = os.devnull
-            unlogged_loss, self._globalstep_last_logged = progress.saved["unlogged"]
-            self._tr_loss += unlogged_loss
+            self._restore_totals()
         skipped = keywords["steps_trained_in_current_epoch"] if is_first else 0
         progress.begin_epoch(keywords["train_dataloader"], keywords["epoch"], skipped)
         super()._run_epoch(**keywords)
@@ -119,10 +121,36 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.control.should_training_stop |= environment.training().is_over()
         super()._maybe_log_save_evaluate(*arguments, **keywords)
 
-    def _finalize_training(self, *arguments: Any, **keywords: Any) -> Any:
+    def _finalize_training(self, trial: Any, num_train_samples: int, start_time: float) -> Any:
         if self._progress is not None:
+            self._restore_totals()  # The run may have resumed after its last epoch.
             self._progress.loop.end()
-        return super()._finalize_training(*arguments, **keywords)
+            start_time -= self._earlier_seconds()  # The speeds are those of all the steps that the loss covers.
+        return super()._finalize_training(trial, num_train_samples, start_time)
+
+    def _totals(self) -> dict[str, Any]:
+        """Return the loss since the last log entry with that entry's step, and the loss and time since the start."""
+        return {
+            "unlogged": (self._tr_loss.item(), self._globalstep_last_logged),
+            "logged": (self._total_loss_scalar, getattr(self, "_initial_global_step", 0)),
+            "seconds": self._earlier_seconds() + time.monotonic() - self._began,
+        }
+
+    def _restore_totals(self) -> None:
+        """Restore the result of `_totals`, once. Trainer resets these values just before its first epoch."""
+        saved = self._progress.saved if self._progress is not None else None
+        if saved is None or self._has_totals:
+            return
+        self._has_totals = True
+        unlogged_loss, last_logged = saved["unlogged"]
+        self._tr_loss += unlogged_loss
+        self._globalstep_last_logged: int = last_logged
+        # An earlier release's checkpoint has no logged total, so the final loss covers the steps since the last entry.
+        self._total_loss_scalar, self._initial_global_step = saved.get("logged") or (0.0, last_logged)
+
+    def _earlier_seconds(self) -> float:
+        saved = self._progress.saved if self._progress is not None else None
+        return float(saved.get("seconds") or 0) if saved is not None else 0.0
 
 
 class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):  # type: ignore[misc]

@@ -14,7 +14,7 @@ from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.all_gather import all_gather
 from paceline.data.sharded_loader import samples_in
 from paceline.recovery import framework_progress
-from paceline.recovery.framework_progress import FrameworkProgress
+from paceline.recovery.framework_progress import FrameworkProgress, Structure
 from paceline.worker.training import Training
 from paceline_core.errors import UsageError
 from paceline_core.launch import Slowed
@@ -28,9 +28,15 @@ class FrameworkLoop:
     The framework calls `start`, then fetches and calls `begin_step` for each optimizer step, and finally `end`.
     """
 
-    def __init__(self, training: Training, framework: str, capture: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        training: Training,
+        framework: str,
+        capture: Callable[[], Mapping[str, Any]],
+        structure: Structure | None = None,
+    ) -> None:
         self._training = training
-        self._progress = FrameworkProgress(framework, capture)
+        self._progress = FrameworkProgress(framework, capture, structure)
 
     def start(
         self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], total_steps: int | None
@@ -57,6 +63,7 @@ class FrameworkLoop:
             )
         if not training.launch.spec.knobs.waits_for_all and training.launch.incarnation == 0:
             snapshot = training.backend.resume.snapshot = self._aligned(snapshot)
+        self._progress.restore_structure(snapshot.objects)
         progress = snapshot.objects[framework_progress.NAME]
         # Before the first step, the framework must load its own checkpoint again, if it started from one.
         return progress["state"] if progress["steps"] else None

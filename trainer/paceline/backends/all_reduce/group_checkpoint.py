@@ -32,21 +32,31 @@ def share(launch: Launch, groups: Sequence[RingOptimizer], signatures: Sequence[
     group = groups[number]
     signature = signatures[number]
     first = launch.ordinal == 0
-    _check_unchanged(group, signature, again=any(each.model is group.model for each in groups[:number]))
+    _check_unchanged(group, signature, described_now(groups, signatures, number))
+    parameters = trained_parameters(group.optimizer)  # The group learns of added ones only in its next step.
     slices = _slices(launch, signature)
     tensors = {
-        f"{cut.parameter}:{cut.start}": part_writer.copy(_piece(group.parameters[cut.parameter], cut)) for cut in slices
+        f"{cut.parameter}:{cut.start}": part_writer.copy(_piece(parameters[cut.parameter], cut)) for cut in slices
     }
     if first:
         tensors |= {name: part_writer.copy(tensor) for name, tensor in untrained(group.model, signature).items()}
     step = sum(each.number for each in groups)
     described = signature.to_json() if first else None
-    return Part(step, number, len(groups), group.number, tensors, [_state(group, cut) for cut in slices], described)
+    return Part(step, number, len(groups), group.number, tensors, _states(group, slices), described)
+
+
+def described_now(groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Signature:
+    """Describe a group's current tensors with its first settings. An added parameter group gets the first one's."""
+    group = groups[number]
+    first = signatures[number]
+    again = any(each.model is group.model for each in groups[:number])
+    now = describe(group.model, group.optimizer, first.model, again)
+    return replace(now, settings=first.settings + first.settings[:1] * (len(now.settings) - len(first.settings)))
 
 
 def with_state(part: Part, launch: Launch, group: RingOptimizer, signature: Signature) -> Part:
     """Return the part with the optimizer's current state."""
-    return replace(part, optimizer=[_state(group, cut) for cut in _slices(launch, signature)])
+    return replace(part, optimizer=_states(group, _slices(launch, signature)))
 
 
 def with_changed(part: Part, signature: Signature, changed: Mapping[int, torch.Tensor]) -> Part:
@@ -99,10 +109,9 @@ def _slices(launch: Launch, signature: Signature) -> list[Slice]:
     return [cut for bucket in plan.buckets for cut in bucket.slices]
 
 
-def _check_unchanged(group: RingOptimizer, signature: Signature, again: bool) -> None:
-    now = replace(describe(group.model, group.optimizer, signature.model, again), settings=signature.settings)
+def _check_unchanged(group: RingOptimizer, signature: Signature, now: Signature) -> None:
     difference = signature.difference(now)
-    if difference is None and set(group.optimizer.state) - set(group.parameters):
+    if difference is None and set(group.optimizer.state) - set(trained_parameters(group.optimizer)):
         difference = "the optimizer has a state that belongs to no parameter"
     if difference is not None:
         raise UsageError(f"the model or its optimizer has changed since paceline.distribute(): {difference}")
@@ -112,8 +121,12 @@ def _piece(parameter: torch.Tensor, cut: Slice) -> torch.Tensor:
     return parameter.detach().reshape(-1)[cut.start : cut.stop]
 
 
-def _state(group: RingOptimizer, cut: Slice) -> tuple[Slice, dict[str, Any]]:
-    parameter = group.parameters[cut.parameter]
+def _states(group: RingOptimizer, slices: Sequence[Slice]) -> list[tuple[Slice, dict[str, Any]]]:
+    parameters = trained_parameters(group.optimizer)
+    return [_state(group, parameters[cut.parameter], cut) for cut in slices]
+
+
+def _state(group: RingOptimizer, parameter: torch.Tensor, cut: Slice) -> tuple[Slice, dict[str, Any]]:
     whole = group.optimizer.state.get(parameter, {})
     state = optimizer_state.cut(parameter, whole, cut)
     return cut, {_named(key, whole[key], parameter): part_writer.copy(value) for key, value in state.items()}

@@ -50,6 +50,7 @@ class WorkerCheckpoints:
         self._launch = launch = context.launch
         self._clock = context.telemetry.clock
         self._loop = context.script.loop
+        self._framework = context.script.framework
         self._store = store
         self._resume = resume
         self._groups = groups
@@ -64,6 +65,8 @@ class WorkerCheckpoints:
         self._restored = None if recovery.joins else self._verified()
         if self._restored or recovery.joins:
             resume.start(reporter.fetch_snapshot()[0])
+        if self._framework is not None and resume.snapshot is not None:  # The model must match the saved tensors.
+            self._framework.restore_structure(resume.snapshot.objects)
         self._numbers = resume.snapshot.steps if resume.snapshot else []
         if self._restored is not None:
             self._check_lockstep(self._restored, self._numbers)
@@ -174,7 +177,16 @@ class WorkerCheckpoints:
             self._recovery.worker_is_waiting()
         return decision.save
 
+    def _follow_structure(self) -> bool:
+        """Accept the changes to the model that its framework restores, such as pruning. Return True for new ones."""
+        if self._framework is None or not self._framework.restores_structure():
+            return False
+        before = self._signatures
+        self._signatures = [group_checkpoint.described_now(self._groups, before, n) for n in range(len(before))]
+        return self._signatures != before
+
     def _copy(self) -> None:
+        self._follow_structure()
         self._copies.clear()
         for number in range(len(self._groups)):
             copied = partial(group_checkpoint.share, self._launch, self._groups, self._signatures, number)
@@ -190,6 +202,8 @@ class WorkerCheckpoints:
     def write(self, checkpoint: int) -> None:
         """Write the copies for a checkpoint, now that the snapshot is complete."""
         if self._writer is not None and checkpoint:
+            if self._copies and self._follow_structure():  # The snapshot has the structure from after the step.
+                self._copy()
             for number, copied in enumerate(self._copies):
                 self._writer.write(checkpoint, self._with_late_changes(number, self._with_late_state(number, copied)))
             self._copies = []
