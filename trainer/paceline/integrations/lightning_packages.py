@@ -1,7 +1,6 @@
 """Lightning has two packages with the same code but distinct classes: `lightning.pytorch` and `pytorch_lightning`."""
 
 import sys
-from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -32,7 +31,6 @@ def overrides(owner: object, hook: str) -> bool:
     return definer not in ("Callback", "ModelHooks", "CheckpointHooks")
 
 
-@cache
 def for_other_package(strategy: type) -> type:
     """Return a subclass that both packages accept as a strategy, and that inherits its defaults from OTHER."""
     parallel = (import_module(f"{package}.strategies").ParallelStrategy for package in (OTHER, MAIN))

@@ -146,7 +146,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._tr_loss += unlogged_loss
         self._globalstep_last_logged: int = last_logged
         # An earlier release's checkpoint has no logged total, so the final loss covers the steps since the last entry.
-        self._total_loss_scalar, self._initial_global_step = saved.get("logged") or (0.0, last_logged)
+        logged_loss, first_step = saved.get("logged") or (0.0, last_logged)
+        self._total_loss_scalar: float = logged_loss
+        self._initial_global_step = first_step
 
     def _earlier_seconds(self) -> float:
         saved = self._progress.saved if self._progress is not None else None
