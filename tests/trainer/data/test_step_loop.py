@@ -1,5 +1,7 @@
 """paceline.steps, and hand-written loops over steps, from a snapshot after any step."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
@@ -16,7 +18,8 @@ def steps(script, batches, total):
     """Start a loop as Training.steps does."""
     counts = script.script_state.objects.get(step_loop.NAME) or step_loop.StepCounts()
     script.script_state.register({step_loop.NAME: counts})
-    return step_loop.StepLoop(batches, total, counts, script.own.step_progress(batches.data_set.number), lambda: None)
+    saved = partial(script.own.step_progress, batches.data_set.number)
+    return step_loop.StepLoop(batches, total, counts, saved, lambda: None)
 
 
 def plain(script):
@@ -49,6 +52,29 @@ def two_loops(script):
             script.step(x, torch.tensor(step))
 
 
+def one_loop_repeated(script):
+    loop = steps(script, script.shard(shuffled()), 5)
+    for _ in range(3):
+        for step, (x,) in loop:
+            script.step(x, torch.tensor(step))
+
+
+def within_epochs(script, total=3):
+    batches = script.shard(shuffled())
+    for epoch in batches.epochs(4):
+        for step, (x,) in steps(script, batches, total):
+            script.step(x, torch.tensor([epoch, step]))
+
+
+def before_epochs(script):
+    batches = script.shard(shuffled())
+    for step, (x,) in steps(script, batches, 6):
+        script.step(x, torch.tensor(step))
+    for epoch in batches.epochs(3):
+        for (x,) in batches:
+            script.step(x, torch.tensor(epoch))
+
+
 def evaluation_within(script):
     batches = script.shard(shuffled())
     held_out = script.shard(shuffled(12))
@@ -58,8 +84,8 @@ def evaluation_within(script):
         script.step(x, torch.tensor(evaluated))
 
 
-def hand_written(script):
-    batches = script.shard(shuffled())
+def hand_written(script, loader=None):
+    batches = script.shard(loader or shuffled())
     source = iter(batches)
     for step in range(script.own.completed_steps(), 14):
         try:
@@ -78,6 +104,9 @@ def hand_written(script):
         (accumulation, 8),
         (distributed_sampler, 10),
         (two_loops, 11),
+        (one_loop_repeated, 15),
+        (within_epochs, 12),
+        (before_epochs, 18),
         (evaluation_within, 10),
         (hand_written, 14),
     ],
@@ -100,6 +129,22 @@ def test_steps_resumes_the_checkpoint_of_a_hand_written_loop():
     resumed = Script(0, {}, whole.states[6], ())
     plain(resumed)
     assert resumed.seen == whole.seen[6:10]
+
+
+def test_a_hand_written_loop_that_may_set_epochs_does_not_skip_them():
+    data = numbers(24)
+    loader = DataLoader(data, 3, sampler=DistributedSampler(data, WORLD_SIZE, 0))
+    whole = Script(0, {}, b"", (10,))
+    hand_written(whole, loader)
+    with pytest.raises(StopIteration):
+        hand_written(Script(0, {}, whole.states[10], ()), loader)
+
+
+def test_a_loop_whose_start_was_skipped_is_refused():
+    whole = Script(0, {}, b"", (5,))
+    within_epochs(whole, 6)
+    with pytest.raises(UsageError, match="began in epoch 0, but this one begins in epoch 1"):
+        within_epochs(Script(0, {}, whole.states[5], ()), 6)
 
 
 def test_a_finished_loop_can_be_extended():

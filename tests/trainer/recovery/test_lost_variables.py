@@ -110,3 +110,24 @@ def test_a_loop_that_cannot_skip_epochs_is_told_to_use_steps(run):
     outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
     assert outcome.code == 1, outcome.output
     assert "paceline.steps(batches, total)" in outcome.result["error"]["message"]
+
+
+PREFETCHING = """
+paceline.completed_steps()
+for epoch in range(6):
+    source = iter(batches)
+    x = next(source)
+    while x is not None:
+        if round(model.bias.item()) == 18:
+            die_once()
+        update(x)
+        x = next(source, None)
+print("updates", round(model.bias.item()))
+"""
+
+
+@pytest.mark.sweep
+def test_a_loop_over_epochs_that_needs_their_first_batch_resumes(run):
+    outcome = run(START + PREFETCHING, strategy="Synchronous", **SPEC)
+    assert outcome.code == 0, outcome.output
+    assert outcome.output.count("updates 30") == 2

@@ -59,6 +59,13 @@ def test_plain_state_resumes_after_any_step():
         assert resumed.seen == whole.seen[step:], step
 
 
+def test_a_loss_with_a_gradient_function_can_be_saved():
+    script = Script(0, {}, b"", ())
+    loss = torch.ones(1, requires_grad=True) * 2
+    script.state(totals={"loss": loss, "history": [loss]})
+    assert script.script_state.data_states() == {"totals": {"loss": loss, "history": [loss]}}
+
+
 def test_restoring_does_not_write_into_tensors_that_the_model_shares():
     parameter = torch.zeros(2)
     best = {"weights": parameter, "added later": 1}

@@ -97,6 +97,22 @@ def test_a_failing_script_shows_its_error(tmp_path):
     assert "undisturbed: the run failed: worker-0: UsageError: paceline.steps() takes the result of" in done.stdout
 
 
+def test_a_script_that_saves_by_itself_is_refused(tmp_path):
+    ddp = "torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))"
+    (tmp_path / "train.py").write_text(f"import torch\ntorch.distributed.init_process_group('gloo')\n{ddp}")
+    done = check(tmp_path, "train.py", "--workers", 1)
+    assert done.returncode == 2, done.stdout + done.stderr
+    assert "tests scripts that use paceline.distribute() or an integration" in done.stderr
+
+
+@pytest.mark.sweep
+def test_a_state_that_cannot_be_saved_is_named(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT + "    counter['model'] = model\n")
+    done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "a Sequential cannot be saved" in done.stdout
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora"])
 def test_examples_resume_exactly(tmp_path, name):

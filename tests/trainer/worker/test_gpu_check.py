@@ -77,7 +77,7 @@ def test_training_on_the_cpu_is_reported(
 ) -> None:
     code, output = run_as_in_a_pod(tmp_path, script, strategy, resources, visible)
     assert code == 0, output
-    assert output.count("worker-0 trains on the CPU, although its pod was given a GPU") == 1
+    assert output.count("paceline warning: worker-0 trains on the CPU, although its pod was given a GPU") == 1
     assert json.loads((tmp_path / "run/status.json").read_text())["gpu_unused"] == 0
 
 

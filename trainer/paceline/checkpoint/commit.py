@@ -27,6 +27,7 @@ SILENT_SECONDS = 30.0  # How long to wait for a worker's state if the others can
 STATE_SECONDS = 1800.0  # The longest wait for a worker's state while the training keeps making steps.
 LAST = 0  # Used instead of a step to mark a worker's final state.
 REASON_LENGTH = 1000  # Maximum characters of the reason why a part could not be written.
+NOT_SAVED = "a checkpoint could not be saved, and the training continues: "
 SHA256 = re.compile(r"[0-9a-f]{64}")
 log = logging.getLogger("paceline")
 
@@ -275,7 +276,7 @@ class Completion:
             lookup.of_step(self._root, pending.step).discard()
         if ended or step is None:  # Report once, not for each process that failed to write its part.
             self._record.failed(why)
-            log.warning("a checkpoint could not be saved, and the training continues: %s", why)
+            log.warning("%s%s", NOT_SAVED, why)
 
 
 def write_state(location: CheckpointLocation, worker: int, data: bytes | memoryview) -> StoredFile:

@@ -382,6 +382,20 @@ class Stream:
         return self.data_set.loader_states.read(self._loader, epoch, skip, common, on_first_batch=compare)
 
 
+def epoch_setters(loader: Any) -> list[Callable[[int], Any]]:
+    """Return the `set_epoch` methods of a loader, its dataset and its samplers."""
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    samplers = (getattr(owner, "sampler", None) for owner in (loader, batch_sampler))
+    parts = {id(part): part for part in (loader, getattr(loader, "dataset", None), batch_sampler, *samplers)}
+    return [method for part in parts.values() if callable(method := getattr(part, "set_epoch", None))]
+
+
+def set_epoch_of_parts(loader: Any, epoch: int) -> None:
+    """Tell the parts of a loader their epoch, as a script does in a loop over epochs."""
+    for set_epoch in epoch_setters(loader):
+        set_epoch(epoch)
+
+
 def _set_epoch(loader: Any, epoch: int) -> None:
     """Set a loader's epoch. It would otherwise count its own iterations, which a replacement has not made."""
     set_epoch = getattr(loader, "set_epoch", None)

@@ -13,7 +13,7 @@ import torch
 
 from paceline._torch.introspection import is_held_by_cycle
 from paceline.data.datasets import DataSet
-from paceline.data.loader_kinds import BatchSource, Divided, nothing
+from paceline.data.loader_kinds import BatchSource, Divided, epoch_setters, nothing
 from paceline.data.position import Iteration
 from paceline.data.random_state import kept
 from paceline.data.remainder import Remainder
@@ -76,7 +76,7 @@ class ShardedLoader:
     With `onStale: Recompute`, all batches since the last optimizer step stay in memory.
     """
 
-    _is_finalizing = staticmethod(sys.is_finalizing)
+    is_finalizing = staticmethod(sys.is_finalizing)
 
     def __init__(self, loader: Any, source: BatchSource, training: RunningTraining) -> None:
         self._loader = loader
@@ -127,9 +127,11 @@ class ShardedLoader:
     def _iterate(self, is_cycled: Callable[[], bool]) -> Iterator[Any]:
         """Run one iteration, and more if a script that counts its steps would fail on an epoch that a resume skips.
 
-        Such a script requests this batch in `except StopIteration`, where it cannot handle another end.
+        Such a script requests this batch in `except StopIteration`, where it cannot handle another end. If it may
+        pass its own count of epochs to `set_epoch`, skipping several at once would make that count wrong.
         """
         needs_batch = isinstance(sys.exception(), StopIteration) and self._training.counts_steps()
+        needs_batch = needs_batch and not epoch_setters(self._loader)
         iteration = yield from self._iterate_once(is_cycled)
         while needs_batch and iteration.is_resumed and not iteration.yielded_here:
             self._source.data_set.epochs.iter_called()
@@ -172,7 +174,7 @@ class ShardedLoader:
             return iteration
         finally:
             self._left_out = 0
-            if not self._is_finalizing():  # Python has cleared the modules, if the script ended within an iteration.
+            if not self.is_finalizing():  # Python has cleared the modules, if the script ended within an iteration.
                 epochs.end(iteration)
                 self._training.iteration_ended(iteration)
 

@@ -1,9 +1,12 @@
 """The loop that paceline.steps returns: a fixed number of batches, across epochs."""
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
-from typing import Any, NamedTuple, cast
+from dataclasses import asdict, dataclass, field
+from typing import Any, cast
 
+from paceline.data.loader_kinds import set_epoch_of_parts
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline_core.errors import UsageError
@@ -12,6 +15,10 @@ NAME = "paceline.steps"  # Its name among a snapshot's objects.
 NO_BATCHES = (
     "paceline.steps() got no batch from its loader after {step} of {total} steps; pass a loader that has batches and "
     "can be read again, not an iterator"
+)
+OTHER_EPOCH = (
+    "the checkpoint's paceline.steps() loop began in epoch {saved}, but this one begins in epoch {epoch}; resume with "
+    "the script that saved it, and repeat such a loop with range() instead of paceline.epochs()"
 )
 
 
@@ -29,7 +36,7 @@ class StandaloneSteps:
         step = 0
         epoch = 0
         while step < self._total:
-            _set_epoch(self._loader, epoch)
+            set_epoch_of_parts(self._loader, epoch)
             before = step
             for numbered in zip(range(before, self._total), self._loader, strict=False):
                 yield numbered
@@ -39,59 +46,68 @@ class StandaloneSteps:
             epoch += 1
 
 
-class Progress(NamedTuple):
-    """The progress of the loops over one dataset, which a script may run one after another."""
+@dataclass
+class Progress:
+    """The progress of the loops over one dataset, which run one after another. A loop is known by its first epoch."""
 
-    ended_loops: int = 0
-    steps: int = 0  # Those of the next or current loop.
+    ended: dict[int, int] = field(default_factory=dict)  # For each loop that has ended, the epoch after its last.
+    first_epoch: int | None = None  # That of the open loop.
+    steps: int = 0  # Those of the open loop.
 
 
 class StepCounts:
     """One script's loops, by dataset. Snapshots store their progress."""
 
     def __init__(self) -> None:
-        self._ended: dict[int, int] = {}
+        self._ended = defaultdict[int, dict[int, int]](dict)
         self._open: dict[int, StepLoop] = {}
-
-    def ended_loops(self, dataset: int) -> int:
-        """Return the number of loops over a dataset that have ended."""
-        return self._ended.get(dataset, 0)
 
     def begin(self, dataset: int, loop: "StepLoop") -> None:
         """Record a loop's start. One within another over the same dataset is an evaluation, and does not count."""
         self._open.setdefault(dataset, loop)
 
-    def end(self, dataset: int, loop: "StepLoop") -> None:
-        """Record a loop's end."""
+    def end(self, dataset: int, loop: "StepLoop", next_epoch: int) -> None:
+        """Record a loop's end. A loop that has trained nothing leaves the epoch as it was, and does not count."""
         if self._open.get(dataset) is loop:
             del self._open[dataset]
-            self._ended[dataset] = self.ended_loops(dataset) + 1
+            if next_epoch > loop.first_epoch:
+                self._ended[dataset][loop.first_epoch] = next_epoch
 
     def state_dict(self) -> dict[str, Any]:
         """Return each dataset's progress."""
-        steps = {dataset: loop.completed for dataset, loop in self._open.items()}
-        return {str(n): Progress(self.ended_loops(n), steps.get(n, 0)) for n in sorted({*self._ended, *steps})}
+        found = {dataset: Progress(ended) for dataset, ended in self._ended.items()}
+        for dataset, loop in self._open.items():
+            found[dataset] = Progress(self._ended.get(dataset, {}), loop.first_epoch, loop.completed)
+        return {str(dataset): asdict(progress) for dataset, progress in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Do nothing, because each loop has read its progress from the snapshot before it started."""
+        """Keep the ended loops. The open one has read its progress from the snapshot before it started."""
+        for dataset, progress in state.items():
+            self._ended[int(dataset)].update(progress["ended"])
 
 
 class StepLoop:
-    """One loop over a sharded loader. `saved` is the dataset's progress in the snapshot that the worker resumes from.
+    """A loop over a sharded loader. `on_end` is called when it completes, but not when it is left early.
 
-    `on_end` is called when the loop completes, but not when it is left early.
+    `saved` returns the dataset's progress in the snapshot, or an empty one once the worker has reached its position.
     """
 
     def __init__(
-        self, loader: ShardedLoader, total: int, counts: StepCounts, saved: Progress, on_end: Callable[[], None]
+        self,
+        loader: ShardedLoader,
+        total: int,
+        counts: StepCounts,
+        saved: Callable[[], Progress],
+        on_end: Callable[[], None],
     ) -> None:
         self._loader = loader
         self._epochs = loader.data_set.epochs
         self._total = total
         self._counts = counts
+        self._saved = saved
         self._on_end = on_end
-        self._had_ended = counts.ended_loops(loader.data_set.number) < saved.ended_loops
-        self._before_epoch = saved.steps  # The steps before those of `_iteration`.
+        self.first_epoch = 0
+        self._before_epoch = 0  # The steps before those of `_iteration`.
         self._iteration: Iteration | None = None
 
     @property
@@ -100,18 +116,33 @@ class StepLoop:
         return self._before_epoch + (self._iteration.yielded_here if self._iteration else 0)
 
     def __len__(self) -> int:
-        return 0 if self._had_ended else max(0, self._total - self.completed)
+        saved = self._saved()
+        return 0 if self._epochs.next_epoch() in saved.ended else max(0, self._total - saved.steps)
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
-        dataset = self._loader.data_set.number
-        self._counts.begin(dataset, self)
+        saved = self._saved()
+        self.first_epoch = self._epochs.next_epoch()
+        if self.first_epoch in saved.ended:
+            self._skip_to(saved.ended[self.first_epoch])
+            return
+        if saved.first_epoch not in (None, self.first_epoch):
+            raise UsageError(OTHER_EPOCH.format(saved=saved.first_epoch, epoch=self.first_epoch))
+        self._before_epoch = saved.steps
+        self._iteration = None
+        self._counts.begin(self._loader.data_set.number, self)
         try:
-            while not self._had_ended and (len(self) or self._epochs.is_seeking()) and not self._loader.is_over():
+            while (self.completed < self._total or self._epochs.is_seeking()) and not self._loader.is_over():
                 yield from self._epoch()
         finally:
-            self._counts.end(dataset, self)
-        if not self._had_ended:
-            self._on_end()
+            if not self._loader.is_finalizing():
+                self._counts.end(self._loader.data_set.number, self, self._epochs.next_epoch())
+        self._on_end()
+
+    def _skip_to(self, epoch: int) -> None:
+        """Pass through the epochs of a loop that the resumed run had ended, so that the next loop starts after them."""
+        while self._epochs.is_seeking() and self._epochs.next_epoch() < epoch:
+            set_epoch_of_parts(self._loader.unsharded, self._epochs.next_epoch())
+            deque(self._loader, maxlen=0)
 
     def _epoch(self) -> Iterator[tuple[int, Any]]:
         """Yield the steps of the next epoch, which has none if the resumed run had completed it.
@@ -120,7 +151,7 @@ class StepLoop:
         """
         epoch = self._epochs.next_epoch()
         was_seeking = self._epochs.is_seeking()
-        _set_epoch(self._loader.unsharded, epoch)
+        set_epoch_of_parts(self._loader.unsharded, epoch)
         with closing(cast(Generator[Any], iter(self._loader))) as batches:
             for batch in batches:
                 if self._epochs.is_seeking():
@@ -134,13 +165,3 @@ class StepLoop:
         self._iteration = None
         if is_empty and not self._loader.is_over():
             raise UsageError(NO_BATCHES.format(step=self.completed, total=self._total))
-
-
-def _set_epoch(loader: Any, epoch: int) -> None:
-    """Tell the parts of a loader their epoch, as the script would do in a loop over epochs."""
-    batch_sampler = getattr(loader, "batch_sampler", None)
-    samplers = (getattr(owner, "sampler", None) for owner in (loader, batch_sampler))
-    parts = {id(part): part for part in (loader, getattr(loader, "dataset", None), batch_sampler, *samplers)}
-    for part in parts.values():
-        if callable(set_epoch := getattr(part, "set_epoch", None)):
-            set_epoch(epoch)

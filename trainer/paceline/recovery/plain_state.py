@@ -1,8 +1,12 @@
 """Give the values that paceline.state accepts besides stateful objects a state_dict() and a load_state_dict()."""
 
+import copy
 import dataclasses
+from collections import deque
 from collections.abc import Mapping, MutableMapping
 from typing import Any
+
+import torch
 
 from paceline.data.random_state import RandomGenerator, generator_of
 from paceline_core.errors import UsageError
@@ -17,9 +21,9 @@ class PlainState:
     def state_dict(self) -> dict[Any, Any]:
         """Return the entries or fields."""
         if isinstance(self._values, Mapping):
-            return dict(self._values)
+            return {name: _detached(value) for name, value in self._values.items()}
         names = (field.name for field in dataclasses.fields(self._values))
-        return {name: getattr(self._values, name) for name in names if hasattr(self._values, name)}
+        return {name: _detached(getattr(self._values, name)) for name in names if hasattr(self._values, name)}
 
     def load_state_dict(self, state: Mapping[Any, Any]) -> None:
         """Set the saved entries or fields. Others keep their values, so a script can gain one before it resumes."""
@@ -58,3 +62,17 @@ def adapt(name: str, value: Any) -> PlainState | GeneratorState:
             "the value in a dict or a dataclass, and pass that"
         )
     return PlainState(value)
+
+
+def _detached(value: Any) -> Any:
+    """Return a value whose tensors are outside autograd's graph, because a loss within it cannot be copied."""
+    if isinstance(value, dict):
+        result = copy.copy(value)  # This keeps the type, such as OrderedDict.
+        for key, item in value.items():
+            result[key] = _detached(item)
+        return result
+    if isinstance(value, deque):
+        return deque(map(_detached, value), value.maxlen)
+    if isinstance(value, list | tuple):
+        return (list if isinstance(value, list) else tuple)(map(_detached, value))
+    return value.detach() if isinstance(value, torch.Tensor) else value

@@ -136,10 +136,10 @@ class Resume:
 
     def step_progress(self, dataset: int) -> step_loop.Progress:
         """Return where paceline.steps() resumes in a dataset. The snapshot of another loop has only a step count."""
-        completed = self.completed_steps()
         if self.snapshot is None or not self.is_before_position or dataset not in self.snapshot.positions:
             return step_loop.Progress()
-        return step_loop.Progress(*self.snapshot.objects.get(step_loop.NAME, {}).get(str(dataset), (0, completed)))
+        saved = self.snapshot.objects.get(step_loop.NAME, {}).get(str(dataset))
+        return step_loop.Progress(**saved) if saved else step_loop.Progress(steps=self._completed_steps())
 
     def check_group(self, group: int) -> None:
         """Raise ModelMismatch if the script distributes an optimizer that it did not have at the snapshot."""
@@ -260,7 +260,8 @@ class Resume:
         elif self._loop.data_sets.rank == 0 and any(snapshot.steps):
             # A scheduler that restarts overwrites the restored rate only after the first step.
             self._learning_rates = LearningRateCheck(snapshot.param_groups, 1 if self._script.has_scheduler() else 2)
-        if self._completed_steps() and not self.script_counts_steps and self._loop.data_sets.rank == 0:
+        counts_steps = self.script_counts_steps or step_loop.NAME in self._script.objects
+        if self._completed_steps() and not counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
         self._host.load_local_state(snapshot)
         self.snapshot = snapshot.without_local_state()

@@ -90,7 +90,8 @@ class ResumeCheck:
             return False
         restarts = trial.result["restarts"]
         if not trial.was_killed or any(not restart["alone"] and restart["step"] is None for restart in restarts):
-            _print(f"{name}: not checked, because the checkpoint of step {checkpoint} was not saved in time")
+            why = trial.save_error or "the script ended first; raise --steps"
+            _print(f"{name}: the checkpoint of step {checkpoint} was not saved before the kill: {why}")
             return False
         is_replaced = all(restart["alone"] for restart in restarts)
         recovery = "it was replaced alone" if is_replaced else f"all resumed from step {restarts[-1]['step']}"

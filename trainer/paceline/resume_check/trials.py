@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from paceline import manifest
+from paceline.backends.native.backend import SAVES_ITSELF
+from paceline.checkpoint.commit import NOT_SAVED
 from paceline.launcher.preflight import Request
 from paceline.launcher.replica import MEMORY_HINT
 from paceline.launcher.run import run
@@ -19,6 +21,11 @@ from paceline_core.spec import SERVERS_FIELD
 from paceline_core.timeouts import Timeouts
 
 PROGRESS_SECONDS = 10.0
+NEEDS_DISTRIBUTE = (
+    "the script trains through torch.distributed, as with DDP or FSDP, and so saves and resumes by itself; "
+    "check-resume tests scripts that use paceline.distribute() or an integration. Test this one with `paceline run "
+    "--kill`"
+)
 # Settings under which no script resumes exactly, and those that would keep the runs from being made.
 INEXACT_FIELDS = (("workers", "minReplicas"), ("workers", "onLoss"), ("gradients", "encoding"))
 OBSTACLES = (("runPolicy", "backoffLimit"), ("runPolicy", "suspend"))
@@ -31,6 +38,7 @@ class Trial:
     records: Records
     result: Mapping[str, Any]  # As in result.json.
     was_killed: bool
+    save_error: str = ""  # Why the first failed save failed.
 
     @property
     def steps(self) -> int:
@@ -46,12 +54,15 @@ class QuietDisplay:
         self._shown_at = time.monotonic()
         self.ending: Mapping[str, Any] = {}
         self.error = ""
+        self.save_error = ""
 
     def start(self, info: Mapping[str, Any]) -> None:
         """Ignore the start."""
 
     def line(self, name: str, line: str) -> None:
-        """Ignore a line of output, which the run's logs have."""
+        """Keep the reason for a failed save. The run's logs have all other lines."""
+        del name
+        self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
 
     def note(self, text: str) -> None:
         """Show a note, such as that of a replacement."""
@@ -112,11 +123,13 @@ class Trials:
         )
         display = QuietDisplay(self._show)
         run(request, display)
+        if SAVES_ITSELF in display.error:
+            raise SpecError([NEEDS_DISTRIBUTE])
         if not display.ending:
             raise SpecError([display.error])
         if display.ending["result"] == "Interrupted":
             raise KeyboardInterrupt
-        return Trial(plan.records(), display.ending, plan.kill_marker.exists())
+        return Trial(plan.records(), display.ending, plan.kill_marker.exists(), display.save_error)
 
 
 def _remove(spec: dict[str, Any], section: str, field: str) -> bool:

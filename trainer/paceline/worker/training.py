@@ -108,6 +108,7 @@ class Training:
         self._recorder = StepRecorder(plan, self.store_client, self._live_step) if plan else None
         self._gpu = GpuCheck(launch, self.store_client.report_unused_gpu)
         self._has_read_data = False
+        self._last_epoch = 0  # That of the iteration that ended last.
         self._has_failed = False
         self._has_ended = False
         self._warned_of_fork = False
@@ -199,7 +200,7 @@ class Training:
         self._check_distributed("paceline.steps()")
         self._data_sets.has_epoch_loop = True
         self.script.register({step_loop.NAME: self._step_counts})
-        saved = self.backend.resume.step_progress(batches.data_set.number)
+        saved = partial(self.backend.resume.step_progress, batches.data_set.number)
         return StepLoop(batches, total, self._step_counts, saved, self.backend.loop_ended)
 
     def register(self, objects: Mapping[str, Any]) -> None:
@@ -286,6 +287,7 @@ class Training:
 
     def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration."""
+        self._last_epoch = iteration.epoch
         self.backend.resume.iteration_ended(iteration)
 
     def _joined(self, native: bool) -> None:
@@ -426,8 +428,9 @@ class Training:
         resume = self.backend.resume
         in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.needs_dry_runs
         ran_out = isinstance(error, StopIteration) or isinstance(error.__cause__, StopIteration)
-        if ran_out and resume.is_before_position and resume.script_counts_steps:
-            explained: PacelineError = UsageError(RAN_OUT)  # It would count each dry-run batch as a step.
+        if ran_out and resume.is_before_position and resume.script_counts_steps and self._last_epoch > 0:
+            # It restarted its loader after the first skipped epoch, and would count each dry-run batch as a step.
+            explained: PacelineError = UsageError(RAN_OUT)
         elif in_skipped_epoch and not isinstance(error, PacelineError):
             explained = BatchNeeded(
                 f"{type(error).__name__}: {error}: the script failed in an epoch that the resume skips and that has no "

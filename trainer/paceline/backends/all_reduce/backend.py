@@ -25,6 +25,7 @@ from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.recovery.ring.registered_modules import RegisteredModules
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.terminal import script_warnings
 from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, UsageError
 from paceline_core.launch import Launch, Slowdown, Slowed
 
@@ -309,7 +310,7 @@ def _check_features(launch: Launch, backend: str) -> None:
     if backend == devices.GLOO:
         return
     if launch.ordinal == 0 and launch.spec.knobs.minimum is not None:
-        log.warning(NO_MINIMUM, backend.upper())
+        script_warnings.warn(NO_MINIMUM, backend.upper())
     elif launch.ordinal == 0 and launch.replaced:
         log.warning(NO_REPLACEMENT, backend.upper())
     if launch.slowdown and Slowdown.parse(launch.slowdown).part is Slowed.SEND:
