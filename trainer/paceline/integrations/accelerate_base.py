@@ -12,7 +12,7 @@ from paceline.data.loader_processes import survive_sigterm
 from paceline.data.sampling import mix
 from paceline.integrations import environment
 from paceline.model.description import NEEDS_WHOLE_MODEL
-from paceline.worker.framework_loop import clip_grad_norm, restart_all_on_loss
+from paceline.worker.framework_loop import clip_grad_norm
 from paceline_core.errors import UsageError
 
 
@@ -68,4 +68,4 @@ def order_by_epoch(loader: Any, seed: int, epoch: int) -> None:
         generator.manual_seed(mix(seed, epoch))
         loader.rng_types = [kind for kind in loader.rng_types or () if kind != "generator"]
     if type(loader) is DataLoaderDispatcher or getattr(loader, "rng_types", None):
-        restart_all_on_loss(environment.training())  # It broadcasts from worker 0, also while it skips batches.
+        environment.training().restart_all_on_loss()  # It broadcasts from worker 0, also while it skips batches.

@@ -1,7 +1,6 @@
 """Save and restore the objects of a Lightning Trainer as its own checkpoints do, but without pickling."""
 
 import copy
-import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from inspect import isroutine
@@ -14,9 +13,8 @@ from paceline._torch import lightning_loop
 from paceline.checkpoint import state_values
 from paceline.integrations import environment
 from paceline.integrations.lightning_packages import is_a, overrides, pl
+from paceline.terminal import script_warnings
 from paceline_core.errors import PacelineError
-
-log = logging.getLogger("paceline")
 
 
 class LightningObjects:
@@ -76,7 +74,7 @@ class LightningObjects:
     def warn(self, what: str, reason: object) -> None:
         """Warn once, on worker 0 or a replacement, that something is not restored."""
         if what not in self._warned and (self._trainer.is_global_zero or environment.training().launch.incarnation):
-            log.warning("a resumed run does not get back %s: %s", what, reason)
+            script_warnings.warn("a resumed run does not get back %s: %s", what, reason)
         self._warned.add(what)
 
     def _extensions(self) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from paceline.integrations import environment
 from paceline.integrations.lightning_objects import LightningObjects
 from paceline.integrations.lightning_packages import pl
 from paceline.integrations.model_changes import ModelChanges
-from paceline.worker.framework_loop import FrameworkLoop, restart_all_on_loss
+from paceline.worker.framework_loop import FrameworkLoop
 
 NAME = "paceline.integrations.lightning.PacelineStrategy"
 
@@ -52,7 +52,7 @@ class LightningProgress(pl.Callback):  # type: ignore[misc]
             lightning_loop.end_restart(trainer, self._resumed_loop)
             self._resumed_loop = None
         if self._may_have_grown and self._changes.has_grown():
-            restart_all_on_loss(environment.training())  # A replacement would prune by later weights.
+            environment.training().restart_all_on_loss()  # A replacement would prune by later weights.
         self._may_have_grown = False
         if index % trainer.accumulate_grad_batches == 0:
             self.loop.begin_step()

@@ -1,6 +1,5 @@
 """Save and restore where a Hugging Face Trainer is in its loop."""
 
-import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -13,6 +12,7 @@ from paceline.checkpoint import state_values
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import order_by_epoch
+from paceline.terminal import script_warnings
 from paceline.worker.framework_loop import FrameworkLoop
 
 # The fields of TrainerState that record progress. The others follow from the arguments.
@@ -26,7 +26,6 @@ STATE_FIELDS = (
     "best_global_step",
     "best_model_checkpoint",
 )
-log = logging.getLogger("paceline")
 
 
 class TrainerProgress:
@@ -64,7 +63,7 @@ class TrainerProgress:
         self._batches = 0 if trainer.args.ignore_data_skip else self._batches_to_skip(saved["samples"])
         self._random_at_epoch_start = saved["random"]
         if saved["samples_per_step"] != self._samples_per_step:
-            log.warning(
+            script_warnings.warn(
                 "the checkpoint had %d samples per step and this run has %d, so the schedule and max_steps differ",
                 saved["samples_per_step"],
                 self._samples_per_step,
@@ -137,7 +136,9 @@ class TrainerProgress:
         if best is not None and not os.path.isdir(best) and not environment.training().launch.incarnation:
             state.best_model_checkpoint = None
             if state.is_world_process_zero:
-                log.warning("the best checkpoint so far, %s, no longer exists and cannot be loaded at the end", best)
+                script_warnings.warn(
+                    "the best checkpoint so far, %s, no longer exists and cannot be loaded at the end", best
+                )
 
     def _batches_to_skip(self, samples: int) -> int:
         steps: int = samples // self._samples_per_step

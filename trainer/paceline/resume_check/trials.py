@@ -65,8 +65,9 @@ class QuietDisplay:
         self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
 
     def note(self, text: str) -> None:
-        """Show a note, such as that of a replacement."""
-        self._show(f"  {text.replace(MEMORY_HINT, '')}")
+        """Show a note, such as that of a replacement, but not the advice on how to resume an interrupted run."""
+        if "--resume" not in text:
+            self._show(f"  {text.replace(MEMORY_HINT, '')}")
 
     def waits(self) -> None:
         """Show that the processes are starting."""

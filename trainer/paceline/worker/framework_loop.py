@@ -148,14 +148,7 @@ def adapt_to_framework(training: Training) -> None:
             log.warning("onStale: Recompute has no effect with paceline.integrations: a rejected gradient is dropped")
     if knobs.local is not None and (knobs.quorum or 0) >= len(knobs.members(launch.world_size)):
         # The others would continue only to the framework's next collective, and a full restart is exact.
-        restart_all_on_loss(training)
-
-
-def restart_all_on_loss(training: Training) -> None:
-    """Make the loss of this worker restart the whole training from its newest checkpoint."""
-    if training.script.is_replayable:
-        training.script.is_replayable = False
-        training.store_client.declare_irreplaceable()
+        training.restart_all_on_loss()
 
 
 def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:

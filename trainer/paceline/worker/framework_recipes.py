@@ -3,11 +3,11 @@
 They train, but the framework sees a single process and its progress is not in the checkpoint.
 """
 
-import logging
 from typing import Any
 
 import torch
 
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
 USE_TRAINER = (
@@ -18,7 +18,6 @@ USE_STRATEGY = (
     "use Trainer(strategy=PacelineStrategy()) from paceline.integrations.lightning, and remove paceline.distribute() "
     "and paceline.shard()"
 )
-log = logging.getLogger("paceline")
 
 
 def check_trainer_loader(loader: Any, rank: int, resumes: bool) -> None:
@@ -31,7 +30,7 @@ def check_trainer_loader(loader: Any, rank: int, resumes: bool) -> None:
     if resumes:
         raise UsageError(f"cannot resume, because the checkpoint lacks the Trainer's progress; {USE_TRAINER}")
     if rank == 0:
-        log.warning(
+        script_warnings.warn(
             "the Trainer sees one process, so average_tokens_across_devices has no effect and Paceline's checkpoints "
             "cannot be resumed; %s",
             USE_TRAINER,

@@ -4,12 +4,12 @@ torchmetrics combines the workers' states whenever torch.distributed is initiali
 parameter servers. Only the script knows which workers evaluate, so Paceline names the cure and changes no value.
 """
 
-import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from paceline.telemetry import failure
+from paceline.terminal import script_warnings
 from paceline_core.launch import Launch
 
 WAIT_SECONDS = 10.0  # Until a worker that waits in compute() says why.
@@ -22,7 +22,6 @@ ONE_WORKER = (
     "combine all workers' data, create the metric with dist_sync_fn=lambda tensor, group: paceline.all_gather(tensor) "
     "and distributed_available_fn=lambda: True, and otherwise with sync_on_compute=False"
 )
-log = logging.getLogger("paceline")
 _warned = set[str]()
 
 
@@ -50,4 +49,4 @@ def watched(launch: Launch, metric: str, is_distributed: bool) -> Iterator[None]
 def _warn_once(message: str, metric: str) -> None:
     if message not in _warned:
         _warned.add(message)
-        log.warning(message, metric)
+        script_warnings.warn(message, metric)

@@ -63,7 +63,8 @@ def test_whichever_server_is_killed_no_update_is_lost(tmp_path: Path, undisturbe
     seed = chosen_seed()
     print(f"seed {seed}")
     chance = random.Random(seed)
-    for step in chance.sample(range(2, STEPS - 3), KILLS):
+    steps = range(2, STEPS - 3)
+    for step in chance.sample(steps, min(KILLS, len(steps))):
         print(f"killed around step {step}: ps-{lost}")
         folder = tmp_path / str(step)
         folder.mkdir()

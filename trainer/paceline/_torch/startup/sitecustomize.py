@@ -195,13 +195,12 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
 
 def _warn_of_own_group() -> None:
     """Warn that each worker's children train apart from the other workers', if training is what they do."""
-    import logging
-
     import paceline
     from paceline.backends.native.process_counts import OWN_GROUP
+    from paceline.terminal import script_warnings
 
     if paceline.world_size() > 1 and paceline.rank() == 0:
-        logging.getLogger("paceline").warning(OWN_GROUP)
+        script_warnings.warn(OWN_GROUP)
 
 
 def _measure(ddp_class: Any) -> None:

@@ -1,6 +1,5 @@
 """The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
-import logging
 import time
 from collections.abc import Sequence
 from datetime import timedelta
@@ -28,6 +27,7 @@ from paceline.model.description import gradient_bytes, model_alone, trained_para
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Slowed
@@ -52,7 +52,6 @@ TRAINED_ALONE = (
 )
 TORCHS_TIMEOUTS = default_pg_timeout, default_pg_nccl_timeout  # Any other is the script's own choice.
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
-log = logging.getLogger("paceline")
 
 
 class NativeBackend(Backend):
@@ -146,7 +145,7 @@ class NativeBackend(Backend):
 
     def _warn_on_one_worker(self, topic: str, message: str) -> None:
         if self._store.add(f"paceline/warned/{topic}", 1) == 1:
-            log.warning("%s", message)
+            script_warnings.warn("%s", message)
 
     def _start(
         self, model: torch.nn.Module | None, parameters: Sequence[torch.Tensor], signature: Signature
