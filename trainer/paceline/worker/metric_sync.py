@@ -1,6 +1,6 @@
 """Warn where torchmetrics waits for workers that never come, or covers only one worker's data.
 
-torchmetrics combines the workers' states whenever torch.distributed is initialized: in AllReduce, but not with
+torchmetrics combines the workers' states whenever torch.distributed is initialized: in a ring, but not with
 parameter servers. Only the script knows which workers evaluate, so Paceline names the cure and changes no value.
 """
 
