@@ -29,10 +29,13 @@ def main() -> None:
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     for line in sys.stdin:
-        answer = run(json.loads(line))
+        task = json.loads(line)
+        answer = run(task)
+        # Only an exit closes a device's process group, which is how the other worker learns that this one has left.
+        answer["exits"] = bool(answer["error"]) or (task["is_refused"] and task["device"] != "cpu")
         answers.write(json.dumps(answer) + "\n")
         answers.flush()
-        if answer["error"]:
+        if answer["exits"]:
             break
     os._exit(0)
 

@@ -76,7 +76,7 @@ class Host:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         found: dict[str, Any] = json.loads(line) if line else {"error": "the process died", "result": None}
-        if found["error"]:
+        if found["error"] or found["exits"]:
             self.close()
         return found
 
@@ -190,7 +190,7 @@ def _task(row: Row, mode: str, environment: dict[str, str], folder: Path, rank: 
     leaves = row.pairs if mode == "Asynchronous" and rank > 0 else 0
     return {
         "mode": mode, "script": row.script, "environment": environment, "weights": str(place), "dtype": row.dtype,
-        "leaves_after": leaves, "folder": str(place),
+        "leaves_after": leaves, "folder": str(place), "is_refused": mode in row.refused,
     }  # fmt: skip
 
 
