@@ -267,7 +267,11 @@ def test_a_step_before_the_loop_is_made_once_more_and_that_is_said(tmp_path: Pat
     assert outcome.result["version"] == 1 + 12 + 1
 
 
-NOT_ON_SERVERS = ("an optimizer that counts in its settings", "parameters that are added")
+NOT_ON_SERVERS = (
+    "an optimizer that counts in its settings",
+    "parameters that are added",
+    "an optimizer that needs each gradient",
+)
 SYNCHRONOUS = [name for name in SCRIPTS if name not in NOT_ON_SERVERS]
 if not WHOLE:
     SYNCHRONOUS = [
