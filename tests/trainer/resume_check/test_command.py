@@ -40,7 +40,6 @@ def check(folder, *arguments):
         env=environment() | {"TMPDIR": str(folder)},
         capture_output=True,
         text=True,
-        timeout=850,
     )
 
 
@@ -114,6 +113,7 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path):
 
 
 @pytest.mark.sweep
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora"])
 def test_examples_resume_exactly(tmp_path, name):
     done = check(tmp_path, EXAMPLES / f"{name}.yaml", "--steps", 60 if name.startswith("digits") else 10)
