@@ -1,4 +1,4 @@
-"""What `self.log` and torchmetrics have accumulated in a training epoch. Both keep it in private attributes."""
+"""Save and restore the totals of `self.log` and torchmetrics in an epoch. Both keep them in private attributes."""
 
 import sys
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What `paceline check-resume` and the workers of its runs tell each other: a plan, and a record of each step."""
+"""Define the plan that `paceline check-resume` gives the workers of a run, and their record of each step."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -29,7 +29,7 @@ def refuse_second_process(launch: Launch, store: StoreClient) -> None:
 def miscount(launch: Launch, rank: int | None, world_size: int | None) -> str | None:
     """Describe how the arguments of init_process_group contradict the launch, or return None if they agree.
 
-    The group gets the launch's values, so only a script that goes on using its own is wrong.
+    The group gets the launch's values, so only a script that keeps using its own is wrong.
     """
     if rank in (None, launch.ordinal) and world_size in (None, launch.world_size):
         return None
