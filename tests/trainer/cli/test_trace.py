@@ -134,7 +134,7 @@ def test_a_real_run_is_seen_while_it_goes_on_and_traced_at_its_end(strategy: str
         time.sleep(0.1)
     assert told(folder, capsys)["phase"] == "Running"
     assert cli.main(["trace", str(folder), "-o", str(tmp_path / "early.json")]) == 0
-    assert check_trace(events(tmp_path / "early.json"), strategy) < steps
+    assert check_trace(events(tmp_path / "early.json"), strategy, is_live=True) < steps
     output, _ = running.communicate(timeout=100)
     assert f"paceline report {folder}" in output
     assert told(folder, capsys)["phase"] == "Succeeded"
@@ -150,7 +150,14 @@ def told(folder: Path, capsys: Any) -> dict[str, Any]:
     return {k: v for k, v in json.loads(capsys.readouterr().out).items() if v is not None}
 
 
-def check_trace(made: list[dict[str, Any]], strategy: str) -> int:
+def traced_pushes(made, names):
+    """Count the applied pushes whose step is in the trace. A live worker records its steps only twice a second."""
+    steps = {(names[e["pid"]], f"step {e['args']['step']}") for e in made if e.get("cat") == "step"}
+    updates = (e["args"] for e in made if e.get("cat") == "update")
+    return sum((name, str(push).partition(",")[0]) in steps for update in updates for name, push in update.items())
+
+
+def check_trace(made: list[dict[str, Any]], strategy: str, is_live: bool = False) -> int:
     """Whether it holds together; gives the last step in it."""
     names = {e["pid"]: e["args"]["name"] for e in made if e["name"] == "process_name"}
     servers = ["coordinator-0"] if MODES[strategy].ring else ["ps-0", "ps-1"]
@@ -165,7 +172,9 @@ def check_trace(made: list[dict[str, Any]], strategy: str) -> int:
     assert max(pushes) == (knobs.quorum or 3)
     assert knobs.quorum not in (None, 1) or min(pushes) == max(pushes), "other quorums shrink when workers leave"
     arrows = [e for e in made if e["ph"] == "s"]
-    assert len(arrows) > 0.9 * sum(pushes)  # of the newest, the worker had not yet told of its step
+    traced = traced_pushes(made, names)
+    assert is_live or traced == sum(pushes)
+    assert len(arrows) > 0.9 * traced  # An arrow is left out if clock skew would point it back in time.
     late = {"worker-1"} if knobs.rejects_late else set()  # its gradients may all have come too late so far
     assert {names[e["pid"]] for e in arrows} | late == {"worker-0", "worker-1", "worker-2"}
     return last

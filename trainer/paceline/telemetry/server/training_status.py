@@ -194,7 +194,7 @@ class TrainingStatus:
         need the worker's snapshot.
         """
         may_begin = self._replaces and not (self._knobs.held_by_workers or self._knobs.continues_immediately)
-        return may_begin and worker not in self._kept_at and worker not in self._pushed
+        return may_begin and self.workers[worker].kept_step is None and worker not in self._pushed
 
     def _replaceable(self, worker: int) -> bool:
         if not self.can_replay_calls or self.servers_end:
