@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load_file
 
 from paceline.backends.all_reduce.coordinator import Coordinator
-from paceline.backends.parameter_server.server.service import ParameterService
+from paceline.backends.parameter_server.service import ParameterService
 from paceline.model import merged_weights, weight_files
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec

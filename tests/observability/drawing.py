@@ -16,11 +16,11 @@ from markupsafe import Markup
 from charts.dashboards import filled
 from charts.dashboards.layout import Row
 from charts.dashboards.panels import Panel
-from paceline.telemetry.report import formatting, rendering
-from paceline.telemetry.report.charts import axes, svg_chart
-from paceline.telemetry.report.charts.downsampling import Point
-from paceline.telemetry.report.charts.svg_chart import Chart, Line
-from paceline.telemetry.report.sections import Section
+from paceline.reports import formatting, rendering
+from paceline.reports.charts import axes, svg_chart
+from paceline.reports.charts.downsampling import Point
+from paceline.reports.charts.svg_chart import Chart, Line
+from paceline.reports.sections import Section
 from paceline_core import palette
 from tests.observability.browser import BROWSER
 from tests.observability.grafana import Viewer

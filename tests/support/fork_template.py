@@ -30,7 +30,7 @@ PRELOADED = (
     "paceline.launcher.run",
     "paceline.model.merged_weights",
     "paceline.backends.all_reduce.coordinator",
-    "paceline.backends.parameter_server.server.service",
+    "paceline.backends.parameter_server.service",
     "paceline.cli.checkpoint_command",
     "paceline.worker.training",
 )

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from paceline._torch import startup
+from paceline import startup
 from tests.support import simulated_device
 
 PR_SET_CHILD_SUBREAPER = 36

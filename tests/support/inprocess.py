@@ -14,7 +14,7 @@ from types import MappingProxyType
 import torch
 
 from paceline.backends.all_reduce.coordinator import Coordinator
-from paceline.backends.parameter_server.server.service import ParameterService
+from paceline.backends.parameter_server.service import ParameterService
 from paceline_core import limits
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec

@@ -15,11 +15,11 @@ import torch.distributed as dist
 
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.direct_sum import connect
+from paceline.backends.all_reduce.process_group import RingGroup
 from paceline.backends.all_reduce.ring_links import connect_links
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
 from paceline.backends.all_reduce.stream_ring import StreamRing
 from paceline.model.description import describe, trained_parameters
-from paceline.recovery.ring.process_group import RingGroup
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.phase_hooks import Observer

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from paceline.telemetry.sources import run_folders
+from paceline.reports.sources import run_folders
 from paceline_core.attribution import PHASES
 from tests.support.runs import manifest
 

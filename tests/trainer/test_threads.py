@@ -75,7 +75,7 @@ def execute(self: Ordering, *arguments: Any) -> None:
 ORIGINAL = Ordering.execute
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("backends/parameter_server/server/service.py", "self._listen"): (lambda p: p.setattr(Ordering, "execute", execute), TOLD),
+    ("backends/parameter_server/service.py", "self._listen"): (lambda p: p.setattr(Ordering, "execute", execute), TOLD),
     ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
     ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
     ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
@@ -90,7 +90,7 @@ IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
 BY_THEMSELVES = {  # each has a test of its own below
     ("_torch/gloo_sockets.py", "self._sample"),
     ("control/server_line.py", "self._listen"),
-    ("backends/local_steps/round_calls.py", "self._call"),
+    ("backends/parameter_server/server/round_calls.py", "self._call"),
     ("telemetry/server/strategy_advice.py", "self._estimate"),
     ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
     ("backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
@@ -102,7 +102,7 @@ BY_THEMSELVES = {  # each has a test of its own below
     ("checkpoint/storage/object_store.py", "answer"),  # in test_object_store.py
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),
-    ("telemetry/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
+    ("control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from paceline.version import __version__ as __version__
 from paceline_core.errors import (
     BatchNeeded,
     CheckpointDamaged,
@@ -70,7 +71,6 @@ __all__ = [
     "steps",
     "world_size",
 ]
-__version__ = "0.1.0"
 
 
 def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None = None) -> "tuple[Model, Optimizer]":

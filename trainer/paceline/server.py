@@ -102,8 +102,8 @@ def _service(launch: Launch) -> "ServerShell":
     gc.disable()  # Imports create no garbage; see startup/sitecustomize.py.
     import torch
 
-    from paceline._torch.startup import paceline_deferred_compiler
-    from paceline.backends.parameter_server.server.service import ParameterService
+    from paceline.backends.parameter_server.service import ParameterService
+    from paceline.startup import paceline_deferred_compiler
 
     gc.freeze()
     gc.enable()

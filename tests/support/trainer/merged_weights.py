@@ -5,7 +5,8 @@ from pathlib import Path
 
 import torch
 
-from paceline.model import weight_files, weights
+from paceline.checkpoint import weights
+from paceline.model import weight_files
 from paceline.model.description import describe
 from paceline.model.signature import Signature
 

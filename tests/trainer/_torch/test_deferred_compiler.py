@@ -8,7 +8,7 @@ import pytest
 
 import paceline
 
-STARTUP = Path(paceline.__file__).parent / "_torch/startup"
+STARTUP = Path(paceline.__file__).parent / "startup"
 BEGINS = """
 import sys, threading, torch, paceline_deferred_compiler
 paceline_deferred_compiler.defer()

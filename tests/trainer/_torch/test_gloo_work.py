@@ -60,7 +60,7 @@ GIVES = """
 import sys, time, torch, torch.distributed as dist
 from datetime import timedelta
 from paceline._torch.process_groups import first_timeout, set_timeout
-from paceline.recovery.ring.process_group import RingGroup
+from paceline.backends.all_reduce.process_group import RingGroup
 rank, file, late = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 here = dist.FileStore(f"{file}-here", 2)  # one may take longer to import torch than a group has to connect
 here.set(str(rank), "")
@@ -100,7 +100,7 @@ CONNECTS = """
 import sys, socket, torch, torch.distributed as dist
 from datetime import timedelta
 from types import SimpleNamespace
-from paceline.recovery.ring.process_group import GroupMaker
+from paceline.backends.all_reduce.process_group import GroupMaker
 class Store(dist.FileStore):
     def multi_get(self, keys): return [self.get(key) for key in keys]
 rank, file, own, make = int(sys.argv[1]), sys.argv[2], [], dist.init_process_group
@@ -131,7 +131,7 @@ MADE_ANEW = """
 import sys, torch, torch.distributed as dist
 from datetime import timedelta
 from types import SimpleNamespace
-from paceline.recovery.ring.process_group import GroupMaker
+from paceline.backends.all_reduce.process_group import GroupMaker
 class Store(dist.HashStore): pass
 launch = SimpleNamespace(ordinal=0, world_size=1)
 maker = GroupMaker(launch, Store(), "gloo", torch.device("cpu"), timedelta(seconds=20))

@@ -16,7 +16,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.checkpoint import manifest, state_values
+from paceline.checkpoint import manifest
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import checkpoint_folder, lookup
@@ -25,6 +25,7 @@ from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.object_store import ObjectStore
 from paceline.files import bounded_reading
+from paceline.model import state_values
 from paceline_core.errors import CheckpointDamaged, SpecError
 from paceline_core.launch import NEWEST, Role
 from tests.support.inprocess import launch

@@ -14,11 +14,11 @@ from paceline import cli
 from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import checkpoint_folder, lookup, visibility
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.cli import commands
 from paceline.telemetry import metrics
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.errors import UsageError
 from paceline_core.launch import NEWEST, Role
 from paceline_core.spec import Level

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from paceline.checkpoint import state_values
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import merge
@@ -19,6 +18,7 @@ from paceline.data.position import DataPosition, add_discarded
 from paceline.data.position import Run as DatasetRun
 from paceline.data.remainder import WHOLE, Uneven
 from paceline.data.sampling import batched, share
+from paceline.model import state_values
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.resume import Resume
 from paceline.recovery.script_state import ScriptState

@@ -9,15 +9,15 @@ import pytest
 
 from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.checkpoint import manifest
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.schedule import LONGEST_SECONDS, POLLS_PER_INTERVAL, REST_UPDATES, SaveSchedule, StepEnds
 from paceline.checkpoint.storage import checkpoint_folder, object_store
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control.gathering import Gathering
+from paceline.control.journal import Journal
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
-from paceline.recovery.journal import Journal
 from paceline.telemetry import metrics
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.checkpoint_policy import Checkpoint
 from paceline_core.errors import ProtocolError
 from paceline_core.launch import Launch, Role

@@ -18,18 +18,18 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.server import checkpointing
-from paceline.checkpoint import commit, manifest, part_writer, random_states, state_values
+from paceline.checkpoint import commit, manifest, part_writer, random_states
 from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.control import reports
+from paceline.control import report_server as reports
+from paceline.model import optimizer_state, state_values
 from paceline.recovery import capture
 from paceline.telemetry import metrics
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.buckets import Slice
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import NEWEST, Role

@@ -13,7 +13,7 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import SWALR
 
-from paceline.checkpoint import state_values
+from paceline.model import state_values
 from tests.support.together import Worker, together
 
 STEPS = 12

@@ -8,7 +8,7 @@ import pytest
 
 from paceline import cli
 from paceline.cli.explain_command import measured
-from paceline.telemetry.sources.run_folders import Run as RunFolder
+from paceline.reports.sources.run_folders import Run as RunFolder
 from paceline_core.simulation import throughput
 from paceline_core.spec import ParameterServer
 from tests.support.runs import Run

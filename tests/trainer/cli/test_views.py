@@ -17,11 +17,11 @@ from rich.console import Console, RenderableType
 
 from paceline import cli
 from paceline.cli import top
+from paceline.client import selection
 from paceline.launcher.output.display import summary
-from paceline.telemetry.report import formatting, status_answer
-from paceline.telemetry.sources import local_process, selection
-from paceline.telemetry.sources.training_source import Snapshot
-from paceline.terminal import worker_table
+from paceline.reports import formatting, status_answer, worker_table
+from paceline.reports.sources import local_process
+from paceline.reports.sources.training_source import Snapshot
 from paceline.terminal.standard_console import PLAIN_WIDTH, standard_console
 from paceline.terminal.text import own_command
 from paceline_core.errors import SpecError

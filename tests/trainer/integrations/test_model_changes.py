@@ -4,8 +4,8 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
-from paceline.checkpoint import state_values
 from paceline.integrations.model_changes import ModelChanges
+from paceline.model import state_values
 from paceline.model.description import describe
 
 

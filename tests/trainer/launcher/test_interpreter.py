@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline._torch import startup
+from paceline import startup
 from tests.support.runs import Run
 
 PRINT_HASH = "print(hash('label'))"

@@ -13,7 +13,7 @@ import pytest
 
 from paceline.launcher import machine_log
 from paceline.launcher.machine_log import MachineLog
-from paceline.telemetry.report import machine
+from paceline.reports import machine
 from tests.support.runs import eventually
 
 BUSY = "import subprocess, sys\nsubprocess.run([sys.executable, '-c', 'x = bytearray(80 << 20)\\nwhile True: pass'])"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
+from paceline.reports.sources import saved_reports
 from paceline.telemetry.server import step_log
-from paceline.telemetry.sources import saved_reports
 from paceline_core import validation
 from paceline_core.launch import Launch, Role
 from tests.support.runs import manifest

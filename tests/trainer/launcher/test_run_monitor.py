@@ -22,7 +22,7 @@ from paceline.launcher.restarts import RunHistory, killed
 from paceline.launcher.run_monitor import RunMonitor
 from paceline.launcher.run_processes import Interrupts, RunProcesses
 from paceline.model import weight_files
-from paceline.telemetry.sources import local_process
+from paceline.reports.sources import local_process
 from paceline_core.spec import DistributedTraining
 from paceline_core.timeouts import Timeouts
 from tests.support.runs import manifest

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.model import merged_weights, weight_files, weights
+from paceline.checkpoint import weights
+from paceline.model import merged_weights, weight_files
 from paceline.model.merged_weights import Stored
 from paceline.model.signature import ITEM_BYTES
 from tests.support.trainer.merged_weights import written

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from paceline.backends.local_steps.round_calls import RoundCalls
+from paceline.backends.parameter_server.server.round_calls import RoundCalls
 from paceline.control.worker_lines import WorkerLines
 from paceline.telemetry import metrics
 from paceline.telemetry.server.training_status import COPIED_AT_ONCE, TrainingStatus

@@ -11,21 +11,21 @@ import pytest
 from paceline.cli import report_command
 from paceline.cli.top import Options, top
 from paceline.launcher.output.display import JsonDisplay, TextDisplay, summary
+from paceline.reports import status_answer
 from paceline.telemetry import failure, http_pages, json_text, metrics
 from paceline.telemetry.process_trace import ProcessTrace
-from paceline.telemetry.report import status_answer
 from tests.support.inprocess import Served, Trainee
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.trainer.json_text import strictly
 
 SOURCE = Path(__file__).parents[3] / "trainer/paceline"
 BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN has to arrive as NaN
-    "telemetry/json_text.py", "transport/frames.py", "backends/parameter_server/optimizer_state.py", "control/collectives/json_values.py", "backends/all_reduce/backend.py",
+    "telemetry/json_text.py", "transport/frames.py", "model/optimizer_state.py", "control/collectives/json_values.py", "backends/all_reduce/backend.py",
     "backends/local_steps/learner.py",
 }  # fmt: skip
 REFUSES_NAN = {
     "checkpoint/manifest.py",
-    "checkpoint/state_values.py",
+    "model/state_values.py",
 }  # which has a spelling of its own for it
 HASHED = {"checkpoint/commit.py"}  # a specification, which is finite
 NOT_FINITE = [math.nan, math.inf, -math.inf]

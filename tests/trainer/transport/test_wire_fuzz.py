@@ -25,7 +25,7 @@ import pytest
 import torch
 
 from paceline.backends.parameter_server.server import worker_connections
-from paceline.backends.parameter_server.server.service import ParameterService
+from paceline.backends.parameter_server.service import ParameterService
 from paceline.control import membership
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.collectives.store_client import StoreClient

@@ -13,9 +13,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from paceline._torch.introspection import callers
-from paceline.model.description import ADDED_LATE
 from paceline_core.errors import UsageError
 
+ADDED_LATE = (
+    "the optimizer's parameters changed after paceline.distribute(); give it all parameters before that call, "
+    "including frozen ones, which requires_grad_(True) can unfreeze at any time"
+)
 StepHook = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], Any]  # As for Optimizer.register_step_pre_hook.
 ParameterStates = dict[torch.Tensor, dict[str, Any]]
 

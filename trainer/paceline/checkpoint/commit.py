@@ -15,10 +15,10 @@ from typing import Any
 
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.pending import PendingCheckpoint
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline.terminal.text import printable
 from paceline_core.errors import PacelineError, ProtocolError
 from paceline_core.launch import Launch

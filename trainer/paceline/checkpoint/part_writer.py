@@ -15,11 +15,11 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-from paceline.backends.parameter_server import optimizer_state
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.model import optimizer_state
 from paceline.model.tensor_bytes import storable
 from paceline.telemetry import json_text
 from paceline_core import finiteness

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from paceline.backends.parameter_server import optimizer_state
 from paceline.checkpoint.restore import Restored
+from paceline.model import optimizer_state
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import memory
 from paceline_core.errors import CheckpointDamaged

@@ -6,8 +6,8 @@ from typing import Any, Self
 
 import torch
 
-from paceline.checkpoint import state_values
 from paceline.data.position import DataPosition, Run, discarded_positions_of
+from paceline.model import state_values
 
 Progress = tuple[int, int | None]  # An epoch, and the batches received in it (None for all).
 START = DataPosition(epoch=0, given=0)

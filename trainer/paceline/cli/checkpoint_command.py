@@ -98,9 +98,9 @@ def show(location: CheckpointLocation) -> int:
 
 def export(location: CheckpointLocation, to: Path) -> int:
     """Write the weights of a checkpoint's first model as one safetensors file. Raises SpecError."""
+    from paceline.checkpoint import weights
     from paceline.checkpoint.restore import Restored
     from paceline.files import private_writing
-    from paceline.model import weights
 
     if to.exists() and not private_writing.is_plain_file(to):
         raise SpecError([f"{to}: is a folder or a device; name a file"])

@@ -19,7 +19,7 @@ from paceline_core.errors import SpecError
 from paceline_core.timeouts import Timeouts
 
 if TYPE_CHECKING:
-    from paceline.telemetry.sources.run_folders import Run
+    from paceline.reports.sources.run_folders import Run
 
 FAILED = 1
 BAD_INPUT = 2
@@ -275,7 +275,7 @@ def _doctor(options: argparse.Namespace) -> int:
 def _top(options: argparse.Namespace) -> int:
     from paceline.cli.top import Options, top
     from paceline.cli.web import web
-    from paceline.telemetry.sources.selection import find
+    from paceline.client.selection import find
 
     if options.web and (options.once or options.output != "text"):
         raise SpecError(["--web cannot be combined with --once or --output"])
@@ -289,7 +289,7 @@ def _top(options: argparse.Namespace) -> int:
 
 def _trace(options: argparse.Namespace) -> int:
     from paceline.cli.trace_command import trace
-    from paceline.telemetry.sources.selection import find
+    from paceline.client.selection import find
 
     trace(find(options.training, options.namespace), options.output)
     return 0
@@ -297,7 +297,7 @@ def _trace(options: argparse.Namespace) -> int:
 
 def _stacks(options: argparse.Namespace) -> int:
     from paceline.cli.stacks_command import print_stacks
-    from paceline.telemetry.sources.selection import find
+    from paceline.client.selection import find
 
     print_stacks(find(options.training, options.namespace, active_first=True))
     return 0
@@ -328,7 +328,7 @@ def _explain(options: argparse.Namespace) -> int:
 
 def _run_of(name: str | None = None) -> "Run":
     """Return the named run, or the newest one. Raises SpecError."""
-    from paceline.telemetry.sources import run_folders
+    from paceline.reports.sources import run_folders
 
     run = run_folders.newest() if name is None else run_folders.at(name)
     if run is None:

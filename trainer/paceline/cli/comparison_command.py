@@ -7,11 +7,11 @@ from pathlib import Path
 from paceline import __version__
 from paceline.cli import report_command
 from paceline.manifest.nodes import BadYaml
-from paceline.telemetry.report import comparison, formatting, rendering
-from paceline.telemetry.report.comparison import ComparedRun
-from paceline.telemetry.report.manifest_differences import differences
-from paceline.telemetry.sources.run_files import RunResult
-from paceline.telemetry.sources.run_folders import Run
+from paceline.reports import comparison, formatting, rendering
+from paceline.reports.comparison import ComparedRun
+from paceline.reports.manifest_differences import differences
+from paceline.reports.sources.run_files import RunResult
+from paceline.reports.sources.run_folders import Run
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 

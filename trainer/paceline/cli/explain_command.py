@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from paceline.telemetry.report import formatting, steps_csv
-from paceline.telemetry.sources.run_folders import Run
+from paceline.reports import formatting, steps_csv
+from paceline.reports.sources.run_folders import Run
 from paceline_core import advice
 from paceline_core.errors import SpecError
 from paceline_core.simulation import StepTimes

@@ -8,11 +8,11 @@ from typing import Any
 from paceline import __version__
 from paceline.files import bounded_reading, private_writing
 from paceline.manifest.redaction import redacted
-from paceline.telemetry.report import formatting, machine, rendering, sections, steps_csv
-from paceline.telemetry.report.sections import Facts, Section
-from paceline.telemetry.sources.run_files import RestartAnswer, RunFailure, RunResult
-from paceline.telemetry.sources.run_folders import Run
-from paceline.telemetry.sources.training_source import Snapshot
+from paceline.reports import formatting, machine, rendering, sections, steps_csv
+from paceline.reports.sections import Facts, Section
+from paceline.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
+from paceline.reports.sources.run_folders import Run
+from paceline.reports.sources.training_source import Snapshot
 from paceline.terminal import standard_streams
 from paceline.terminal.text import printable, printable_lines
 from paceline_core import modes

@@ -1,8 +1,8 @@
 """Resolve an argument of `paceline report` to a run folder, downloading a cluster's saved report if necessary."""
 
-from paceline.telemetry.sources import run_folders, saved_reports
-from paceline.telemetry.sources.run_folders import Run
-from paceline.telemetry.sources.selection import NAME
+from paceline.client.selection import NAME
+from paceline.reports.sources import run_folders, saved_reports
+from paceline.reports.sources.run_folders import Run
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import SpecError
 

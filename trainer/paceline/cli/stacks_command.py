@@ -2,9 +2,9 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from paceline.telemetry.sources.training_source import Process, TrainingSource
-from paceline.telemetry.stalls import stacks
-from paceline.telemetry.stalls.stacks import Stacks
+from paceline.control.stalls import stacks
+from paceline.control.stalls.stacks import Stacks
+from paceline.reports.sources.training_source import Process, TrainingSource
 from paceline.terminal import standard_streams
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError

@@ -10,13 +10,13 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from paceline.reports import formatting
+from paceline.reports.sources.training_source import Snapshot, TrainingSource
+from paceline.reports.status_answer import MAX_ROWS, Status, selection
+from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
-from paceline.telemetry.report import formatting
-from paceline.telemetry.report.status_answer import MAX_ROWS, Status, selection
-from paceline.telemetry.sources.training_source import Snapshot, TrainingSource
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import printable
-from paceline.terminal.worker_table import legend, table
 from paceline_core.errors import SpecError
 
 LONGEST = 2000  # Maximum characters in a message.

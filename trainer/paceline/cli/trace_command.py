@@ -11,8 +11,8 @@ from rich.progress import Progress
 
 from paceline.cli.trace_events import MAX_EVENTS, Timeline, TraceAnswer, timeline
 from paceline.files import private_writing
+from paceline.reports.sources.training_source import Process, TrainingSource
 from paceline.telemetry import json_text
-from paceline.telemetry.sources.training_source import Process, TrainingSource
 from paceline.terminal import standard_streams
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError

@@ -2,10 +2,10 @@
 
 import time
 
-from paceline.telemetry.sources.cluster import ClusterTraining
-from paceline.telemetry.sources.kubectl import Forwarding
-from paceline.telemetry.sources.run_folders import Run
-from paceline.telemetry.sources.training_source import TrainingSource
+from paceline.client.cluster_training import ClusterTraining
+from paceline.client.kubectl import Forwarding
+from paceline.reports.sources.run_folders import Run
+from paceline.reports.sources.training_source import TrainingSource
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from paceline.client import kubectl
+from paceline.client.kubectl import KubectlError
+from paceline.client.selection import NAME
 from paceline.telemetry import json_text
-from paceline.telemetry.sources import kubectl
-from paceline.telemetry.sources.kubectl import KubectlError
-from paceline.telemetry.sources.selection import NAME
 from paceline_core.errors import SpecError
 from paceline_core.spec import API_VERSION
 

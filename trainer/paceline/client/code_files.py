@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from pathspec import GitIgnoreSpec
 
-from paceline.telemetry.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
+from paceline.reports.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
 from paceline_core.errors import SpecError
 
 # These are left out whatever .gitignore says.

@@ -10,7 +10,7 @@ from typing import IO, Self
 
 from paceline.client import code_delivery
 from paceline.client.api import Api, Object
-from paceline.telemetry.sources.kubectl import KubectlError
+from paceline.client.kubectl import KubectlError
 from paceline_core import validation
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role

@@ -9,8 +9,8 @@ from paceline.client.api import Object
 from paceline.client.trainings import Client, TrainingInfo
 from paceline.client.volumes import VolumePath
 from paceline.manifest.scripts import default_image
-from paceline.telemetry.sources import saved_reports
-from paceline.telemetry.sources.run_folders import Run
+from paceline.reports.sources import saved_reports
+from paceline.reports.sources.run_folders import Run
 from paceline_core import validation
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import SpecError

@@ -9,9 +9,9 @@ from typing import Any
 
 from paceline.client import code_delivery, code_upload, pod_logs
 from paceline.client.api import TRAININGS, Api, Object, current_namespace
+from paceline.client.cluster_training import ENDED
+from paceline.client.kubectl import KubectlError
 from paceline.client.submission import Submission
-from paceline.telemetry.sources.cluster import ENDED
-from paceline.telemetry.sources.kubectl import KubectlError
 from paceline_core.errors import SpecError
 from paceline_core.run_policy import RunPolicy
 from paceline_core.spec import API_VERSION, KIND

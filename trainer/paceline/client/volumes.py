@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from paceline.client import kubectl
 from paceline.client.api import Api, Object
-from paceline.telemetry.sources import kubectl
 from paceline_core.errors import SpecError
 
 SCHEME = "pvc://"

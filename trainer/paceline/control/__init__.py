@@ -1,1 +1,1 @@
-"""The control plane on shard 0 or the coordinator: membership, reports and the key-value store."""
+"""The control plane: worker records, the loss policy, the store, snapshots, messages and the worker's client."""

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paceline.control import divergence
+from paceline.control.call_results import CallCache
 from paceline.control.membership import Membership, worker_names
-from paceline.recovery.call_results import CallCache
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits

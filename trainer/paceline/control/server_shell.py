@@ -9,18 +9,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.checkpoint.controller import CheckpointController
 from paceline.control.acceptor import Acceptor
+from paceline.control.checkpoint_controller import CheckpointController
 from paceline.control.membership import Membership, lost
+from paceline.control.snapshot_store import SnapshotStore
+from paceline.control.stalls.monitor import StallMonitor
 from paceline.control.termination import Termination
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.recovery.snapshot_store import SnapshotStore
+from paceline.reports.watch_page import WatchPage
 from paceline.telemetry import json_text, metrics
 from paceline.telemetry.http_pages import Page, serve
 from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.server.training_status import TrainingStatus
-from paceline.telemetry.server.watch_page import WatchPage
-from paceline.telemetry.stalls.monitor import StallMonitor
 from paceline.terminal import script_warnings
 from paceline_core import metric_series
 from paceline_core.errors import PacelineError, PeerLost

@@ -10,12 +10,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.checkpoint import state_values
 from paceline.data import hugging_face
 from paceline.data.loader_processes import surviving_sigterm
 from paceline.data.position import DataPosition
 from paceline.data.random_state import CommonRandom, kept
 from paceline.data.remainder import Division
+from paceline.model import state_values
 
 KEPT_EPOCHS = 3  # A position needs the end of its epoch or of the one before, and a peek may have ended the next.
 log = logging.getLogger("paceline")

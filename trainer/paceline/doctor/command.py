@@ -4,7 +4,7 @@ import os
 import time
 from dataclasses import replace
 
-from paceline._torch import startup
+from paceline import startup
 from paceline.doctor import local_runs
 from paceline.doctor.findings import Finding, Result, table, verdict
 from paceline.launcher.run_processes import gpus

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from paceline._torch import lightning_loop
-from paceline.checkpoint import state_values
 from paceline.integrations import environment
 from paceline.integrations.lightning_packages import is_a, overrides, pl
+from paceline.model import state_values
 from paceline.terminal import script_warnings
 from paceline_core.errors import PacelineError
 

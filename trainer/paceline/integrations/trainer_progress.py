@@ -8,10 +8,10 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState
 
-from paceline.checkpoint import state_values
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import order_by_epoch
+from paceline.model import state_values
 from paceline.terminal import script_warnings
 from paceline.worker.framework_loop import FrameworkLoop
 

@@ -1,6 +1,6 @@
 """Save a pod's last log lines, and the data of the training's report, beside the checkpoints.
 
-`telemetry/sources/saved_reports.py` describes the files. Saving never fails a training, and never delays it for long.
+`reports/sources/saved_reports.py` describes the files. Saving never fails a training, and never delays it for long.
 """
 
 import os
@@ -21,10 +21,10 @@ from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import bounded_reading
 from paceline.manifest.scripts import to_yaml
+from paceline.reports.sources.run_folders import MANIFEST, STATUS
+from paceline.reports.sources.saved_reports import FOLDER, LATEST
 from paceline.telemetry import failure, json_text
 from paceline.telemetry.server import step_log
-from paceline.telemetry.sources.run_folders import MANIFEST, STATUS
-from paceline.telemetry.sources.saved_reports import FOLDER, LATEST
 from paceline_core.errors import PacelineError, StoreRefused
 from paceline_core.launch import PREFIX, Launch, Role
 from paceline_core.spec import API_VERSION, KIND

@@ -16,7 +16,7 @@ from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import bounded_reading
 from paceline.launcher.planned_kills import PlannedKill
 from paceline.manifest.redaction import HIDDEN, masked
-from paceline.telemetry.sources.run_folders import MANIFEST, Run
+from paceline.reports.sources.run_folders import MANIFEST, Run
 from paceline_core import modes
 from paceline_core.checkpoint_policy import Resume
 from paceline_core.errors import PacelineError, ReplayError, SpecError, UsageError

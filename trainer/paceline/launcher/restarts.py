@@ -28,7 +28,7 @@ from paceline.files.private_writing import is_plain_file
 from paceline.launcher.planned_kills import PlannedKills
 from paceline.launcher.preflight import Request
 from paceline.launcher.replica import SIGNALLED, Replica
-from paceline.telemetry.sources.run_folders import MANIFEST
+from paceline.reports.sources.run_folders import MANIFEST
 from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command
 from paceline_core import restart_policy

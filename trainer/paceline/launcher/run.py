@@ -17,8 +17,8 @@ from paceline.launcher.restarts import LOGS, RunHistory
 from paceline.launcher.run_monitor import RunMonitor
 from paceline.launcher.run_processes import Interrupts, RunProcesses
 from paceline.manifest.redaction import masked
+from paceline.reports.sources.run_folders import MANIFEST
 from paceline.telemetry import json_text
-from paceline.telemetry.sources.run_folders import MANIFEST
 from paceline_core.errors import SpecError
 
 ENDPOINTS = "endpoints.json"

@@ -20,8 +20,8 @@ from paceline.launcher.replica import Replica
 from paceline.launcher.restarts import RunHistory, killed, needs_replacement
 from paceline.launcher.run_processes import Interrupts, RunProcesses
 from paceline.launcher.stopped_processes import StoppedProcesses
+from paceline.reports.sources import local_process
 from paceline.telemetry import json_text
-from paceline.telemetry.sources import local_process
 from paceline.terminal import slow_work
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from paceline._torch import startup
+from paceline import startup
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher import ports, watchdog
 from paceline.launcher.certificates import RunCertificates

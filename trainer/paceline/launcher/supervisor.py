@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline._torch import startup
+from paceline import startup
 from paceline.launcher import submitted_code
 from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, command_pid
 from paceline.telemetry import failure

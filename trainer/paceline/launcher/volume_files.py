@@ -13,7 +13,7 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.telemetry.sources import saved_reports
+from paceline.reports.sources import saved_reports
 from paceline_core.errors import PacelineError, UsageError
 
 

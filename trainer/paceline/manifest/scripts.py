@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from paceline import __version__
+from paceline.version import __version__
 from paceline_core import modes, validation
 from paceline_core.pod_template import TRAINER_CONTAINER
 from paceline_core.spec import API_VERSION, KIND, MEMBERS, SERVERS_FIELD, is_ring

@@ -13,10 +13,6 @@ from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
 log = logging.getLogger("paceline")
-ADDED_LATE = (
-    "the optimizer's parameters changed after paceline.distribute(); give it all parameters before that call, "
-    "including frozen ones, which requires_grad_(True) can unfreeze at any time"
-)
 NEEDS_WHOLE_MODEL = (
     "{} needs the whole model on every worker; to use FSDP, DeepSpeed or tensor parallelism (DTensor), run the script "
     f"without it, with topology {WITHOUT_SERVERS}, and let the script save its own checkpoints"

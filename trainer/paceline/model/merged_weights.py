@@ -1,7 +1,7 @@
 """Merge the servers' weight slices into one safetensors file per model.
 
 This module works on raw bytes, so that the end of a run does not wait for torch to be imported. Its output is the same
-as that of `paceline.model.weights.save`.
+as that of `paceline.checkpoint.weights.save`.
 """
 
 import hashlib

@@ -1,1 +1,1 @@
-"""Resume a worker from a snapshot, replace a lost worker, and take over from a lost coordinator."""
+"""Resume a worker from a snapshot, and replay the steps that it had already made."""

@@ -10,10 +10,10 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
-from paceline.checkpoint import state_values
 from paceline.data.loop_inference import LoopTracker
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts
+from paceline.model import state_values
 from paceline.recovery import framework_progress, plain_state
 from paceline.recovery.framework_progress import FrameworkProgress
 from paceline.recovery.loaded_states import LoadedStates

@@ -1,1 +1,1 @@
-"""Metrics, traces, status pages and failure files."""
+"""Measure a training and export the results. Nothing here decides what happens to it."""

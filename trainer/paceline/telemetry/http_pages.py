@@ -4,7 +4,7 @@
 change nothing. Any other request is rejected and its connection closed, and a server counts the rejection.
 
 Logs may contain secrets, so they are served under a path that only the run folder's owner knows
-(`telemetry/server/watch_page.py`). To prevent DNS rebinding, HTML pages and logs are served only if the Host header
+(`reports/watch_page.py`). To prevent DNS rebinding, HTML pages and logs are served only if the Host header
 is an IP address or a name without a dot, which an outside site cannot own.
 """
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import torch
 
-from paceline.backends.all_reduce.weight_checksum import checksums
 from paceline.data.datasets import CommonStore
 from paceline.data.sampling import fingerprint
+from paceline.model.weight_checksum import checksums
 from paceline.terminal import script_warnings
 
 DIFFERENT = (

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from paceline.checkpoint import state_values
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.all_gather import all_gather
 from paceline.data.sharded_loader import samples_in
+from paceline.model import state_values
 from paceline.recovery import framework_progress
 from paceline.recovery.framework_progress import FrameworkProgress, Structure
 from paceline.worker.training import Training

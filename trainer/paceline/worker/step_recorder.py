@@ -10,11 +10,11 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from paceline._torch.optimizer_hooks import on_step
-from paceline.backends.all_reduce.weight_checksum import checksums
 from paceline.control.collectives.store_client import StoreClient
 from paceline.data.position import Iteration
 from paceline.data.sampling import fingerprint
 from paceline.model.description import trained_parameters
+from paceline.model.weight_checksum import checksums
 from paceline.recovery.check_files import CheckPlan, StepRecord
 from paceline.telemetry.worker.input_checksums import StepInputs
 

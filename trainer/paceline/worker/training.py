@@ -23,6 +23,7 @@ from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
+from paceline.control.stalls.progress_watch import ProgressWatch
 from paceline.data import step_loop
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.legacy_shard import legacy_batch_source
@@ -39,7 +40,6 @@ from paceline.recovery.resume import UNRESTORED, Phase
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
-from paceline.telemetry.stalls.progress_watch import ProgressWatch
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.terminal import script_warnings

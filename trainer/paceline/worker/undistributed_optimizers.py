@@ -10,10 +10,10 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline._torch.tensors import uncompiled
-from paceline.backends.all_reduce.weight_checksum import checksums
 from paceline.data.datasets import CommonStore
 from paceline.data.sampling import fingerprint
 from paceline.model.description import trained_parameters
+from paceline.model.weight_checksum import checksums
 from paceline_core.errors import WeightsDiffer
 
 NAMED = 3  # Parameters that the error message names.

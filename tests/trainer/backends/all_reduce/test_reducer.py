@@ -15,8 +15,8 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.checkpoint import checkpoint
 
 from paceline.backends.all_reduce.reducer import FAILED, OTHER_SETTINGS, Reducer
+from paceline.backends.all_reduce.repair.group_recovery import GroupRecovery
 from paceline.model.description import describe
-from paceline.recovery.ring.group_recovery import GroupRecovery
 from paceline_core.errors import PeerLost, UsageError
 from tests.support.rings import Worker, by_one, seeded, together, weights
 from tests.support.trainer.reducer import data

@@ -7,8 +7,8 @@ import torch
 from safetensors.torch import load_file
 
 from paceline._torch.tensor_watcher import TensorWatcher
-from paceline.backends.all_reduce import weight_checksum
-from paceline.telemetry.server.checksum_comparison import KEPT_STEPS, ChecksumComparison
+from paceline.control.checksum_comparison import KEPT_STEPS, ChecksumComparison
+from paceline.model import weight_checksum
 from paceline_core.errors import WeightsDiffer
 from tests.support.runs import Run
 

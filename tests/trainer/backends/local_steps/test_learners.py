@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.checkpoint import state_values
+from paceline.model import state_values
 from tests.support.runs import Run, command, environment, manifest, write
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
 from tests.support.trainer.restarts import ended, killed_when, started, steps_of

@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import load_file
 
 from paceline.backends.local_steps import optimizer_state
-from paceline.checkpoint import state_values
 from paceline.checkpoint.snapshot import WorkerSnapshot, merge
+from paceline.model import state_values
 from tests.support.runs import Run
 from tests.support.trainer.local_steps import local, weights
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline._torch import startup
+from paceline import startup
 from paceline_core.launch import Launch, Role, local_environments
 from tests.support.inprocess import launch as in_server
 from tests.support.runs import Run
@@ -30,7 +30,7 @@ def test_it_is_measured_and_the_straggler_named(run: Run, tmp_path: Path) -> Non
 
 
 SEEN = """
-from paceline.model import weights
+from paceline.checkpoint import weights
 save = weights.save
 
 def seen(tensors, path):

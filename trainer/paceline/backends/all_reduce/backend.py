@@ -12,6 +12,9 @@ from paceline._torch import device as devices
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.all_reduce.reducer import Reducer
+from paceline.backends.all_reduce.repair.data_shares import DataShares
+from paceline.backends.all_reduce.repair.rebuild import RingRecovery
+from paceline.backends.all_reduce.repair.registered_modules import RegisteredModules
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
@@ -20,9 +23,6 @@ from paceline.model.description import describe, gradient_bytes, trained_paramet
 from paceline.model.gradient_heap import keep_freed_memory
 from paceline.model.signature import Signature
 from paceline.recovery.dry_run import DryRun, dry_run
-from paceline.recovery.ring.data_shares import DataShares
-from paceline.recovery.ring.rebuild import RingRecovery
-from paceline.recovery.ring.registered_modules import RegisteredModules
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.terminal import script_warnings

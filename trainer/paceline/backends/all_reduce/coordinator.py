@@ -15,16 +15,16 @@ from typing import Any
 from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
+from paceline.backends.all_reduce.repair.coordinator_takeover import Entry, JournalEntries, ReturningWorkers
+from paceline.backends.all_reduce.repair.regrouping import Regrouping, StartBarrier
+from paceline.backends.all_reduce.repair.snapshot_files import SnapshotFiles
 from paceline.control.acceptor import Acceptor, Handler
 from paceline.control.gathering import Gathering, JournaledCall
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import lost
-from paceline.control.reports import Reports
+from paceline.control.report_server import Reports
 from paceline.control.server_shell import ServerShell, for_peers
 from paceline.control.termination import Termination
-from paceline.recovery.coordinator_takeover import Entry, JournalEntries, ReturningWorkers
-from paceline.recovery.regrouping import Regrouping, StartBarrier
-from paceline.recovery.snapshot_files import SnapshotFiles
 from paceline_core.errors import NotFinite, PeerLost, WeightsDiffer, WorkerQuarantined
 from paceline_core.launch import Launch
 

@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from paceline.checkpoint.controller import CheckpointController
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import folder_probe
+from paceline.control.checkpoint_controller import CheckpointController
+from paceline.control.journal import SAVE_ANSWERS
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
-from paceline.recovery.journal import SAVE_ANSWERS
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.launch import Launch
 
 

@@ -12,11 +12,10 @@ import torch
 
 from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
-from paceline.backends.parameter_server import optimizer_state
 from paceline.checkpoint import part_writer, saved_tensors
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
-from paceline.model import optimizers
+from paceline.model import optimizer_state, optimizers
 from paceline.model.description import describe, trained_parameters
 from paceline.model.signature import Signature
 from paceline_core.buckets import Slice

@@ -12,11 +12,11 @@ import torch.distributed as dist
 
 from paceline._torch.gloo_sockets import SocketQueues
 from paceline._torch.tensors import uncompiled
-from paceline.backends.all_reduce import weight_checksum
+from paceline.checkpoint import weights
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.server_line import ServerLine
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.model import weight_files, weights
+from paceline.model import weight_checksum, weight_files
 from paceline.model.signature import Signature
 from paceline.telemetry import failure
 from paceline.telemetry.worker.phase_hooks import Observer

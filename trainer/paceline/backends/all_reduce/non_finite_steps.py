@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from paceline.control.key_value_store import Ask, Requester
 from paceline.control.membership import PRESENCE_SECONDS, Membership
-from paceline.control.reports import NAME_LENGTH
+from paceline.control.report_server import NAME_LENGTH
 from paceline.telemetry.server import reported_rows
 from paceline.telemetry.server.reported_rows import whole
 from paceline.terminal.text import printable

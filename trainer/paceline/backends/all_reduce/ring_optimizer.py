@@ -8,13 +8,13 @@ from typing import Any, Protocol
 import torch
 from torch.distributed import ReduceOp
 
-from paceline._torch.optimizer_hooks import on_step
+from paceline._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.reducer import Reducer
-from paceline.checkpoint import state_values
-from paceline.model.description import ADDED_LATE, trained_parameters
+from paceline.model import state_values
+from paceline.model.description import trained_parameters
 from paceline.model.finite_gradients import first_not_finite
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core.errors import UsageError

@@ -13,19 +13,20 @@ import torch
 
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce import group_checkpoint
+from paceline.backends.all_reduce.repair.rebuild import RingRecovery
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.backends.base import WorkerContext
-from paceline.checkpoint import part_writer, state_values
+from paceline.checkpoint import part_writer
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.model import state_values
 from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
 from paceline.recovery.capture import MAX_CHANGED_BYTES
 from paceline.recovery.resume import Resume
-from paceline.recovery.ring.rebuild import RingRecovery
 from paceline.telemetry.worker.reporter import Reporter
 from paceline_core.errors import UsageError
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from paceline._torch.optimizer_hooks import ADDED_LATE
 from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.backends.local_steps.learner import Learner, LearnerExchange, LearnerGradients
@@ -24,7 +25,7 @@ from paceline.backends.parameter_server.client.gradient_buckets import GradientB
 from paceline.backends.parameter_server.client.untrained_changes import TensorSlot, UntrainedChanges, slot_of
 from paceline.control.own_process import OwnProcess
 from paceline.model import codec
-from paceline.model.description import ADDED_LATE, trained_parameters
+from paceline.model.description import trained_parameters
 from paceline.model.signature import TRAINABLE
 from paceline.model.tensor_bytes import memory
 from paceline.telemetry.worker.phase_hooks import Observer

@@ -21,12 +21,12 @@ from paceline._torch.tensor_watcher import Changed
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.direct_sum import connect
+from paceline.backends.all_reduce.process_group import RingGroup
 from paceline.backends.all_reduce.reducer import Reducer, Waits
 from paceline.backends.all_reduce.ring_optimizer import spread, with_sparse_gradients
 from paceline.backends.parameter_server.client.exchange import Exchange, PendingPush
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges
 from paceline.control.collectives.rendezvous_store import RendezvousStore
-from paceline.recovery.ring.process_group import RingGroup
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.launch import Launch
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from paceline.checkpoint import state_values
+from paceline.model import state_values
 
 log = logging.getLogger("paceline")
 

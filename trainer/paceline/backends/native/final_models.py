@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 import torch
 
-from paceline.backends.all_reduce.weight_checksum import checksums
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import is_sharded, trained_parameters
+from paceline.model.weight_checksum import checksums
 
 MAX_PARTS = 4  # Each part's parameters stay in memory until the script ends.
 DIFFERENT_MODELS = (

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.recovery.journal import journal
+from paceline.control.journal import journal
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header

@@ -12,13 +12,13 @@ from rich.live import Live
 from rich.markup import escape
 from rich.spinner import Spinner
 
+from paceline.reports import formatting
+from paceline.reports import status_answer as answers
+from paceline.reports.status_answer import OddLossAnswer, Status, VerdictAnswer, selection
+from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
-from paceline.telemetry.report import formatting
-from paceline.telemetry.report import status_answer as answers
-from paceline.telemetry.report.status_answer import OddLossAnswer, Status, VerdictAnswer, selection
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import own_command, printable
-from paceline.terminal.worker_table import legend, table
 from paceline_core.errors import SpecError
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second

@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from typing import Any
 
+from paceline.checkpoint.record import CheckpointRecord
+from paceline.control.finiteness_record import FinitenessRecord
+from paceline.control.shares import Share, check_shares
+from paceline.reports.step_history import StepHistory
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
-from paceline.telemetry.report.step_history import StepHistory
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
-from paceline.telemetry.server.finiteness_record import FinitenessRecord
 from paceline.telemetry.server.same_batches import SameBatches
 from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
-from paceline.telemetry.server.shares import Share, check_shares
 from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.verdicts import Verdicts, of_workers, with_cause

@@ -1,1 +1,1 @@
-"""Measure the phases of a worker's steps and report them."""
+"""Measure the phases of a worker's steps."""

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from paceline.backends.all_reduce.weight_checksum import checksums
+from paceline.model.weight_checksum import checksums
 
 STEPS = 20  # The steps that a process samples.
 MAX_VALUES = 1000  # Per step. Sampling stops for a model that takes more, such as long lists.

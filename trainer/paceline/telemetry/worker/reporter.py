@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from paceline.control.journal import journal
 from paceline.control.own_process import is_whole_replica
 from paceline.model.signature import Signature
-from paceline.recovery.journal import journal
 from paceline.telemetry.worker.reported_values import ReportedValues
 from paceline.telemetry.worker.step_metrics import StepMetrics, StepRow
 from paceline.transport import endpoint

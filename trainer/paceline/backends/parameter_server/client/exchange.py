@@ -11,15 +11,14 @@ from typing import Any
 import torch
 
 from paceline._torch.grad_scaler import report_overflow, start_scaling, was_unscaled
-from paceline._torch.optimizer_hooks import RemoteState
+from paceline._torch.optimizer_hooks import ADDED_LATE, RemoteState
 from paceline._torch.tensor_watcher import Changed, TensorWatcher
-from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.parameter_targets import Targets
 from paceline.backends.parameter_server.client.shard_connection import Commit, PushAnswer, ShardConnection, answers
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
-from paceline.model import optimizers
-from paceline.model.description import ADDED_LATE, trained_parameters
+from paceline.model import optimizer_state, optimizers
+from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer

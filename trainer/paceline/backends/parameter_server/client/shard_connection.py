@@ -12,12 +12,13 @@ from typing import Any
 
 import torch
 
-from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.client.gradient_encoder import GradientEncoder
 from paceline.backends.parameter_server.client.parameter_targets import Targets
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.control.own_process import OwnProcess
+from paceline.model import optimizer_state
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Data, memory
 from paceline.telemetry.worker.injected_delay import InjectedDelay

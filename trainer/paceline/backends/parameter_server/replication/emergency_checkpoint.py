@@ -13,7 +13,7 @@ from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import WorkerSnapshot, with_replay
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.recovery.snapshot_store import SnapshotStore
+from paceline.control.snapshot_store import SnapshotStore
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 

@@ -12,10 +12,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.server.prepared_update import PreparedUpdate
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
+from paceline.model import optimizer_state
 from paceline.model.tensor_bytes import Data
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header

@@ -13,10 +13,10 @@ from paceline.backends.parameter_server.replication import replica_frames
 from paceline.backends.parameter_server.server.prepared_update import Changes, PreparedUpdate
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
-from paceline.control.reports import STATE_BYTES
+from paceline.control.report_server import STATE_BYTES
+from paceline.control.snapshot_store import SnapshotStore
 from paceline.model import optimizers
 from paceline.model.tensor_bytes import Bytes
-from paceline.recovery.snapshot_store import SnapshotStore
 from paceline.transport.channel import Channel
 from paceline.transport.frames import SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline_core.errors import ProtocolError

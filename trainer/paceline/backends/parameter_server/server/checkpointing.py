@@ -9,16 +9,15 @@ from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
-from paceline.checkpoint import part_writer
-from paceline.checkpoint.controller import CheckpointController
+from paceline.checkpoint import part_writer, weights
 from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.schedule import StepEnds
 from paceline.checkpoint.storage import lookup
+from paceline.control.checkpoint_controller import CheckpointController
 from paceline.control.key_value_store import KeyValueStore
 from paceline.control.membership import Membership
-from paceline.model import weights
-from paceline.telemetry.server.checkpoint_record import CheckpointRecord
 from paceline_core.events import Action, Apply, Event, Save
 from paceline_core.launch import Launch
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from paceline.backends.local_steps.merging import Merging
+from paceline.backends.parameter_server.server.merging import Merging
 from paceline.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
 from paceline.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.backends.parameter_server.server.shard import Push, Shard

@@ -6,7 +6,8 @@ import torch
 
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.shard import Shard
-from paceline.model import weight_files, weights
+from paceline.checkpoint import weights
+from paceline.model import weight_files
 from paceline.telemetry import json_text
 
 

@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from paceline.backends.local_steps.round_calls import RoundCalls
 from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.followers import FollowerConnections
 from paceline.backends.parameter_server.server.late_gradients import LateGradients
 from paceline.backends.parameter_server.server.leader_connection import LeaderConnection
+from paceline.backends.parameter_server.server.round_calls import RoundCalls
 from paceline.backends.parameter_server.server.sequencer import ArrivalLog, Sequencer, machine
 from paceline.backends.parameter_server.server.update_counter import UpdateCounter
 from paceline.control.membership import Membership

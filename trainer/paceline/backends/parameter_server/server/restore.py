@@ -4,11 +4,11 @@ from typing import Any
 
 import torch
 
-from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.checkpoint import saved_tensors
 from paceline.checkpoint.restore import Restored
+from paceline.model import optimizer_state
 from paceline_core.buckets import Slice
 
 FROM_CHECKPOINT = -1  # The sender of restored untrained tensors. It is no worker's rank, so all workers get them.

@@ -19,10 +19,9 @@ import torch
 
 from paceline._torch.device import host_buffer
 from paceline._torch.tensors import multiply_each
-from paceline.backends.parameter_server import optimizer_state
 from paceline.backends.parameter_server.server.bucket_pool import BucketPool
 from paceline.backends.parameter_server.server.resources import CPU
-from paceline.model import optimizers
+from paceline.model import optimizer_state, optimizers
 from paceline.model.finite_gradients import HALVES, all_finite, first_not_finite
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes

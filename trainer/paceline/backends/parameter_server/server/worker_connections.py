@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from paceline.backends.parameter_server import optimizer_state, untrained_codec
+from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.backends.parameter_server.server import memory_budget, resources
@@ -19,7 +19,7 @@ from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Push, Shard
 from paceline.control.membership import PRESENCE_SECONDS, Membership
-from paceline.model import codec, optimizers
+from paceline.model import codec, optimizer_state, optimizers
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics

@@ -1,0 +1,174 @@
+"""What a coordinator in a lost one's place takes over, where some workers knew more than others."""
+
+import csv
+import threading
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from paceline.backends.all_reduce.repair.snapshot_files import SnapshotFiles
+from paceline.control.acceptor import Acceptor
+from paceline.control.gathering import Call, Gathering, JournaledCall
+from paceline.control.journal import Journal
+from paceline.control.membership import Membership
+from paceline.telemetry import metrics
+from paceline.telemetry.server.step_log import COLUMNS, StepLog
+from paceline.transport import endpoint
+from paceline.transport.channel import Channel
+from paceline.transport.frames import VALUE_LIMIT, FrameKind, Header
+from paceline_core.launch import Role
+from paceline_core.spec import Level
+from paceline_credentials import files as credential_files
+from tests.support.inprocess import ID, launch
+from tests.support.runs import eventually
+from tests.support.strangers import counted
+from tests.support.trainer.regrouping import Peer
+
+PEER = cast(Channel, Peer())
+
+
+def gathering() -> Gathering:
+    membership = Membership(2, 5.0)
+    for worker in range(2):
+        membership.connected(worker, 0)
+    return Gathering(membership, 5.0, lambda _: None)
+
+
+def call(worker: int, number: int, place: int | None = None) -> JournaledCall:
+    return JournaledCall(worker, number, "mean", f"{worker}:{number}", f"#{place or number}")
+
+
+def test_who_has_its_answer_and_who_waits_for_it_are_given_the_same_values() -> None:
+    it = gathering()
+    it.restore([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
+    assert it.gather(1, Call(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
+    assert it.gather(1, Call(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
+    assert it.gather(0, Call(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
+
+
+def test_who_is_in_a_lost_workers_place_has_counted_its_calls_from_its_first() -> None:
+    it = gathering()
+    it.restore([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
+    assert it.gather(1, Call(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
+
+
+def test_the_next_call_is_a_new_one_where_all_had_their_answers() -> None:
+    it = gathering()
+    it.restore([call(0, 1), call(0, 2), call(1, 1), call(1, 2)])
+    assert not it.waiting
+    it.restore([])
+    assert not it.waiting
+
+
+def told(journal: Journal) -> list[dict[str, Any]]:
+    return [entry for part in journal.parts() for entry in part]
+
+
+def test_a_worker_tells_what_it_made_of_each_key() -> None:
+    journal = Journal()
+    for ask, answer in (
+        ({"op": "add", "key": "here", "amount": 1}, 1),
+        ({"op": "add", "key": "here", "amount": 2}, 5),  # others have added too
+        ({"op": "set", "key": "generation-0/a", "value": "eA=="}, None),
+        ({"op": "set", "key": "b", "value": "eA=="}, None),
+        ({"op": "set", "key": "gone", "value": "eA=="}, None),
+        ({"op": "delete", "key": "gone"}, True),
+        ({"op": "compare_set", "key": "b", "expected": "", "desired": "eQ=="}, "eA=="),
+        ({"op": "regroup", "before": 0, "told": {}}, {"generation": 1, "members": {}, "without": {"2": 1}}),
+        ({"op": "get", "keys": ["b"]}, ["eA=="]),
+    ):
+        journal.requested(ask)
+        journal.answered(ask, answer)
+    assert told(journal) == [
+        {"op": "add", "key": "here", "amount": 3},
+        {"op": "set", "key": "b", "value": "eA=="},
+        {"op": "regroup", "generation": 1, "without": {"2": 1}},
+    ]
+
+
+def test_of_calls_for_all_the_newest_two_are_told_and_in_parts_that_fit() -> None:
+    journal = Journal()
+    for number in range(1, 5):
+        journal.requested({"op": "gather", "call": number, "what": "mean", "value": "x" * VALUE_LIMIT})
+    assert [[entry["call"] for entry in part] for part in journal.parts()] == [[3], [4]]
+
+
+def row(step: int) -> dict[str, Any]:
+    return dict.fromkeys(COLUMNS[1:], 0) | {"step": step, "phases": {}}
+
+
+def test_the_log_of_steps_goes_on_without_a_torn_row_or_one_twice(tmp_path: Path) -> None:
+    before = StepLog(str(tmp_path))
+    before.write(0, [row(1), row(2)])
+    before.write(1, [row(1)])
+    before.close()
+    with (tmp_path / "steps.csv").open("a") as file:
+        file.write("1,2,0,0.5")
+    after = StepLog(str(tmp_path), append=True)
+    assert after.reached == {0: 2, 1: 1}
+    after.write(0, [row(2), row(3)])  # of the report that was not answered
+    after.write(1, [row(2)])
+    after.close()
+    with (tmp_path / "steps.csv").open() as file:
+        assert [(it["worker"], it["step"]) for it in csv.DictReader(file)] == [
+            ("0", "1"), ("0", "2"), ("1", "1"), ("0", "3"), ("1", "2"),
+        ]  # fmt: skip
+
+
+def test_of_a_long_log_of_steps_no_more_is_read_than_is_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = StepLog(str(tmp_path))
+    before.write(0, [row(step) for step in range(1, 50)])
+    before.write(1, [row(step) for step in range(1, 500)])
+    before.close()
+    nbytes = (tmp_path / "steps.csv").stat().st_size
+    monkeypatch.setattr("paceline.telemetry.server.step_log.LAST_BYTES", 100)
+    for workers, reached in ((1, {1: 499}), (2, {0: 49, 1: 499})):
+        after = StepLog(str(tmp_path), append=True, workers=workers)
+        assert after.reached == reached
+        after.close()
+    assert (tmp_path / "steps.csv").stat().st_size == nbytes
+
+
+def test_places_are_found_again_the_newest_two_of_each_worker(tmp_path: Path) -> None:
+    files = SnapshotFiles(str(tmp_path))
+    for worker, step, data in ((0, 1, b"a"), (0, 2, b"bb"), (0, 3, b"c"), (1, 2, b"d"), (1, 0, b"")):
+        files.store(Header(FrameKind.KEPT, b"", worker, 4, step, bucket=1), data)
+    found = [(it.worker, it.incarnation, it.step, it.bucket, data) for it, data in SnapshotFiles(str(tmp_path)).read()]
+    assert found == [(0, 4, 2, 1, b"bb"), (0, 4, 3, 1, b"c")]
+    files.remove()
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("kind", ["report", "store"])
+def test_nobody_of_another_training_is_taken_for_the_coordinator(tmp_path: Path, kind: str) -> None:
+    """Its address may be another's by now. That one is told nothing, and the right one is found when it is there."""
+    for name in ("ours", "another"):
+        credential_files.write(tmp_path / name, "test", ["ps-0"], 1)
+
+    def listens(name: str, address: str) -> tuple[Acceptor, Any]:
+        made = metrics.of_server("test", 0, Level.DETAILED)
+        told = launch(Role.SERVER, listen=address, tls=str(tmp_path / name / "ps-0"))
+        acceptor = Acceptor(
+            told, {kind: lambda channel, *_: channel.send(Header(FrameKind.READY, channel.training))}, made
+        )
+        acceptor.open()
+        return acceptor, made
+
+    stranger, made = listens("another", "127.0.0.1:0")
+    found: list[Channel] = []
+
+    def connects() -> None:
+        tls, training = str(tmp_path / "ours/worker-0"), bytes.fromhex(ID)
+        found.append(endpoint.connect(stranger.address, training, "ps-0", tls, 30, 10, moves=True))
+
+    address, thread = stranger.address, threading.Thread(target=connects)
+    thread.start()
+    eventually(lambda: counted(made).get("no_credential", 0) > 0)
+    assert not found
+    stranger.close()
+    ours, _ = listens("ours", address)
+    thread.join(30)
+    (channel,) = found
+    channel.close()
+    ours.close()

@@ -1,0 +1,293 @@
+"""AllReduce with `workers.minReplicas`: the ring goes on without a lost worker, whose data the others divide."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.support.runs import Outcome, eventually
+from tests.support.trainer.min_replicas import output
+from tests.support.trainer.restarts import ended, process_of, started
+from tests.support.trainer.ring_min_replicas import (
+    SCRIPT,
+    WORKERS,
+    asked,
+    each_sample_once,
+    lines,
+    soon_enough,
+)
+
+
+def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> Outcome:
+    """Kill these workers, the next when the ring has gone on without the one before, and that has come back."""
+    runner = started(folder, asked(), script, LATE=str(late))
+    for number, victim in enumerate(victims, 1):
+        known = len(lines(folder, victim))
+        eventually(lambda: len(lines(folder, victim)) >= known + 6)  # noqa: B023
+        kill(runner.pid, f"worker-{victim}")
+        if late < 60:
+            eventually(lambda: output(folder).count("rejoined at step") == number)  # noqa: B023
+        else:
+            eventually(lambda: "continue without it until" in output(folder))
+    soon_enough(folder)
+    return ended(runner, folder)
+
+
+def kill(runner: int, name: str) -> None:
+    pid = process_of(runner, name)
+    assert pid is not None
+    os.kill(pid, 9)
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_a_batch_that_the_script_leaves_out_keeps_nobody_out(tmp_path: Path) -> None:
+    skips_step = SCRIPT.replace(
+        "    for which, x in loader:\n",
+        "    for number, (which, x) in enumerate(loader):\n        if number == 4: continue\n",
+    )
+    assert skips_step != SCRIPT
+    outcome = run(tmp_path, 1, 2, script=skips_step)
+    assert outcome.code == 0, outcome.output
+
+
+AHEAD = """
+def ahead(loader):
+    batches = iter(loader)
+    held = next(batches, None)
+    while held is not None:
+        now, held = held, next(batches, None)
+        yield now
+for epoch in range(1000):"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_who_holds_one_batch_more_than_it_trains_with_loses_none(tmp_path: Path) -> None:
+    fetches = SCRIPT.replace("\nfor epoch in range(1000):", AHEAD).replace("in loader:", "in ahead(loader):")
+    assert "ahead(loader)" in fetches
+    outcome = run(tmp_path, 1, script=fetches)
+    assert outcome.code == 0, outcome.output
+    each_sample_once(tmp_path)
+
+
+STEPPED = "        steps.made += 1\n"
+CUT_OFF = """
+import socket
+from paceline.transport import endpoint
+def cut_off(connect=endpoint.connect):
+    endpoint.connect = lambda *given: (time.sleep(13), connect(*given))[1]
+    for name in os.listdir("/proc/self/fd"):
+        try: held = socket.socket(fileno=os.dup(int(name)))
+        except OSError: continue
+        with held:
+            if held.family == socket.AF_INET and not held.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                held.shutdown(socket.SHUT_RDWR)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp_path: Path) -> None:
+    first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
+    cut = SCRIPT.replace(STEPPED, f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n")
+    runner = started(tmp_path, asked(), CUT_OFF + cut, LATE="0")
+    eventually(lambda: "rejoined at step" in output(tmp_path))
+    soon_enough(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    (restart,) = outcome.result["restarts"]
+    assert (restart["replica"], restart["alone"]) == ("worker-1", True)
+    assert "this process of worker-1 has been replaced by a newer one" in restart["message"]
+    each_sample_once(tmp_path, (0, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
+)
+def test_a_ring_goes_on_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
+    outcome = run(tmp_path, *victims)
+    assert outcome.code == 0, outcome.output
+    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [
+        (f"worker-{v}", True) for v in victims
+    ]
+    each_sample_once(tmp_path)
+    steps = outcome.result["version"]
+    assert [lines(tmp_path, worker)[-1][0] for worker in range(WORKERS)] == [steps] * WORKERS
+
+
+@pytest.mark.slow
+def test_who_comes_after_the_others_have_ended_is_not_needed(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 0, late=1000)
+    assert outcome.code == 0, outcome.output
+    assert "worker-0 is no longer needed, because the other workers have finished training" in outcome.output
+    each_sample_once(tmp_path)
+    assert outcome.result["weights_sha256"]
+
+
+DIES_WHILE_IT_JOINS = (
+    """
+import os, time
+from paceline.backends.all_reduce import process_group
+died, newcomer = os.environ["SEEN"] + "-died", os.environ["PACELINE_INCARNATION"] != "0"
+if newcomer and os.path.exists(died): time.sleep(1000)
+kind, name = os.environ["WHILE"].split(".")
+kind = getattr(process_group, kind)
+def dies(self, *given, does=getattr(kind, name), **named):
+    if newcomer:
+        open(died, "w").close()
+        os.kill(os.getpid(), 9)
+    return does(self, *given, **named)
+setattr(kind, name, dies)
+"""
+    + SCRIPT
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
+@pytest.mark.sweep
+def test_who_dies_while_it_joins_is_not_waited_for(tmp_path: Path, what: str) -> None:
+    runner = started(tmp_path, asked(), DIES_WHILE_IT_JOINS, LATE="0", WHILE=what)
+    eventually(lambda: len(lines(tmp_path, 1)) >= 6)
+    kill(runner.pid, "worker-1")
+    eventually(lambda: (tmp_path / "seen-died").exists())
+    made = len(lines(tmp_path, 0))
+    eventually(lambda: len(lines(tmp_path, 0)) > made + 5)
+    soon_enough(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    each_sample_once(tmp_path, (0, 2))
+
+
+COMES_AT_THE_END = (
+    """
+import os, time
+from paceline.control.collectives.rendezvous_store import RendezvousStore
+came = os.environ["SEEN"] + "-came"
+def regroup(self, before, told, does=RendezvousStore.regroup):
+    if told is None: open(came, "w").close()
+    return does(self, before, told)
+RendezvousStore.regroup = regroup
+while os.environ["PACELINE_INCARNATION"] != "0" and not os.path.exists(os.environ["SEEN"] + "-trained"): time.sleep(0.1)
+"""
+    + SCRIPT
+    + """
+open(os.environ["SEEN"] + "-trained", "w").close()
+while not os.path.exists(came): time.sleep(0.05)
+time.sleep(1 + 2 * paceline.rank())  # one is still there when the other has ended
+"""
+)
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked(), COMES_AT_THE_END, LATE="0")
+    eventually(lambda: len(lines(tmp_path, 1)) >= 6)
+    kill(runner.pid, "worker-1")
+    eventually(lambda: "continue without it until" in output(tmp_path))
+    soon_enough(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert "worker-1 is no longer needed, because the other workers have finished training" in outcome.output
+    each_sample_once(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("late", "waits"),
+    [
+        (3, True),
+        pytest.param(3, False, marks=pytest.mark.sweep),
+        pytest.param(1000, True, marks=pytest.mark.sweep),
+        (1000, False),
+    ],
+)
+@pytest.mark.sweep
+def test_another_coordinator_knows_without_whom_the_ring_is(tmp_path: Path, late: int, waits: bool) -> None:
+    """A worker and the coordinator are lost, together or one after the other; another worker comes, or never."""
+    runner = started(tmp_path, asked(), SCRIPT, LATE=str(late))
+    eventually(lambda: len(lines(tmp_path, 1)) >= 6)
+    kill(runner.pid, "worker-1")
+    if waits:
+        eventually(lambda: "continue without it until" in output(tmp_path))
+    kill(runner.pid, "coordinator-0")
+    made = len(lines(tmp_path, 0))
+    eventually(lambda: len(lines(tmp_path, 0)) >= made + 30)
+    if late < 60:
+        eventually(lambda: len(lines(tmp_path, 1)) >= 20)
+    soon_enough(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert sorted((it["replica"], it["alone"]) for it in outcome.result["restarts"]) == [
+        ("coordinator-0", True), ("worker-1", True),
+    ]  # fmt: skip
+    each_sample_once(tmp_path)
+
+
+# Two reductions in each step, and after each epoch data that no worker has read before, worker 0 neither.
+OTHERWISE = SCRIPT.replace(
+    "        loss.backward()\n", "        model(which, x).backward()\n        loss.backward()\n"
+).replace(
+    "    if os.path.exists", "    for _ in paceline.shard(torch.utils.data.DataLoader(torch.arange(epoch + 9), 4)): pass\n    if os.path.exists"
+)  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_so_it_does_with_several_reductions_in_a_step_and_data_that_worker_0_has_not_read(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 0, script=OTHERWISE)
+    assert outcome.code == 0, outcome.output
+    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    each_sample_once(tmp_path)
+
+
+LOOKS = SCRIPT.replace("for epoch in", "if paceline.rank() == 0: next(iter(loader))\nfor epoch in")
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_so_it_does_where_worker_0_alone_looks_at_a_batch(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 1, script=LOOKS)
+    assert outcome.code == 0, outcome.output
+    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    each_sample_once(tmp_path)
+
+
+MEANS = SCRIPT.replace(
+    "    if os.path.exists", "    assert paceline.mean(float(epoch)) == epoch\n    if os.path.exists"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_so_it_does_where_workers_exchange_values(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 1, script=MEANS)
+    assert outcome.code == 0, outcome.output
+    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    each_sample_once(tmp_path)
+
+
+GENERATED = """
+import paceline, torch
+model = torch.nn.Linear(4, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])):
+    optimizer.zero_grad()
+    model(x / 900).square().mean().backward()
+    optimizer.step()
+    print(int(x[0, 0]), 0, file=open(f"{__import__('os').environ['SEEN']}-{paceline.rank()}", "a"))
+    __import__("time").sleep(0.03)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_where_data_cannot_be_read_again_the_others_wait(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 1, script=GENERATED)
+    assert outcome.code == 0, outcome.output
+    assert "continue without it until" not in outcome.output
+    batches = [items[0] for worker in range(WORKERS) for items in lines(tmp_path, worker)]
+    assert set(batches) == set(range(900))

@@ -1,0 +1,1 @@
+"""Rebuild a broken ring, admit replacements, and take over from a lost coordinator."""

@@ -1,0 +1,193 @@
+"""Inspect a DistributedTraining through the Kubernetes API, without Prometheus."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import Field, ValidationError
+
+from paceline.client import kubectl
+from paceline.reports import status_answer
+from paceline.reports.sources import local_process
+from paceline.reports.sources.training_source import Process, Snapshot
+from paceline.reports.status_answer import Answer, Clean, GoodputAnswer
+from paceline_core import validation
+from paceline_core.errors import SpecError
+from paceline_core.launch import Role, replicas
+from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
+
+METRICS_PORT = 9090  # The port of the first process in each pod.
+ENDED = ("Succeeded", "Failed")
+STATUS_SECONDS = 5.0  # A NetworkPolicy that drops the proxy's request shows only as a timeout.
+UNREACHED = ("Timeout", "ServiceUnavailable", "InternalError", "Forbidden")  # Reasons to try a port-forward instead.
+
+
+class Spent(Answer):
+    """The productive and lost time of a training over its whole lifetime, including restarts."""
+
+    productive: float = Field(default=0.0, alias="productiveSeconds")
+    lost: dict[Clean, float] = Field(default_factory=dict, alias="lostSeconds")
+
+    def goodput(self) -> GoodputAnswer:
+        """Convert to a GoodputAnswer, which adds the total time."""
+        return GoodputAnswer(
+            seconds=self.productive + sum(self.lost.values()), productive=self.productive, lost=self.lost
+        )
+
+
+class Condition(Answer):
+    """One entry of `status.conditions`."""
+
+    type: Clean
+    status: Clean
+    message: Clean = ""
+
+
+class Resource(Answer):
+    """The status of a DistributedTraining, as the operator writes it."""
+
+    phase: Clean = "Pending"
+    message: Clean = "the operator has not reconciled it yet"
+    step: int | None = None
+    progress: Clean | None = None
+    loss: float | None = None
+    spent: Spent | None = Field(default=None, alias="goodput")
+    conditions: tuple[Condition, ...] = ()
+
+    @property
+    def goodput(self) -> GoodputAnswer | None:
+        """Return the training's goodput, or None if it is unknown."""
+        return self.spent.goodput() if self.spent else None
+
+    def __str__(self) -> str:
+        loss = f"loss {self.loss:.4f}" if self.loss is not None else ""
+        step = f"step {self.step}" if self.step is not None else ""
+        slow = next((c.message for c in self.conditions if c.type == "Straggling" and c.status == "True"), "")
+        return ", ".join(text for text in (self.message, step, self.progress, loss, slow) if text)
+
+
+class ClusterTraining:
+    """A training in a cluster, identified by name and namespace.
+
+    Its pods are read through the API server's proxy. Where a NetworkPolicy or a missing permission prevents that, they
+    are read through a port-forward, which is slower, but which network policies do not apply to.
+    """
+
+    period = 2.0
+    page_port = METRICS_PORT
+
+    def __init__(self, training: str, namespace: str) -> None:
+        self.training = training
+        self.namespace = namespace
+        self._needs_forwarding = False
+
+    @property
+    def name(self) -> str:
+        """Return the name as namespace/name."""
+        return f"{self.namespace}/{self.training}"
+
+    @property
+    def trace_file(self) -> Path:
+        """Return the default trace path, in the current directory."""
+        return Path(f"{self.training}-trace.json")
+
+    def snapshot(self) -> Snapshot:
+        """Read the resource, and fetch the status from server 0 or the coordinator."""
+        body = self._get()
+        resource = self._resource(body)
+        if resource.phase in ENDED:
+            return Snapshot(resource.phase, str(resource), goodput=resource.goodput, ended=True)
+        pod = self._first_pod(body)
+        try:
+            status = status_answer.read(self._request(pod, 0, "status"), pod)
+        except kubectl.KubectlError as error:
+            if error.reason == "Forbidden":
+                raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
+            return Snapshot(resource.phase, f"{resource}; no worker table, because {error}", goodput=resource.goodput)
+        return Snapshot(resource.phase, resource.message, status, resource.goodput)
+
+    def has_ended(self) -> bool:
+        """Return True if the training has succeeded or failed. Raises SpecError."""
+        return self._resource(self._get()).phase in ENDED
+
+    def first_pod(self) -> str:
+        """Return the name of the pod that serves the status: server 0 or the coordinator. Raises SpecError."""
+        return self._first_pod(self._get())
+
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return every process of the training, with its `trace` or `stacks` page."""
+        body = self._get()
+        resource = self._resource(body)
+        if resource.phase in ENDED:
+            what = "traces" if page == "trace" else page
+            raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
+        spec = validation.training(body).spec
+        return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
+
+    def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[[], Any]:
+        # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
+        pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
+        return lambda: self._request(f"{self.training}-{role}-{pod}", process, page)
+
+    def _first_pod(self, body: Mapping[str, Any]) -> str:
+        ring = is_ring((body.get("spec") or {}).get("topology"))
+        return f"{self.training}-{Role.COORDINATOR if ring else Role.SERVER}-0"
+
+    def _get(self) -> dict[str, Any]:
+        path = f"/apis/{API_VERSION}/namespaces/{self.namespace}/distributedtrainings/{self.training}"
+        try:
+            body = kubectl.get(path)
+        except kubectl.KubectlError as error:
+            raise SpecError([self._trouble(error)]) from None
+        if not isinstance(body, dict):
+            raise SpecError([f"{path}: returned an invalid resource"])
+        return body
+
+    def _trouble(self, error: kubectl.KubectlError) -> str:
+        if error.reason == "Forbidden":
+            return f"{self.name}: missing permission to get distributedtrainings.paceline.dev ({error})"
+        if error.unknown_page:
+            return f"{self.name}: the cluster has no CRD for {API_VERSION}: install Paceline's chart"
+        if error.reason == "NotFound":
+            return f"there is no training {self.training} in namespace {self.namespace}, and no run folder of that name"
+        return f"{self.name}: {error}"
+
+    def _resource(self, body: dict[str, Any]) -> Resource:
+        try:
+            return Resource.model_validate(body.get("status") or {})
+        except ValidationError as error:
+            raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
+
+    def _request(self, pod: str, process: int, page: str) -> Any:
+        port = METRICS_PORT + process
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}"
+        try:
+            if self._needs_forwarding:
+                return self._forwarded(pod, port, page)
+            return kubectl.get(path, STATUS_SECONDS if page == "status" else None)
+        except kubectl.KubectlError as error:
+            if error.reason in UNREACHED and not self._needs_forwarding:
+                with suppress(kubectl.KubectlError):
+                    answer = self._forwarded(pod, port, page)
+                    self._needs_forwarding = True
+                    return answer
+            raise kubectl.KubectlError(error.reason, self._pod_trouble(pod, error)) from None
+
+    def _forwarded(self, pod: str, port: int, page: str) -> Any:
+        with kubectl.Forwarding(self.namespace, pod, port, 0) as forwarding:
+            try:
+                return local_process.get(f"http://127.0.0.1:{forwarding.port}/{page}", kubectl.SECONDS)
+            except local_process.NoAnswer as error:
+                raise kubectl.KubectlError("", str(error)) from None
+
+    def _pod_trouble(self, pod: str, error: kubectl.KubectlError) -> str:
+        if error.reason == "Forbidden":
+            return f"missing permission to get pods/proxy in namespace {self.namespace} ({error})"
+        if error.unknown_page:
+            return f"{pod} has no such page: it runs an older version of Paceline"
+        if error.reason == "NotFound":
+            return f"the pod {pod} does not exist"
+        if "timeout" in str(error).lower() or error.reason == "Timeout":
+            return f"the API server cannot reach {pod} ({error}); if a network policy blocks it, allow pods/portforward"
+        return f"{pod} does not answer ({error})"

@@ -1,0 +1,160 @@
+"""Watch a worker's progress from a thread, at no cost to its steps, and pass its state to the watchdog process."""
+
+import atexit
+import faulthandler
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from paceline._torch import collective_waits, thread_stacks
+from paceline.control.own_process import OwnProcess
+from paceline.control.stalls import own_stacks, watchdog
+from paceline.control.stalls.idle_report import IdleReport
+from paceline.control.stalls.stacks import Stacks
+from paceline.telemetry import json_text
+from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline_core import stalls
+from paceline_core.launch import Launch
+
+SAMPLE_SECONDS = 1.0
+MIN_SAMPLE_SECONDS = 0.1
+MIN_FROZEN_SECONDS = 1.0
+REPORTS_PER_LIMIT = 20  # An idle worker reports this many times within the stall limit.
+NOT_WATCHED = "a hang of %s will not be reported: %r"
+log = logging.getLogger("paceline")
+
+
+class ProgressWatch:
+    """The watch of one worker. Progress is a change of phase or a new collective, so an evaluation can count too."""
+
+    def __init__(self, launch: Launch, clock: PhaseClock) -> None:
+        self._launch = launch
+        self._clock = clock
+        self._training_thread = threading.get_ident()
+        self._own = OwnProcess()
+        self._stop = threading.Event()
+        self._limit = stalls.limit(0.0, launch.step_limit)  # The least that the server may apply.
+        self._report_seconds = max(MIN_SAMPLE_SECONDS, self._limit / REPORTS_PER_LIMIT)
+        self._is_native = False
+        self._thread: threading.Thread | None = None
+
+    @property
+    def _has_hidden_waits(self) -> bool:
+        """Return True if any call of torch may wait for other workers: in a script's collectives, or on a device."""
+        return self._is_native or (self._launch.spec.ring and self._clock.is_on_device)
+
+    def stacks(self) -> dict[str, Any]:
+        """Return the body of a worker's /stacks."""
+        stacks = own_stacks.select(thread_stacks.of_all_threads(), self._thread_to_show())
+        return {"workers": {str(self._launch.ordinal): stacks}}
+
+    def start(self, native: bool) -> None:
+        """Start watching the calling thread, or update whether its script uses torch.distributed itself."""
+        self._is_native = native
+        self._training_thread = threading.get_ident()
+        if self._thread is not None:
+            return
+        try:
+            process = self._start_watchdog()
+        except OSError as error:
+            log.warning(NOT_WATCHED, self._launch.name, error)
+            return
+        started = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(process, started), name="progress", daemon=True)
+        self._thread.start()
+        started.wait()  # The script's next call may hold the GIL forever.
+        atexit.register(self.stop)
+
+    def stop(self) -> None:
+        """Stop watching. A thread that is inside torch when Python shuts down would abort the process."""
+        if self._own and self._thread is not None:
+            self._stop.set()
+            self._thread.join(SAMPLE_SECONDS)
+
+    def _thread_to_show(self) -> int:
+        """Return the training thread, or the main thread if that has ended."""
+        is_alive = any(thread.ident == self._training_thread for thread in threading.enumerate())
+        return self._training_thread if is_alive else threading.main_thread().ident or 0
+
+    def _start_watchdog(self) -> "subprocess.Popen[bytes]":
+        """Start the process. Another thread cannot, because the script may fork or change its environment meanwhile."""
+        read_end, write_end = os.pipe()
+        os.set_blocking(write_end, False)
+        faulthandler.register(watchdog.DUMP, write_end, all_threads=True)
+        # A dump reads frames without the GIL, which can crash a process whose Python code is running. So the watchdog
+        # asks for one only after a silence that no busy machine explains.
+        frozen_seconds = max(MIN_FROZEN_SECONDS, self._limit / 2)
+        path = [str(Path(own_stacks.PACKAGE).parent), *map(str, sys.path)]
+        arguments = [os.getpid(), read_end, frozen_seconds, self._report_seconds, *path]
+        try:
+            return subprocess.Popen(
+                [sys.executable, "-I", "-S", watchdog.__file__, *map(str, arguments)],
+                env=os.environ | self._launch.to_environment(),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                bufsize=0,
+                pass_fds=(read_end,),
+            )
+        finally:
+            os.close(read_end)
+
+    def _run(self, process: "subprocess.Popen[bytes]", started: threading.Event) -> None:
+        assert process.stdin is not None, "it is a pipe"
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {watchdog.DUMP})
+        try:
+            for line in self._samples():
+                process.stdin.write(line.encode())
+                started.set()
+                if self._stop.wait(min(SAMPLE_SECONDS, self._report_seconds)):
+                    break
+        except BrokenPipeError:
+            pass  # A signal to the process group has ended the watchdog.
+        except Exception as error:
+            log.warning(NOT_WATCHED, self._launch.name, error)
+        finally:
+            started.set()
+            process.kill()
+            process.communicate()
+
+    def _samples(self) -> Iterator[str]:
+        """Yield a line for the watchdog on each request. It ends with a report if the worker is idle."""
+        # A signal to a thread's ID goes to that thread, and so does not interrupt a system call of the script.
+        target = threading.get_native_id() if sys.platform == "linux" else os.getpid()
+        last_progress: object = None
+        last_frames: list[thread_stacks.Frame] = []
+        progressed = moved = 0.0
+        while True:
+            now = time.monotonic()
+            thread = self._thread_to_show()
+            progress = self._clock.since, collective_waits.operation_count()
+            report = ""
+            if progress != last_progress:
+                last_progress = progress
+                progressed = moved = now
+            else:
+                threads = thread_stacks.of_all_threads()
+                frames = threads.get(thread, [])
+                if frames != last_frames:
+                    last_frames = frames
+                    moved = now
+                if now - progressed >= self._limit / 2:
+                    stacks = own_stacks.select(threads, thread)
+                    report = json_text.dumps(asdict(self._report(now - progressed, now - moved, frames, stacks)))
+            yield f"{now - progressed} {target} {thread} {int(self._has_hidden_waits)} {report}\n"
+
+    def _report(self, idle: float, still: float, frames: list[thread_stacks.Frame], stacks: Stacks) -> IdleReport:
+        waiting = own_stacks.is_waiting(frames, self._has_hidden_waits)
+        issued = collective_waits.nccl_operation_count()
+        if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
+            waiting = True
+        elif issued is not None and not waiting:  # With NCCL, any line that reads a tensor may be waiting.
+            waiting = None
+        return IdleReport(idle, still, stacks, waiting, self._has_hidden_waits, collectives=issued)

@@ -1,1 +1,0 @@
-"""Rebuild a ring in place after a worker is lost."""

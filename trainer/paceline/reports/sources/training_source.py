@@ -1,0 +1,48 @@
+"""The interface for reading a training's current state and its processes' pages."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from paceline.reports.status_answer import GoodputAnswer, Status
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The known state of a training at one moment."""
+
+    phase: str
+    message: str = ""
+    status: Status | None = None
+    goodput: GoodputAnswer | None = None  # Over its whole lifetime, including restarts, if that is recorded.
+    ended: bool = False  # The state is final.
+    lost: bool = False  # No source of the state responds.
+
+
+@dataclass(frozen=True)
+class Process:
+    """A process and one of its pages. Calling `fetch` can raise SpecError."""
+
+    replica: str
+    fetch: Callable[[], Any]
+
+
+class TrainingSource(Protocol):
+    """A training that the views can display."""
+
+    period: float  # Seconds between snapshots.
+
+    @property
+    def name(self) -> str:
+        """Return the display name."""
+
+    @property
+    def trace_file(self) -> Path:
+        """Return the default path of the merged trace."""
+
+    def snapshot(self) -> Snapshot:
+        """Return the current state. Raises SpecError if it cannot be determined."""
+
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return the processes with their `trace` or `stacks` page. Raises SpecError if there are none."""

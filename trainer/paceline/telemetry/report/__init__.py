@@ -1,1 +1,0 @@
-"""Render runs as HTML: the live page, the report and the comparison."""

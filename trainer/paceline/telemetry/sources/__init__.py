@@ -1,1 +1,0 @@
-"""The sources that commands read a training from: run folders, local processes and clusters."""
