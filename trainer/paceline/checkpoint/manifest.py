@@ -6,24 +6,37 @@
         ps-0.0.optimizer.safetensors    the optimizer state of those slices (see optimizer_state.py)
         worker-0.state                  a worker's RNG state, data position and registered objects
 
-The manifest includes a checksum of its own canonical serialization, so a change to any byte is detected.
+The manifest's first member is the SHA-256 of its stored bytes without that line, so a change to any byte is detected.
+
+To change what is stored, increase FORMAT and add a reader to READERS. Keep the earlier readers, and give a new field of
+`Manifest` a default for them. Every format must remain a JSON object with an integer `format`, within MAX_BYTES and
+MAX_VALUES: that is how an older release tells a newer checkpoint from a corrupt one.
 """
 
 import hashlib
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from paceline.files import bounded_reading
-from paceline_core.errors import CheckpointDamaged, SpecError
+from paceline_core.errors import CheckpointDamaged, SpecError, UsageError
 
 FILE = "checkpoint.json"
-FORMAT = 1
+FORMAT = 1  # The format that this release writes, and the newest that it reads.
 CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
+CHECKSUM_LINE = re.compile(rb'\{\n "checksum": "([0-9a-f]{64})",\n')
+FORMAT_LINE = re.compile(rb'^ "format":.*', re.MULTILINE)
+
+T = TypeVar("T")
+
+
+class CheckpointTooNew(UsageError):
+    """A newer release saved the checkpoint. It is not corrupt, so it must not be skipped, removed or overwritten."""
 
 
 @dataclass(frozen=True)
@@ -55,13 +68,14 @@ class Manifest:
         return sum(file.nbytes for file in self.files)
 
     def to_text(self) -> str:
-        """Return the canonical serialization, including its checksum."""
-        body = {"format": FORMAT, **asdict(self)}
-        return _canonical_json({**body, "checksum": hashlib.sha256(_canonical_json(body).encode()).hexdigest()})
+        """Return the text to store, including its checksum."""
+        body = json.dumps({"format": FORMAT, **asdict(self)}, indent=1, sort_keys=True, allow_nan=False) + "\n"
+        checksum = hashlib.sha256(body.encode()).hexdigest()
+        return f'{{\n "checksum": "{checksum}",\n' + body.removeprefix("{\n")
 
 
 def read(folder: Path) -> Manifest | None:
-    """Read the manifest in a folder, or return None if there is none. Raises CheckpointDamaged if it is corrupt."""
+    """Read the manifest in a folder, or return None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
     try:
         data = bounded_reading.whole(folder, FILE, MAX_BYTES)
     except SpecError as error:
@@ -70,13 +84,23 @@ def read(folder: Path) -> Manifest | None:
 
 
 def parsed(data: bytes, where: str) -> Manifest:
-    """Parse and verify a manifest. Raises CheckpointDamaged if it is corrupt."""
+    """Parse and verify a manifest. Raises CheckpointDamaged if it is corrupt, or CheckpointTooNew."""
     try:
         value = bounded_reading.json_value(data, MAX_VALUES)
-        manifest = _from_value(value)
-        if data.decode() != manifest.to_text():
+        version = _checked(value["format"], int)
+        if version > FORMAT and not _has_corrupt_format(data):
+            raise CheckpointTooNew(
+                f"{where}: was saved by a newer release of Paceline, in format {version}, and this release reads "
+                f"formats up to {FORMAT}: upgrade Paceline to use this checkpoint"
+            )
+        if not _matches_checksum(data):
             raise ValueError("its contents were modified after it was written")
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        if version not in READERS:
+            raise ValueError(f"no release writes format {version}")
+        manifest = READERS[version](value)
+        if any("/" in file.name or file.name in ("", ".", "..", FILE) for file in manifest.files):
+            raise ValueError("it names a file outside its folder")
+    except (ValueError, KeyError, TypeError) as error:
         raise CheckpointDamaged(f"{where}: {error}") from error
     return manifest
 
@@ -111,24 +135,41 @@ def _problem(path: Path, file: StoredFile, reads: bool) -> str | None:
         return f"{path}: cannot be read: {error.strerror}"
 
 
-def _from_value(value: Mapping[str, Any]) -> Manifest:
-    if value["format"] != FORMAT:
-        raise ValueError(f"its format is {value['format']!r}; this version reads {FORMAT}")
-    files = tuple(StoredFile(str(f["name"]), int(f["nbytes"]), str(f["sha256"])) for f in value["files"])
-    if any("/" in f.name or f.name in ("", ".", "..", FILE) for f in files):
-        raise ValueError("it names a file outside its folder")
+def _matches_checksum(data: bytes) -> bool:
+    line = CHECKSUM_LINE.match(data)
+    return line is not None and hashlib.sha256(b"{\n" + data[line.end() :]).hexdigest() == line[1].decode()
+
+
+def _has_corrupt_format(data: bytes) -> bool:
+    """Return True if the checksum proves that the manifest was written with a format number that this release reads.
+
+    A mismatch alone proves nothing, because a newer format may compute its checksum differently.
+    """
+    return any(_matches_checksum(FORMAT_LINE.sub(b' "format": %d,' % version, data, count=1)) for version in READERS)
+
+
+def _checked(value: object, kind: type[T]) -> T:
+    if not isinstance(value, kind) or isinstance(value, bool):
+        raise TypeError(f"it holds a value of type {type(value).__name__} where {kind.__name__} is expected")
+    return value
+
+
+def _read_format_1(value: Mapping[str, Any]) -> Manifest:
+    files = tuple(
+        StoredFile(_checked(file["name"], str), _checked(file["nbytes"], int), _checked(file["sha256"], str))
+        for file in _checked(value["files"], list)
+    )
     return Manifest(
-        int(value["step"]),
-        tuple(int(v) for v in value["versions"]),
-        str(value["training"]),
-        str(value["specification"]),
-        float(value["saved"]),
-        int(value["shards"]),
-        int(value["workers"]),
-        {str(k): str(v) for k, v in value["store"].items()},
-        files,
+        step=_checked(value["step"], int),
+        versions=tuple(_checked(version, int) for version in _checked(value["versions"], list)),
+        training=_checked(value["training"], str),
+        specification=_checked(value["specification"], str),
+        saved=_checked(value["saved"], float),
+        shards=_checked(value["shards"], int),
+        workers=_checked(value["workers"], int),
+        store={key: _checked(text, str) for key, text in _checked(value["store"], dict).items()},
+        files=files,
     )
 
 
-def _canonical_json(value: Mapping[str, Any]) -> str:
-    return json.dumps(value, indent=1, sort_keys=True, allow_nan=False) + "\n"
+READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = {1: _read_format_1}

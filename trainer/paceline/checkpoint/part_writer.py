@@ -140,6 +140,7 @@ def _check_finite(part: Part) -> None:
 def write_part(part: Part, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
     """Write one process's part of one optimizer group. Raises ValueError for non-finite weights, or a storage error."""
     _check_finite(part)
+    where.check_replaceable()  # Parts are written without waiting for `begin`, which another process calls.
     name = f"ps-{ordinal}.{part.pair}"
     state = optimizer_state.tensors(part.optimizer)
     tensors = {n: storable(t) for n, t in part.tensors.items()}

@@ -23,7 +23,7 @@ log = logging.getLogger("paceline")
 
 
 class Restored:
-    """A checkpoint opened for reading. Opening raises CheckpointDamaged if the manifest is missing or corrupt."""
+    """A checkpoint opened for reading. Opening raises CheckpointDamaged or CheckpointTooNew."""
 
     def __init__(
         self, place: CheckpointLocation, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
@@ -43,7 +43,7 @@ class Restored:
 
     @classmethod
     def of(cls, launch: Launch) -> "Restored | None":
-        """Return the checkpoint to resume from, or None for a fresh start. Raises CheckpointDamaged."""
+        """Return the checkpoint to resume from, if any. Raises CheckpointDamaged, CheckpointTooNew."""
         if launch.resume is None:
             return None
         reads = launch.ordinal == 0

@@ -4,7 +4,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.manifest import CheckpointTooNew, Manifest
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
@@ -37,7 +37,11 @@ class ResumePoint:
             root.check_usable()
             with suppress(OSError):  # Saving will report the error.
                 lookup.discard_unfinished(root)
-        restored = Restored.of(launch)
+        try:
+            restored = Restored.of(launch)
+        except CheckpointTooNew as error:
+            # A restart cannot help, and the operator recognizes such errors by their exact class name.
+            raise UsageError(str(error)) from None
         if restored is not None and launch.ordinal == 0 and _world_size_changed(restored, launch):
             _adapt_to_world_size(restored, launch)
         seconds = time.monotonic() - began
@@ -64,9 +68,9 @@ def _in_place(launch: Launch) -> ResumePoint:
     root = lookup.root(launch)
     newest = None
     restored = None
-    with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
+    with suppress(CheckpointDamaged, CheckpointTooNew, StoreRefused, StoreUnreachable, OSError):
         newest = None if root is None else lookup.newest(root.at_once(), reads=False)
-    with suppress(CheckpointDamaged, StoreRefused, StoreUnreachable, OSError):
+    with suppress(CheckpointDamaged, CheckpointTooNew, StoreRefused, StoreUnreachable, OSError):
         if launch.resume == NEWEST:
             restored = None if newest is None else Restored(*newest)
         elif launch.resume is not None:

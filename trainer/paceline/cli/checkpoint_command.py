@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 
-from paceline.checkpoint.manifest import FILE, Manifest
+from paceline.checkpoint.manifest import FILE, CheckpointTooNew, Manifest
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
@@ -38,6 +38,8 @@ def checkpoint_of(location: CheckpointLocation) -> CheckpointLocation:
         newest = lookup.newest(root)
     except CheckpointDamaged as error:
         raise SpecError([f"{root}: all checkpoints are corrupt: {error}"]) from None
+    except CheckpointTooNew as error:
+        raise SpecError([str(error)]) from None
     if newest is None:
         raise _none_in(location)
     checkpoint, _, skipped = newest
@@ -76,7 +78,7 @@ def show_all(location: CheckpointLocation) -> int:
 
 
 def verify(location: CheckpointLocation) -> int:
-    """Verify every file of every checkpoint. Return 1 if any is corrupt, else 0. Raises SpecError."""
+    """Verify every file of every checkpoint. Return 1 if any is corrupt or too new, else 0. Raises SpecError."""
     bad = 0
     for path in _all_checkpoints(location):
         problems = _problems(path)
@@ -135,16 +137,16 @@ def _read(location: CheckpointLocation) -> Manifest:
 def _manifest(location: CheckpointLocation) -> Manifest | None:
     try:
         return location.manifest()
-    except CheckpointDamaged as error:
+    except (CheckpointDamaged, CheckpointTooNew) as error:
         raise SpecError([str(error)]) from None
 
 
 def _all_checkpoints(location: CheckpointLocation) -> Sequence[CheckpointLocation]:
-    """Return the location itself if it has a manifest, even a corrupt one, or else the checkpoints in it."""
+    """Return the location itself if it has a manifest, even an unreadable one, or else the checkpoints in it."""
     try:
         if location.manifest() is not None:
             return [location]
-    except CheckpointDamaged:
+    except (CheckpointDamaged, CheckpointTooNew):
         return [location]
     if not (paths := root_of(location).complete()):
         raise _none_in(location)
@@ -154,6 +156,6 @@ def _all_checkpoints(location: CheckpointLocation) -> Sequence[CheckpointLocatio
 def _problems(location: CheckpointLocation) -> Sequence[str]:
     try:
         manifest = location.manifest()
-    except CheckpointDamaged as error:
+    except (CheckpointDamaged, CheckpointTooNew) as error:
         return [str(error)]
     return location.problems(manifest) if manifest else [f"{location}: has no manifest"]

@@ -11,12 +11,12 @@ import os
 import re
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint.manifest import FILE, Manifest, StoredFile
+from paceline.checkpoint.manifest import FILE, CheckpointTooNew, Manifest, StoredFile
 from paceline.checkpoint.storage.checkpoint_folder import NAME, step_of
 from paceline.checkpoint.storage.object_store import TIMEOUT_SECONDS, ObjectStore
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
@@ -78,13 +78,24 @@ class ObjectFolder:
         checkpoints = [name for name, keys in steps if self._key(name, FILE) in keys and step_of(name) <= newest]
         for name, keys in steps:
             if checkpoints and name not in checkpoints[:keep] and step_of(name) < step_of(checkpoints[0]):
+                try:
+                    self.inside(name).check_replaceable()
+                except CheckpointTooNew:
+                    continue
                 manifest = self._key(name, FILE)
                 # Remove the manifest first, so that a partly removed checkpoint never looks complete.
                 bucket.remove([key for key in keys if key == manifest])
                 bucket.remove([key for key in keys if key != manifest])
 
+    def check_replaceable(self) -> None:
+        """Raise CheckpointTooNew if a newer release saved this checkpoint."""
+        # The write that follows explains a refusal better: the response to a HEAD request has no error code.
+        with suppress(CheckpointDamaged, StoreRefused):
+            self.manifest()
+
     def begin(self) -> None:
-        """Start a save by removing the manifest that an earlier attempt may have left."""
+        """Start a save by removing the manifest that an earlier attempt may have left. Raises CheckpointTooNew."""
+        self.check_replaceable()
         self._bucket().remove([self._key(FILE)])
 
     def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
@@ -138,7 +149,7 @@ class ObjectFolder:
             pass
 
     def manifest(self) -> Manifest | None:
-        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
         where = f"{self}/{FILE}"
         try:
             data = self.read(FILE, checkpoint_manifest.MAX_BYTES)

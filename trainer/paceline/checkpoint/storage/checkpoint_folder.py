@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.checkpoint import manifest
-from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.manifest import CheckpointTooNew, Manifest, StoredFile
 from paceline.checkpoint.storage import visibility
 from paceline.files import private_writing
+from paceline_core.errors import CheckpointDamaged
 
 FOLDER = "checkpoints"  # The default location, inside the run folder.
 NAME = re.compile(r"step-(\d{9,})")
@@ -66,8 +67,16 @@ class Folder:
         """Remove all but the newest `keep` checkpoints, and older unfinished ones. Ignore steps after `newest`."""
         prune(self.path, keep, newest)
 
+    def check_replaceable(self) -> None:
+        """Raise CheckpointTooNew if a newer release saved this checkpoint."""
+        with suppress(CheckpointDamaged, OSError):
+            # List the folder first: NFS would cache a failed lookup, and hide the manifest that is written later.
+            if manifest.FILE in os.listdir(self.path):
+                self.manifest()
+
     def begin(self) -> None:
-        """Start a save by removing the manifest that an earlier attempt may have left."""
+        """Start a save by removing the manifest that an earlier attempt may have left. Raises CheckpointTooNew."""
+        self.check_replaceable()
         (self.path / manifest.FILE).unlink(missing_ok=True)
 
     def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
@@ -85,7 +94,7 @@ class Folder:
                 shutil.rmtree(self.path, ignore_errors=True)
 
     def manifest(self) -> Manifest | None:
-        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
         return manifest.read(self.path)
 
     def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
@@ -161,7 +170,10 @@ def prune(root: Path, keep: int, newest: float = math.inf) -> None:
             and step_of(path.name) < step_of(checkpoints[0].name)
         ):
             try:
+                Folder(path).check_replaceable()
                 _remove(path)
+            except CheckpointTooNew:
+                continue
             except OSError as error:
                 failure = error
     if failure is not None:

@@ -42,10 +42,14 @@ class CheckpointLocation(Protocol):
         """Remove all but the newest `keep` checkpoints, and unfinished ones older than the newest complete one.
 
         Checkpoints of steps after `newest` are neither removed nor counted: the training skipped them when it resumed.
+        Those of a newer release are never removed.
         """
 
+    def check_replaceable(self) -> None:
+        """Raise CheckpointTooNew if a newer release saved this checkpoint. Call this before changing its files."""
+
     def begin(self) -> None:
-        """Start a save by removing the manifest that an earlier attempt may have left."""
+        """Start a save by removing the manifest that an earlier attempt may have left. Raises CheckpointTooNew."""
 
     def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
         """Write one file durably. `fill` must create the file at the path that it receives."""
@@ -57,7 +61,7 @@ class CheckpointLocation(Protocol):
         """Remove this checkpoint if it is unfinished, ignoring errors."""
 
     def manifest(self) -> Manifest | None:
-        """Return the manifest, or None if there is none. Raises CheckpointDamaged if it is corrupt."""
+        """Return the manifest, or None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
 
     def problems(self, manifest: Manifest, reads: bool = True) -> list[str]:
         """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""

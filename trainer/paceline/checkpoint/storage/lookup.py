@@ -44,7 +44,8 @@ def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> No
 def newest(root: CheckpointLocation, reads: bool = True) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
     """Return the newest intact checkpoint, its manifest and the problems of newer ones, or None if none exists.
 
-    If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt.
+    If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt, and
+    CheckpointTooNew instead of skipping one that a newer release saved.
     """
     skipped: list[str] = []
     for location in root.complete():
