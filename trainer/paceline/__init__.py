@@ -20,6 +20,7 @@ from paceline.version import __version__ as __version__
 from paceline_core.errors import (
     BatchNeeded,
     CheckpointDamaged,
+    GpuMissing,
     LaunchError,
     ModelMismatch,
     NotFinite,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 __all__ = [
     "BatchNeeded",
     "CheckpointDamaged",
+    "GpuMissing",
     "LaunchError",
     "ModelMismatch",
     "NotFinite",

@@ -1,10 +1,11 @@
 """Submit and manage trainings in a cluster, through kubectl and the user's kubeconfig.
 
-from paceline.client import Client, Script, Submission
+Example:
+    from paceline.client import Client, Script, Submission
 
-client = Client(namespace="team")
-name = client.submit(Submission.of_script(Script("train.py", workers=4)))
-print(client.wait(name).phase)
+    client = Client(namespace="team")
+    name = client.submit(Submission.of_script(Script("train.py", workers=4)))
+    print(client.wait(name).phase)
 """
 
 from paceline.client.submission import Submission

@@ -156,4 +156,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
 
 class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):  # type: ignore[misc]
-    """A `transformers.Seq2SeqTrainer` that trains like this module's `Trainer`."""
+    """A `transformers.Seq2SeqTrainer` that trains like this module's `Trainer`.
+
+    Example:
+        from paceline.integrations.transformers import Seq2SeqTrainer
+
+        Seq2SeqTrainer(model=model, args=Seq2SeqTrainingArguments("out"), train_dataset=data).train()
+    """
