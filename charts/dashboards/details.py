@@ -104,7 +104,7 @@ LEARNING = (
         "cps",
         Target(rate(of("paceline_server_gradients_rejected_total"), "reason"), "{{reason}}"),
         presence=Presence.TROUBLE,
-        runbook="PacelineGradientNormRejected",
+        runbook="PacelineStalenessHigh",
     ),
     lines(
         "Not finite",

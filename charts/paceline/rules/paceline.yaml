@@ -300,27 +300,6 @@ groups:
             mixed precision overflows.
           runbook_url: docs/runbooks/PacelineNonFiniteGradients.md
 
-      - alert: PacelineGradientNormRejected
-        expr: |
-          sum by (namespace, training, worker) (
-            (
-              paceline_server_gradients_rejected_total{reason="norm"}
-              unless max_over_time(paceline_server_gradients_rejected_total{reason="norm"}[1h] offset 10m)
-            )
-            or increase(paceline_server_gradients_rejected_total{reason="norm"}[10m])
-          ) > 0
-          and on (namespace, training) training:paceline_active:group
-        labels: {severity: warning}
-        annotations:
-          summary: >-
-            Gradients of worker {{ $labels.worker }} of
-            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }}
-            were rejected for their norm in the last 10 minutes ({{ $value | printf "%.0f" }} seen).
-          description: >-
-            Compare paceline_worker_gradient_norm of this worker with the others'. If it stands out, check its data; if
-            all have grown, the training is diverging.
-          runbook_url: docs/runbooks/PacelineGradientNormRejected.md
-
       - alert: PacelinePeersRejected
         expr: |
           sum by (namespace, training, server, reason) (
