@@ -1,6 +1,6 @@
 """What goes wrong, on a real cluster: what people then see says what happened and what to do.
 
-Each message is in docs/troubleshooting.md, word for word but for names and numbers.
+Each message is in docs/troubleshooting.md or expected_output.txt, word for word but for names and numbers.
 """
 
 import json

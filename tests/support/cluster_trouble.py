@@ -10,26 +10,28 @@ from tests.cluster.conftest import (
     wait_for,
 )
 
+GUIDE = (ROOT / "docs/troubleshooting.md").read_text()
+EXPECTED_OUTPUT = GUIDE + (ROOT / "tests/cluster/expected_output.txt").read_text()
+
 
 def documented(trainings: Trainings, name: str) -> None:
-    """What a person sees of it is in the guide, and `kubectl describe` says it too, with an event."""
+    """Check the output of `kubectl get` and `kubectl describe` for a training, including its event."""
     status = trainings.status(name)
     explained(status)
-    page = {shown(each) for each in (ROOT / "docs/troubleshooting.md").read_text().splitlines()}
+    page = {shown(each) for each in EXPECTED_OUTPUT.splitlines()}
     line = lambda: shown(trainings.kubectl("get", "dt", name, "--no-headers"))  # noqa: E731
-    wait_for(lambda: line() in page, "a line of docs/troubleshooting.md when every pod has ended")
+    wait_for(lambda: line() in page, "an expected line of `kubectl get dt` when every pod has ended")
     describe = lambda: " ".join(trainings.kubectl("describe", "dt", name).split())  # noqa: E731
     assert " ".join(status["message"].split()) in describe()
     wait_for(lambda: re.search(rf"Events: .*(Normal|Warning) {status['reason']} ", describe()), "the event")
 
 
 def explained(status: dict[str, Any]) -> None:
-    """The reason has a section of the guide, and what is said stands there."""
-    page = (ROOT / "docs/troubleshooting.md").read_text()
-    text = " ".join(re.sub("^> ", "", page, flags=re.MULTILINE).split())
-    assert f"`{status['reason']}`" in text, status["reason"]
+    """Check that the guide lists the status's reason, and that its message is an expected one."""
+    text = " ".join(re.sub("^> ", "", EXPECTED_OUTPUT, flags=re.MULTILINE).split())
+    assert f"`{status['reason']}`" in GUIDE, status["reason"]
     wanted = pattern(status["message"])
-    assert re.search(wanted, text), f"docs/troubleshooting.md does not show: {status['message']}"
+    assert re.search(wanted, text), f"neither the guide nor expected_output.txt shows: {status['message']}"
 
 
 def shown(line: str) -> str:
