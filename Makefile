@@ -21,10 +21,10 @@ SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS
 	PACELINE_KILL_STEPS=26 PACELINE_KILLS=30,200 PACELINE_PUNISH=50 PACELINE_STORM_SECONDS=300 \
 	PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PYTEST_ADDOPTS=--timeout=7200
 
-.PHONY: site help run test test-cluster unit-tests check lint sweep test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
+.PHONY: screenshots screenshots-pages screenshots-dashboards site help run test test-cluster unit-tests check lint sweep test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
 
 help: ## list the targets
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
 
 $(READY): EXTRAS := dev
 $(VENV)/.runnable: EXTRAS := trainer,examples
@@ -52,7 +52,7 @@ check: $(READY) ## lint and the unit tests
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync lint unit-tests
 
 unit-tests: $(READY)
-	@$(BIN)/pytest -m "not slow and not cluster and not sweep" tests/core tests/operator
+	@$(BIN)/pytest -m "not slow and not cluster and not sweep and not exclusive" $(PARALLEL) tests/core tests/operator tests/trainer
 
 test: $(READY) ## every test that needs neither root nor an outside server, except the sweep's
 	@failed=0; $(BIN)/pytest -m "not cluster and not sweep and not exclusive" $(PARALLEL) --durations 10 || failed=1; \
@@ -107,6 +107,18 @@ docs: $(READY) ## regenerate the reference pages, the chart's README.md and the 
 	@$(BIN)/python docs/generate_compatibility.py
 	@$(BIN)/python docs/generate_chart_readme.py
 	@$(BIN)/python -m charts.dashboards
+
+screenshots: ## regenerate all screenshots in docs/images, on an idle machine (needs root and Go)
+	@$(MAKE) --no-print-directory --jobs 1 tools screenshots-pages screenshots-dashboards
+
+screenshots-pages: $(READY) ## only those of the live page and the reports (needs Chromium)
+	@$(BIN)/python -m docs.screenshots
+
+# The dashboards' tests draw the pictures. CI=true makes a missing program an error instead of a skip.
+screenshots-dashboards: DRAW = env -u KUBECONFIG CI=true PACELINE_PICTURES=$(CURDIR)/docs/images $(BIN)/pytest
+screenshots-dashboards: $(READY) ## only those of the dashboards; starts and stops the test cluster (needs `make tools`)
+	@$(DRAW) -m sweep tests/observability/test_drawn_dashboard.py
+	@trap 'tests/cluster/cluster down' EXIT; tests/cluster/start --no-training && $(DRAW) tests/cluster/test_monitoring.py
 
 crd: $(READY) ## regenerate manifests/crd.yaml and the chart's copy from the specification
 	@$(BIN)/python -m paceline_operator.definition.crd
