@@ -72,7 +72,7 @@ class Servers:
         """Of this server's shards."""
         return self.replication((ordinal + 1) % len(self.served))._holder.replicas
 
-    def demand_alike(self) -> None:
+    def check_replicas_match(self) -> None:
         """Each copy is its shard, once it has carried out what it holds."""
         for ordinal, served in enumerate(self.served):
             for pair, executor in served.service.connections.executors.items():
@@ -117,7 +117,7 @@ def test_a_copy_follows_whatever_a_script_changes(serving: Serving, after: Any, 
     trained = OPTIMIZERS[optimizer](model)
     servers.session.add(model, trained)
     train(model, trained, after, 0)
-    servers.demand_alike()
+    servers.check_replicas_match()
     servers.close()
 
 
@@ -150,8 +150,8 @@ def test_a_copy_follows_where_gradients_are_missing_not_finite_or_limited(
         (loss * (float("nan") if step == 4 else 1.0)).backward()
         optimizer.step()
         if step in (1, 4, 5):
-            servers.demand_alike()
-    servers.demand_alike()
+            servers.check_replicas_match()
+    servers.check_replicas_match()
     servers.close()
 
 
@@ -163,7 +163,7 @@ def test_a_copy_follows_each_of_two_optimizers(serving: Serving) -> None:
         servers.session.add(model, optimizer)
     for (model, _), optimizer in zip(pairs, optimizers, strict=True):
         train(model, optimizer, nothing, 0)
-    servers.demand_alike()
+    servers.check_replicas_match()
     servers.close()
 
 
@@ -182,7 +182,7 @@ def test_connections_between_servers_that_break_cost_nothing(serving: Serving) -
 
     servers.session.add(model, optimizer)
     train(model, optimizer, cuts, 0)
-    servers.demand_alike()
+    servers.check_replicas_match()
     alone = network()
     train(alone, torch.optim.Adam(alone.parameters(), lr=0.01), nothing, 0)
     for name, tensor in alone.state_dict().items():
@@ -220,9 +220,9 @@ def test_what_is_no_update_ends_its_connection_and_changes_nothing(serving: Serv
         else:
             with pytest.raises(PeerLost):
                 channel.introduce(hello, asked)
-    servers.demand_alike()
+    servers.check_replicas_match()
     train(model, optimizer, nothing, 0)
-    servers.demand_alike()
+    servers.check_replicas_match()
     servers.close()
 
 
