@@ -1,4 +1,4 @@
-"""Checkpoints as files: whole or not there, and never taken when a byte is not as it was written."""
+"""Checkpoint files are committed atomically, and any corruption is detected."""
 
 import math
 import os
@@ -37,10 +37,10 @@ from tests.support.trainer.checkpoint_files import newest, saved
 
 @dataclass(frozen=True)
 class Kept:
-    """A place of checkpoints, and where its files can be changed behind its back."""
+    """A checkpoint location, and the folder in which a test can corrupt its files."""
 
     place: CheckpointLocation
-    sampled: int  # of so many bytes one is changed
+    sampled: int  # One in this many bytes is changed.
     files: Path
 
     def on_disk(self, place: CheckpointLocation) -> Path:
@@ -57,36 +57,36 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     return Kept(ObjectFolder(f"s3://{server.bucket()}/some/where/digits"), 3, server.folder)
 
 
-def test_the_newest_is_found_and_what_it_says_comes_back(kept: Kept) -> None:
+def test_newest_checkpoint_is_found_and_read(kept: Kept) -> None:
     for step in (5, 20, 100):
         saved(kept.place, step)
-    place, found, wrong = lookup.newest(kept.place) or pytest.fail("none")
-    assert (place.name, found.step, found.versions, wrong) == ("step-000000100", 100, (100,), [])
+    place, found, problems = lookup.newest(kept.place) or pytest.fail("none")
+    assert (place.name, found.step, found.versions, problems) == ("step-000000100", 100, (100,), [])
     assert found.store == {"data/0": "7 it"}
     with place.local(found.files[0]) as path:
         assert path.read_bytes() == b"weights100"
 
 
-def test_every_byte_that_is_changed_is_noticed_and_the_one_before_is_taken(kept: Kept) -> None:
+def test_any_flipped_byte_falls_back_to_previous(kept: Kept) -> None:
     before, last = saved(kept.place, 5), saved(kept.place, 10)
-    chance = random.Random(seed := chosen_seed())
+    rng = random.Random(seed := chosen_seed())
     print(f"seed {seed}")
     for file in sorted(kept.on_disk(last).iterdir()):
         content = file.read_bytes()
-        for place in range(chance.randrange(min(kept.sampled, len(content))), len(content), kept.sampled):
+        for place in range(rng.randrange(min(kept.sampled, len(content))), len(content), kept.sampled):
             for bit in (1, 0x20, 0x80):
                 changed = bytearray(content)
                 changed[place] ^= bit
                 file.write_bytes(changed)
-                found, wrong = newest(kept.place)
+                found, problems = newest(kept.place)
                 assert found == before, (file.name, place, bit)
-                assert wrong, "what is passed over is named"
-                assert file.name in wrong[0]
+                assert problems, "what is passed over is named"
+                assert file.name in problems[0]
         file.write_bytes(content)
     assert newest(kept.place) == (last, [])
 
 
-def test_a_file_that_is_cut_missing_longer_or_of_another_is_noticed(kept: Kept) -> None:
+def test_truncated_missing_or_swapped_file_is_detected(kept: Kept) -> None:
     before, last = saved(kept.place, 5), saved(kept.place, 10)
     other = kept.on_disk(saved(kept.place.inside("another"), 10, b"other's"))
     for file in sorted(kept.on_disk(last).iterdir()):
@@ -102,13 +102,13 @@ def test_a_file_that_is_cut_missing_longer_or_of_another_is_noticed(kept: Kept) 
     assert newest(kept.place)[0] == last
 
 
-def test_one_server_reads_all_and_the_others_what_they_need(kept: Kept) -> None:
-    """With ten servers everything would be read ten times before the first step."""
+def test_only_server_0_verifies_all_files(kept: Kept) -> None:
+    """Otherwise every server would read the whole checkpoint before the first step."""
     before, last = saved(kept.place, 5), saved(kept.place, 10)
     damage(kept.on_disk(last) / "worker-0.state")
     to = kept.place.absolute.removesuffix("/digits")
-    asked = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": to}, resume=NEWEST)
-    first, other = (Restored.of(replace(asked, training="digits", ordinal=ordinal)) for ordinal in (0, 1))
+    server_launch = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": to}, resume=NEWEST)
+    first, other = (Restored.of(replace(server_launch, training="digits", ordinal=ordinal)) for ordinal in (0, 1))
     assert first is not None
     assert other is not None
     assert (first.place, other.place) == (before, last)
@@ -120,7 +120,7 @@ def test_one_server_reads_all_and_the_others_what_they_need(kept: Kept) -> None:
     assert (other.place, other.worker_state(0)) == (before, b"weights5")
 
 
-def test_a_link_is_no_file_of_a_checkpoint(tmp_path: Path) -> None:
+def test_symlinked_checkpoint_file_is_rejected(tmp_path: Path) -> None:
     before, last = saved(Folder(tmp_path), 5), saved(Folder(tmp_path), 10)
     for file in sorted((tmp_path / last.name).iterdir()):
         content = file.read_bytes()
@@ -134,24 +134,24 @@ def test_a_link_is_no_file_of_a_checkpoint(tmp_path: Path) -> None:
     assert newest(Folder(tmp_path))[0] == last
 
 
-def test_when_none_is_whole_that_is_said(kept: Kept) -> None:
+def test_lookup_fails_when_all_checkpoints_are_corrupt(kept: Kept) -> None:
     assert lookup.newest(kept.place.inside("nothing")) is None
     (kept.on_disk(saved(kept.place, 5)) / "worker-0.state").unlink()
     with pytest.raises(CheckpointDamaged, match=r"worker-0\.state: is missing"):
         lookup.newest(kept.place)
 
 
-def test_a_manifest_that_names_files_elsewhere_is_refused(kept: Kept) -> None:
+def test_manifest_with_path_outside_folder_is_refused(kept: Kept) -> None:
     for name in ("../x", "", "..", "checkpoint.json"):
         where = lookup.of_step(kept.place, 1)
-        made = Manifest(1, (1,), "digits", "ab", 1.5, 1, 1, {}, (StoredFile(name, 1, "00"),))
+        contents = Manifest(1, (1,), "digits", "ab", 1.5, 1, 1, {}, (StoredFile(name, 1, "00"),))
         kept.on_disk(where).mkdir(parents=True, exist_ok=True)
-        (kept.on_disk(where) / manifest.FILE).write_text(made.to_text())
+        (kept.on_disk(where) / manifest.FILE).write_text(contents.to_text())
         with pytest.raises(CheckpointDamaged, match="outside its folder"):
             where.manifest()
 
 
-def test_the_newest_are_kept_and_what_was_left_unfinished_goes(kept: Kept) -> None:
+def test_prune_removes_old_and_abandoned_checkpoints(kept: Kept) -> None:
     for step in (5, 10, 15):
         saved(kept.place, step)
     for unfinished in (7, 20):
@@ -161,17 +161,17 @@ def test_the_newest_are_kept_and_what_was_left_unfinished_goes(kept: Kept) -> No
     assert names == {"step-000000010", "step-000000015", "step-000000020"}
 
 
-def test_what_was_passed_over_takes_the_place_of_no_other(kept: Kept) -> None:
+def test_prune_ignores_skipped_later_checkpoints(kept: Kept) -> None:
     for step in (10, 20, 30):
         saved(kept.place, step)
     lookup.of_step(kept.place, 12).write("x", lambda path: path.touch())
-    saved(kept.place, 15)  # by a training that went on from step 10, for those of 20 and 30 were damaged
+    saved(kept.place, 15)  # As if resumed from step 10, because steps 20 and 30 were corrupt.
     kept.place.prune(1, 15)
     assert [place.name[-2:] for place in kept.place.complete()] == ["30", "20", "15"]
     assert kept.place.unfinished() == []
 
 
-def test_what_killed_saves_have_left_makes_room_before_the_next(kept: Kept) -> None:
+def test_unfinished_saves_before_given_step_are_discarded(kept: Kept) -> None:
     saved(kept.place, 10)
     for unfinished in (7, 20, 30):
         lookup.of_step(kept.place, unfinished).write("x", lambda path: path.touch())
@@ -182,7 +182,7 @@ def test_what_killed_saves_have_left_makes_room_before_the_next(kept: Kept) -> N
     lookup.discard_unfinished(kept.place.inside("nowhere"))
 
 
-def test_what_is_unfinished_is_discarded_and_a_whole_one_is_not(kept: Kept) -> None:
+def test_discard_keeps_complete_checkpoint(kept: Kept) -> None:
     unfinished = lookup.of_step(kept.place, 4)
     unfinished.write("x", lambda path: path.write_bytes(b"x"))
     unfinished.discard()
@@ -195,21 +195,21 @@ def test_what_is_unfinished_is_discarded_and_a_whole_one_is_not(kept: Kept) -> N
     assert saved(kept.place, 8) == newest(kept.place)[0], "another attempt saves the same step"
 
 
-def test_where_a_file_cannot_even_be_looked_at_saving_and_finding_go_on(tmp_path: Path) -> None:
-    Folder(tmp_path / ("x" * 300)).discard()  # the system refuses to look there, as on a mount that is gone
+def test_unreadable_paths_do_not_break_discard_or_lookup(tmp_path: Path) -> None:
+    Folder(tmp_path / ("x" * 300)).discard()  # The lookup fails, as on a lost mount.
     before = saved(Folder(tmp_path), 5)
     (lookup.of_step(Folder(tmp_path), 6).path / manifest.FILE).mkdir(parents=True)
-    found, wrong = newest(Folder(tmp_path))
+    found, problems = newest(Folder(tmp_path))
     assert found == before
-    assert "checkpoint.json: is not a regular file" in wrong[0]
+    assert "checkpoint.json: is not a regular file" in problems[0]
 
 
-def test_what_reading_a_file_fails_with_is_said() -> None:
+def test_read_error_names_file_and_cause() -> None:
     with pytest.raises(SpecError, match="mem: cannot be read: Input/output error"):
         bounded_reading.whole(Path(f"/proc/{os.getpid()}"), "mem", 100)
 
 
-def test_a_folder_that_stays_keeps_no_other_from_being_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prune_continues_after_failed_removal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for step in range(5):
         saved(Folder(tmp_path), step)
 
@@ -224,8 +224,8 @@ def test_a_folder_that_stays_keeps_no_other_from_being_removed(tmp_path: Path, m
     assert {path.name[-1] for path in tmp_path.iterdir()} == {"1", "3", "4"}
 
 
-def test_a_store_that_complains_of_what_is_gone_is_no_failure(tmp_path: Path) -> None:
-    """As Google's and Azure's do; this one of the library does too."""
+def test_removing_missing_objects_succeeds(tmp_path: Path) -> None:
+    """Like GCS and Azure, the local store raises an error for a missing object."""
     store = ObjectStore("s3://bucket")
     store._store = obstore.store.LocalStore(tmp_path)
     for name in ("a", "b", "c"):
@@ -249,7 +249,7 @@ EVENTS = {
 
 
 def killed_while_saving(root: Path, most: int) -> bool:
-    """Whether a process that saves one more checkpoint, and removes the old one, is killed after so many operations."""
+    """Save and prune in a child that is killed after `most` file operations, and return whether it was killed."""
     child = os.fork()
     if child == 0:
         seen = iter(range(most))
@@ -267,7 +267,7 @@ def killed_while_saving(root: Path, most: int) -> bool:
     return status != 0
 
 
-def test_killed_at_every_file_operation_of_a_save_a_whole_checkpoint_stays(tmp_path: Path) -> None:
+def test_kill_during_save_leaves_complete_checkpoint(tmp_path: Path) -> None:
     most, killed = 0, True
     while killed:
         root = tmp_path / f"at-{most}"
@@ -294,11 +294,11 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_states_come_back_as_they_were(value: Any) -> None:
+def test_plain_state_values_round_trip(value: Any) -> None:
     assert state_values.decode(state_values.encode(value)) == value
 
 
-def test_tensors_and_arrays_come_back_as_they_were() -> None:
+def test_tensors_and_arrays_round_trip() -> None:
     loaded_state = {
         "tensor": torch.arange(6, dtype=torch.bfloat16).view(2, 3),
         "empty": torch.empty(0, 3),
@@ -319,15 +319,15 @@ def test_tensors_and_arrays_come_back_as_they_were() -> None:
 @pytest.mark.parametrize(
     ("value", "where"), [(object(), "the state: a object"), ({"a": [1, {2}]}, r"\['a'\]\[1\]: a set")]
 )
-def test_what_cannot_be_saved_is_named(value: object, where: str) -> None:
+def test_unsavable_value_error_names_its_path(value: object, where: str) -> None:
     with pytest.raises(TypeError, match=where):
         state_values.encode(value)
 
 
-def test_a_saved_state_that_was_changed_is_refused() -> None:
+def test_truncated_state_is_refused() -> None:
     data = state_values.encode({"a": torch.ones(3)})
-    chance = random.Random(seed := chosen_seed())
+    rng = random.Random(seed := chosen_seed())
     print(f"seed {seed}")
     for _ in range(200):
         with pytest.raises(CheckpointDamaged):
-            state_values.decode(data[: chance.randrange(len(data))])
+            state_values.decode(data[: rng.randrange(len(data))])

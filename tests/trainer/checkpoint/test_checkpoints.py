@@ -1,4 +1,4 @@
-"""Whole runs that are killed and go on from a checkpoint: the weights are those of a run that nobody killed."""
+"""Killed runs resume from a checkpoint and end with the weights of an undisturbed run."""
 
 import json
 import shutil
@@ -32,7 +32,7 @@ def undisturbed(reference: Reference) -> Outcome:
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
-def test_killed_after_any_step_it_goes_on_bit_for_bit(
+def test_synchronous_resumes_exactly_after_any_kill(
     tmp_path: Path, run: Run, undisturbed: Outcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
@@ -41,7 +41,7 @@ def test_killed_after_any_step_it_goes_on_bit_for_bit(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_what_goes_on_from_its_end_has_made_its_steps(run: Run, strategy: str, tmp_path: Path) -> None:
+def test_resume_from_final_checkpoint_reports_all_steps(run: Run, strategy: str, tmp_path: Path) -> None:
     script = """
 import torch, paceline
 model = torch.nn.Linear(4, 1)
@@ -89,7 +89,7 @@ while schedule.last_epoch < 10:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
-def test_a_script_that_draws_its_own_batches_goes_on_bit_for_bit(run: Run, strategy: str, tmp_path: Path) -> None:
+def test_script_without_shard_resumes_exactly(run: Run, strategy: str, tmp_path: Path) -> None:
     saves = {"everySteps": 7, "to": str(tmp_path / "saved")}
     whole = run(DRAWS_ITSELF, strategy=strategy, checkpoint=saves)
     assert whole.code == 0, whole.output
@@ -101,7 +101,7 @@ def test_a_script_that_draws_its_own_batches_goes_on_bit_for_bit(run: Run, strat
 
 
 @pytest.mark.slow
-def test_a_damaged_checkpoint_is_passed_over_by_name_and_others_go_on_with_other_servers(
+def test_resume_with_more_servers_skips_corrupt_checkpoint(
     tmp_path: Path, run: Run, undisturbed: Outcome, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
@@ -122,9 +122,9 @@ def test_a_damaged_checkpoint_is_passed_over_by_name_and_others_go_on_with_other
     exported = load_file(tmp_path / "exported.safetensors")
     assert exported.keys() == load_file(undisturbed.folder / "weights.safetensors").keys()
     assert cli.main(["run", str(tmp_path / "training.yaml"), "--resume", str(newest)]) == commands.BAD_INPUT
-    told = capsys.readouterr()
-    assert str(damaged) in told.err
-    assert f"{second}  step {int(second.name[5:])}" in told.out
+    output = capsys.readouterr()
+    assert str(damaged) in output.err
+    assert f"{second}  step {int(second.name[5:])}" in output.out
 
 
 def refused(file: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
@@ -132,7 +132,7 @@ def refused(file: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> 
     return capsys.readouterr().err
 
 
-def test_what_cannot_be_resumed_is_said(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unusable_checkpoint_locations_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     a_checkpoint(tmp_path / "to" / "test")
     (tmp_path / "empty").mkdir()
     file = a_file(tmp_path, workers=3)
@@ -150,17 +150,17 @@ def test_what_cannot_be_resumed_is_said(tmp_path: Path, capsys: pytest.CaptureFi
     assert cli.main(["checkpoint", "list", str(tmp_path / "empty")]) == commands.BAD_INPUT
 
 
-def test_a_damaged_checkpoint_hides_no_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_continues_past_corrupt_checkpoint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found, damaged = a_checkpoint(tmp_path, 4), a_checkpoint(tmp_path, 8)
     (damaged / "checkpoint.json").write_text("{")
     assert cli.main(["checkpoint", "list", str(tmp_path)]) == 1
-    told = capsys.readouterr().out
-    assert f"{damaged}/checkpoint.json: " in told
-    assert f"{found}  step 4" in told
+    output = capsys.readouterr().out
+    assert f"{damaged}/checkpoint.json: " in output
+    assert f"{found}  step 4" in output
     assert cli.main(["checkpoint", "list", str(found)]) == 0
 
 
-def test_a_replay_and_a_run_that_goes_on_do_not_go_together(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_and_resume_cannot_be_combined(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = a_file(tmp_path, strategy="Asynchronous")
     found, old = a_checkpoint(tmp_path / "saved"), tmp_path / "old"
     old.mkdir()

@@ -1,4 +1,4 @@
-"""A model and its optimizer in a ring, saved in shares: a fresh pair, and servers, go on from them bit for bit."""
+"""A ring's sharded checkpoint restores exactly, in a ring and on servers."""
 
 import copy
 import os
@@ -36,7 +36,7 @@ Make = Callable[[Any], torch.optim.Optimizer]
 
 
 class ByRows(torch.optim.Optimizer):
-    """Looks at a parameter as a whole, and keeps states of other shapes than its own, and numbers."""
+    """An optimizer whose state has other shapes than its parameters, and plain numbers."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, {"lr": 0.01})
@@ -65,7 +65,7 @@ MAKE |= {
 
 
 class Net(nn.Module):
-    """Parameters without shape, with one element and with channels last; one never used, one frozen; buffers."""
+    """A model with buffers and single-element, channels-last, unused and frozen parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class Net(nn.Module):
 
 
 class Narrow(nn.Module):
-    """One of whose parameters has as many elements as rows."""
+    """A model whose weight has one element per row."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -103,8 +103,8 @@ def launch(ordinal: int, shares: int) -> Launch:
     return Launch(Role.WORKER, ordinal, "test", ID, TrainingSpec.model_validate(spec), ("127.0.0.1:1",))
 
 
-def a_pair(make: Make, seed: int = 0, net: Callable[[], nn.Module] = Net) -> Any:
-    """As RingOptimizer holds it, without a ring."""
+def new_group(make: Make, seed: int = 0, net: Callable[[], nn.Module] = Net) -> Any:
+    """Return a model and its optimizer with the attributes of a RingOptimizer."""
     torch.manual_seed(seed)
     model = net()
     optimizer = make([p for p in model.parameters() if p.requires_grad])
@@ -121,13 +121,13 @@ def train(pair: Any, steps: int) -> None:
 
 
 def saved(root: Path, pair: Any, signature: Signature, shares: int) -> Restored:
-    told: list[dict[str, Any]] = []
+    reports: list[dict[str, Any]] = []
     for ordinal in range(shares):
-        writer = PartWriter(ordinal, Folder(root), told.append)
+        writer = PartWriter(ordinal, Folder(root), reports.append)
         writer.write(pair.number, group_checkpoint.share(launch(ordinal, shares), [pair], [signature], 0))
         writer.close()
-    assert [part.get("error") for part in told] == [None] * shares
-    files = tuple(StoredFile(**file) for part in told for file in part["files"])
+    assert [part.get("error") for part in reports] == [None] * shares
+    files = tuple(StoredFile(**file) for part in reports for file in part["files"])
     where = checkpoint_folder.of_step(root, pair.number)
     checkpoint_folder.commit(where, Manifest(pair.number, (pair.number,), "test", "", 0.0, shares, shares, {}, files))
     found = Restored(Folder(where))
@@ -135,13 +135,13 @@ def saved(root: Path, pair: Any, signature: Signature, shares: int) -> Restored:
     return found
 
 
-def held(pair: Any) -> dict[str, Any]:
+def state_of(pair: Any) -> dict[str, Any]:
     states = {f"{i} {k}": v for i, p in enumerate(pair.parameters) for k, v in pair.optimizer.state.get(p, {}).items()}
     untrained = {"frozen": pair.model.frozen, "seen": pair.model.seen}
     return {"number": pair.number, **pair.model.state_dict(), **untrained, **states}
 
 
-def alike(one: dict[str, Any], other: dict[str, Any]) -> bool:
+def are_equal(one: dict[str, Any], other: dict[str, Any]) -> bool:
     assert one.keys() == other.keys()
     return all(
         torch.equal(v, other[k]) and v.stride() == other[k].stride() and v.dtype == other[k].dtype
@@ -153,23 +153,25 @@ def alike(one: dict[str, Any], other: dict[str, Any]) -> bool:
 
 @pytest.mark.parametrize("shares", [1, 3])
 @pytest.mark.parametrize(("name", "net"), [*((name, Net) for name in MAKE), ("ByRows", Narrow)])
-def test_a_fresh_pair_goes_on_bit_for_bit(tmp_path: Path, name: str, net: Callable[[], nn.Module], shares: int) -> None:
-    pair, fresh = a_pair(MAKE[name], net=net), a_pair(MAKE[name], seed=1, net=net)
+def test_restored_model_and_optimizer_continue_exactly(
+    tmp_path: Path, name: str, net: Callable[[], nn.Module], shares: int
+) -> None:
+    pair, fresh = new_group(MAKE[name], net=net), new_group(MAKE[name], seed=1, net=net)
     signature = describe(pair.model, pair.optimizer)
     train(pair, 3)
     restored = saved(tmp_path, pair, signature, shares)
-    train(fresh, 1)  # what it has by itself is not left over
+    train(fresh, 1)  # The restore must replace this state.
     group_checkpoint.restore(restored, 0, fresh.model, fresh.optimizer, signature, ())
     fresh.number = restored.version(0)
-    assert alike(held(fresh), held(pair))
+    assert are_equal(state_of(fresh), state_of(pair))
     train(pair, 2)
     train(fresh, 2)
-    assert alike(held(fresh), held(pair))
+    assert are_equal(state_of(fresh), state_of(pair))
 
 
 @pytest.mark.parametrize("name", [name for name in MAKE if name in optimizers.OPTIMIZERS])
-def test_servers_have_the_same_parameters_and_states(tmp_path: Path, name: str) -> None:
-    pair = a_pair(MAKE[name])
+def test_servers_restore_ring_parameters_and_state(tmp_path: Path, name: str) -> None:
+    pair = new_group(MAKE[name])
     signature = describe(pair.model, pair.optimizer)
     train(pair, 3)
     restored, shards = saved(tmp_path, pair, signature, 3), 2
@@ -194,8 +196,8 @@ def test_servers_have_the_same_parameters_and_states(tmp_path: Path, name: str) 
             assert executor.untrained.all().keys() == {info.name for info in signature.untrained}
 
 
-def test_another_model_is_refused_and_what_other_optimizers_train_is_left(tmp_path: Path) -> None:
-    pair, fresh = a_pair(torch.optim.Adam), a_pair(torch.optim.Adam, seed=1)
+def test_restore_skips_foreign_parameters_and_refuses_mismatches(tmp_path: Path) -> None:
+    pair, fresh = new_group(torch.optim.Adam), new_group(torch.optim.Adam, seed=1)
     signature = describe(pair.model, pair.optimizer)
     train(pair, 1)
     pair.model.frozen.fill_(7)
@@ -221,27 +223,30 @@ def put_another_layer(pair: Any) -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda pair: pair.optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(2))]}), "7 parameters|9 parameters"),
+        (
+            lambda pair: pair.optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(2))]}),
+            "7 parameters|9 parameters",
+        ),
         (lambda pair: pair.model.register_buffer("late", torch.zeros(2)), "buffers: late"),
         (put_another_layer, "norm.weight|frozen|buffers"),
         (lose_a_state, "belongs to no parameter"),
     ],
-)  # fmt: skip
-def test_a_pair_that_has_changed_is_not_saved(tmp_path: Path, change: Callable[[Any], Any], words: str) -> None:
-    pair, told = a_pair(torch.optim.Adam), list[dict[str, Any]]()
+)
+def test_model_changed_after_distribute_is_not_saved(tmp_path: Path, change: Callable[[Any], Any], words: str) -> None:
+    pair, reports = new_group(torch.optim.Adam), list[dict[str, Any]]()
     signature = describe(pair.model, pair.optimizer)
     train(pair, 1)
     changed = copy.copy(pair)
     change(changed)
-    writer = PartWriter(0, Folder(tmp_path), told.append)
+    writer = PartWriter(0, Folder(tmp_path), reports.append)
     writer.write(1, part_writer.attempt(lambda: group_checkpoint.share(launch(0, 1), [changed], [signature], 0)))
     writer.close()
-    assert "has changed since paceline.distribute()" in told[0]["error"]
-    assert any(word in told[0]["error"] for word in words.split("|"))
+    assert "has changed since paceline.distribute()" in reports[0]["error"]
+    assert any(word in reports[0]["error"] for word in words.split("|"))
 
 
-def test_weights_are_exported_to_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    pair, pipe = a_pair(torch.optim.SGD), tmp_path / "pipe"
+def test_export_refuses_missing_folder_and_pipe(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    pair, pipe = new_group(torch.optim.SGD), tmp_path / "pipe"
     saved(tmp_path / "checkpoints", pair, describe(pair.model, pair.optimizer), 1)
     os.mkfifo(pipe)
     assert cli.main(["checkpoint", "export", str(tmp_path), str(tmp_path / "none/weights")]) == commands.BAD_INPUT

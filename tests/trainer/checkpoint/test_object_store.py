@@ -1,4 +1,4 @@
-"""Checkpoints in a real S3 server: refusals and failures in words, and saves that are killed."""
+"""Checkpoints on a real S3 server: refusals, outages and killed saves."""
 
 import os
 import signal
@@ -55,7 +55,7 @@ def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectFolder:
 
 
 def nothing(*_: object) -> None:
-    """Let the server answer."""
+    """Let the request pass."""
 
 
 def on_disk(server: S3Server, place: ObjectFolder) -> Path:
@@ -64,7 +64,7 @@ def on_disk(server: S3Server, place: ObjectFolder) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("carried_out", [False, True])
-def test_killed_at_every_request_of_a_save_a_whole_checkpoint_stays(
+def test_kill_during_upload_leaves_complete_checkpoint(
     s3_server: S3Server,
     place: ObjectFolder,
     tmp_path: Path,
@@ -75,8 +75,8 @@ def test_killed_at_every_request_of_a_save_a_whole_checkpoint_stays(
         root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 10)
         killed = killed_while_saving(s3_server, root, count, carried_out, tmp_path)
-        found, wrong = newest(root)
-        assert wrong == [], "nothing that is half there is taken for a checkpoint"
+        found, problems = newest(root)
+        assert problems == [], "nothing that is half there is taken for a checkpoint"
         assert found.name in ("step-000000010", "step-000000015")
         saved(root, 20)
         root.prune(1)
@@ -87,7 +87,7 @@ def test_killed_at_every_request_of_a_save_a_whole_checkpoint_stays(
 
 
 def killed_while_saving(server: S3Server, root: ObjectFolder, at: int, carried_out: bool, tmp_path: Path) -> bool:
-    """Whether a process that saves one more is killed at this request, before or after it is carried out."""
+    """Kill a saving process before or after request number `at`, and return whether it got that far."""
     started = threading.Event()
     child: list[subprocess.Popen[bytes]] = []
 
@@ -96,29 +96,29 @@ def killed_while_saving(server: S3Server, root: ObjectFolder, at: int, carried_o
         child[0].kill()
         child[0].wait(30)
 
-    def at_it(number: int, *_: object) -> None:
+    def on_request(number: int, *_: object) -> None:
         if number == at:
             kill()
 
-    with proxy(server, *((nothing, at_it) if carried_out else (at_it, nothing))) as it:
-        told = os.environ | server.environment(it.endpoint) | {"TMPDIR": str(tmp_path)}
-        child.append(subprocess.Popen([sys.executable, "-P", "-c", SAVE, root.url], env=told))
+    with proxy(server, *((nothing, on_request) if carried_out else (on_request, nothing))) as relay:
+        variables = os.environ | server.environment(relay.endpoint) | {"TMPDIR": str(tmp_path)}
+        child.append(subprocess.Popen([sys.executable, "-P", "-c", SAVE, root.url], env=variables))
         started.set()
         code = child[0].wait(60)
     assert code in (0, -signal.SIGKILL)
     return code != 0
 
 
-def test_a_large_file_goes_in_pieces_and_a_byte_of_it_is_missed(
+def test_multipart_upload_round_trips_and_detects_corruption(
     s3_server: S3Server,
     place: ObjectFolder,
 ) -> None:
     content = os.urandom(2 * object_store.PIECE + 5)
     step = lookup.of_step(place, 1)
-    with proxy(s3_server) as it, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AWS_ENDPOINT_URL", it.endpoint)
+    with proxy(s3_server) as relay, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
         stored = step.write("large", lambda path: path.write_bytes(content))
-        assert sum("partNumber" in request for request in it.seen) == 3
+        assert sum("partNumber" in request for request in relay.seen) == 3
     with step.local(stored) as path:
         assert path.read_bytes() == content
     assert not path.exists(), "it is removed"
@@ -127,24 +127,24 @@ def test_a_large_file_goes_in_pieces_and_a_byte_of_it_is_missed(
         pass
 
 
-def a_manifest(*files: StoredFile, training: str = "digits") -> Manifest:
+def new_manifest(*files: StoredFile, training: str = "digits") -> Manifest:
     return Manifest(5, (5,), training, "ab" * 32, 1.5, 1, 1, {}, files)
 
 
-def test_only_one_completes_a_checkpoint(place: ObjectFolder) -> None:
+def test_conflicting_commit_is_refused(place: ObjectFolder) -> None:
     step = lookup.of_step(place, 5)
-    step.commit(a_manifest())
-    step.commit(a_manifest())  # the answer to it was lost
+    step.commit(new_manifest())
+    step.commit(new_manifest())  # A retry after a lost response.
     with pytest.raises(
         StoreRefused, match="another process has completed this checkpoint: give trainings with the same name"
     ):
-        step.commit(a_manifest(training="another"))
+        step.commit(new_manifest(training="another"))
     with pytest.raises(StoreRefused, match=r"worker-0\.state: was changed or deleted after it was written"):
-        lookup.of_step(place, 6).commit(a_manifest(StoredFile("worker-0.state", 1, "00" * 32)))
+        lookup.of_step(place, 6).commit(new_manifest(StoredFile("worker-0.state", 1, "00" * 32)))
     assert [found.name for found in place.complete()] == ["step-000000005"]
 
 
-def test_a_commit_whose_answer_is_lost_is_one(s3_server: S3Server, place: ObjectFolder) -> None:
+def test_commit_survives_lost_response(s3_server: S3Server, place: ObjectFolder) -> None:
     lost: list[str] = []
 
     def lose(_: int, method: str, path: str) -> int | None:
@@ -153,50 +153,65 @@ def test_a_commit_whose_answer_is_lost_is_one(s3_server: S3Server, place: Object
             return 503
         return None
 
-    with proxy(s3_server, nothing, lose) as it, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AWS_ENDPOINT_URL", it.endpoint)
+    with proxy(s3_server, nothing, lose) as relay, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
         root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
-        lookup.of_step(root, 5).commit(a_manifest())
+        lookup.of_step(root, 5).commit(new_manifest())
         assert [found.name for found in root.complete()] == ["step-000000005"]
     assert lost
 
 
 REFUSALS = [
-    ({"AWS_SECRET_ACCESS_KEY": "another"}, True, r"access denied \(403 SignatureDoesNotMatch\): allow the environment's credentials"),
+    (
+        {"AWS_SECRET_ACCESS_KEY": "another"},
+        True,
+        r"access denied \(403 SignatureDoesNotMatch\): allow the environment's credentials",
+    ),
     ({"AWS_ACCESS_KEY_ID": "nobody"}, True, r"request rejected \(404 XAdminUserNotFound\)"),
     ({}, False, "there is no such bucket: create it, or name another in spec.checkpoint.to"),
     (
-        {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None, "AWS_METADATA_ENDPOINT": "http://127.0.0.1:1"}, True,
+        {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None, "AWS_METADATA_ENDPOINT": "http://127.0.0.1:1"},
+        True,
         "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the pod a service account",
     ),
     ({"AWS_ENDPOINT_URL": "nowhere"}, True, "AWS_ENDPOINT_URL is 'nowhere': use https://HOST:PORT"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("changed", "exists", "words"), REFUSALS)
-def test_what_a_store_refuses_is_said_with_what_to_do(
-    s3_server: S3Server, place: ObjectFolder, monkeypatch: pytest.MonkeyPatch, tmp_path: Path,
-    changed: dict[str, str | None], exists: bool, words: str, capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
+def test_store_refusal_is_reported_with_fix(
+    s3_server: S3Server,
+    place: ObjectFolder,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    changed: dict[str, str | None],
+    exists: bool,
+    words: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     for name, value in changed.items():
         if value is None:
             monkeypatch.delenv(name)
         else:
             monkeypatch.setenv(name, value)
     url = f"s3://{s3_server.bucket() if exists else f'none-{os.urandom(4).hex()}'}/some"
-    for ask in (lambda it: it.complete(), lambda it: it.write("x", lambda path: path.touch()), lambda it: it.begin()):
+    for operation in (
+        lambda location: location.complete(),
+        lambda location: location.write("x", lambda path: path.touch()),
+        lambda location: location.begin(),
+    ):
         with pytest.raises(StoreRefused, match=words):
-            ask(ObjectFolder(url))
+            operation(ObjectFolder(url))
     assert cli.main(["checkpoint", "list", url]) == commands.BAD_INPUT
     file = write(tmp_path, "", manifest([sys.executable, "train.py"], checkpoint={"everySteps": 1, "to": url}))
     assert cli.main(["run", str(file), "--run-dir", str(tmp_path / "run")]) == commands.BAD_INPUT
-    told = capsys.readouterr().err
-    assert "spec.checkpoint.to: s3://" in told
-    assert words.replace("\\", "") in told
+    stderr = capsys.readouterr().err
+    assert "spec.checkpoint.to: s3://" in stderr
+    assert words.replace("\\", "") in stderr
     assert not (tmp_path / "run").exists()
 
 
-def test_a_token_that_has_expired_is_said_with_what_to_take_in_its_place() -> None:
+def test_expired_token_error_suggests_role() -> None:
     answer = "Client error with status code: 400: <Error><Code>ExpiredToken</Code><Message>...</Message></Error>"
     why = store_errors.refused(GenericError(answer), "s3")
     assert why is not None
@@ -204,7 +219,7 @@ def test_a_token_that_has_expired_is_said_with_what_to_take_in_its_place() -> No
     assert "a role or a service account" in why
 
 
-def test_a_server_whose_certificate_is_trusted_by_name_is_used(
+def test_private_certificate_needs_ssl_cert_file(
     s3_server: S3Server, place: ObjectFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cert = s3.certificate(tmp_path)
@@ -217,12 +232,12 @@ def test_a_server_whose_certificate_is_trusted_by_name_is_used(
 
 
 @pytest.mark.parametrize("url", ["ftp://bucket/x", "s3://", "s3:///x", "s3://KEY:SECRET@bucket/x", "memory:///x"])
-def test_what_is_no_place_of_checkpoints_is_said(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_checkpoint_url_is_refused(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["checkpoint", "list", url]) == commands.BAD_INPUT
     assert "is not a valid checkpoint URL: use s3://BUCKET/PREFIX" in capsys.readouterr().err
 
 
-def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_guessed(
+def test_store_outage_is_retried_or_reported(
     s3_server: S3Server,
     place: ObjectFolder,
     monkeypatch: pytest.MonkeyPatch,
@@ -230,14 +245,14 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
 ) -> None:
     away = threading.Event()
     monkeypatch.setattr(object_store, "LIBRARY_SECONDS", 0.0)
-    with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as it:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", it.endpoint)
+    with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as relay:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
         root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 5)
         away.set()
-        for ask in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
+        for operation in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
             with pytest.raises(StoreUnreachable, match="the store returned 503"):
-                ask()
+                operation()
         lookup.of_step(root, 10).discard()
         writing = threading.Thread(target=lambda: saved(replace(root, timeout=60.0), 15))
         writing.start()
@@ -250,8 +265,8 @@ def test_a_store_that_does_not_answer_is_tried_again_and_what_it_has_is_not_gues
         ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0).complete()
 
 
-def test_an_upload_that_breaks_late_is_tried_again_as_long_as_any(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Patience begins with the first failure, and anew after an attempt in which there was an answer for long."""
+def test_long_upload_attempt_resets_retry_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout starts at the first failure, and restarts after an attempt that ran for long."""
     monkeypatch.setattr(object_store, "STABLE_SECONDS", 0.2)
     monkeypatch.setattr(object_store, "PAUSE_SECONDS", 0.05)
     store = ObjectStore("s3://bucket", timeout=0.3)
@@ -266,23 +281,21 @@ def test_an_upload_that_breaks_late_is_tried_again_as_long_as_any(monkeypatch: p
     assert store._do("key", send) == "sent"
 
 
-def test_nothing_begins_beside_checkpoints_that_cannot_be_seen(
-    place: ObjectFolder, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreachable_store_fails_startup_as_retryable(place: ObjectFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, timeout=0.0))
     for resume in (None, NEWEST, f"{place}/test/step-000000004"):
-        asked = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
+        server_launch = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
         with pytest.raises(StoreUnreachable, match="Connection refused") as caught:
-            ResumePoint.of(asked)
+            ResumePoint.of(server_launch)
         assert failure.describe(caught.value)["victim"], "it is started again"
 
 
-def test_one_that_never_answers_is_left_with_ctrl_c(place: ObjectFolder) -> None:
+def test_ctrl_c_interrupts_hanging_request(place: ObjectFolder) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        told = os.environ | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{silent.getsockname()[1]}"}
-        asked = [sys.executable, "-P", "-m", "paceline.cli", "checkpoint", "list", place.url]
-        with subprocess.Popen(asked, env=told) as process:
+        variables = os.environ | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{silent.getsockname()[1]}"}
+        command = [sys.executable, "-P", "-m", "paceline.cli", "checkpoint", "list", place.url]
+        with subprocess.Popen(command, env=variables) as process:
             silent.settimeout(60)
             connection, _ = silent.accept()  # it waits for the answer
             process.send_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Whole runs whose checkpoints are in a real S3 server: killed, gone on from, taken over, and away for a while."""
+"""Whole runs with checkpoints on a real S3 server: restarts, a change of topology and an outage."""
 
 import logging
 import os
@@ -34,7 +34,7 @@ DIES = (
 
 @pytest.fixture(scope="module")
 def undisturbed(reference: Reference) -> dict[str, Outcome]:
-    return {it: to_the_end(reference, it) for it in ("Synchronous", "AllReduce")}
+    return {strategy: to_the_end(reference, strategy) for strategy in ("Synchronous", "AllReduce")}
 
 
 @pytest.fixture
@@ -46,18 +46,24 @@ def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
 
 @pytest.mark.parametrize(("strategy", "other"), [("Synchronous", "AllReduce"), ("AllReduce", "Synchronous")])
 @pytest.mark.sweep_except("Synchronous-AllReduce")
-def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_topology(
-    run: Run, place: str, undisturbed: dict[str, Outcome], s3_server: S3Server, tmp_path: Path,
-    strategy: str, other: str, capfd: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
-    asked = {**CHECKPOINT, "to": place}
-    outcome = run(DIES, strategy=strategy, servers=2, checkpoint=asked)
+def test_both_topologies_resume_from_object_store(
+    run: Run,
+    place: str,
+    undisturbed: dict[str, Outcome],
+    s3_server: S3Server,
+    tmp_path: Path,
+    strategy: str,
+    other: str,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    settings = {**CHECKPOINT, "to": place}
+    outcome = run(DIES, strategy=strategy, servers=2, checkpoint=settings)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed[strategy].result["weights_sha256"], outcome.output
     (restart,) = outcome.result["restarts"]
     assert f"All processes restart from the checkpoint of step {restart['step']}" in outcome.output
     assert not (outcome.folder / "checkpoints").exists()
-    assert "has checkpoints of another run: resume from them" in run(DIES, servers=2, checkpoint=asked).output
+    assert "has checkpoints of another run: resume from them" in run(DIES, servers=2, checkpoint=settings).output
 
     kept = place_of(f"{place}/test")
     newest, *_, oldest = kept.complete()
@@ -70,7 +76,7 @@ def test_a_run_goes_on_by_itself_from_its_object_store_and_so_does_the_other_top
     assert same(taken, undisturbed[strategy])
     for rank in (0, 1):
         assert seen(tmp_path, rank) == seen(undisturbed[strategy].folder.parent, rank)[step_of(oldest) :]
-    auto = run(DIES, strategy=strategy, servers=3, checkpoint={**asked, "resume": "Auto"})
+    auto = run(DIES, strategy=strategy, servers=3, checkpoint={**settings, "resume": "Auto"})
     assert auto.code == 0, auto.output
     assert f"skipped: {newest}/ps-1.0.optimizer.safetensors: is corrupt" in auto.output
     assert auto.result["weights_sha256"] == undisturbed[strategy].result["weights_sha256"]
@@ -83,8 +89,8 @@ def step_of(place: CheckpointLocation) -> int:
 
 
 def same(one: Outcome, other: Outcome) -> bool:
-    """Within what the order of sums changes."""
-    left, right = (load_file(it.folder / "weights.safetensors") for it in (one, other))
+    """Return True if the final weights are equal up to rounding."""
+    left, right = (load_file(outcome.folder / "weights.safetensors") for outcome in (one, other))
     return all(float((left[name].double() - right[name].double()).abs().max()) < 1e-6 for name in left)
 
 
@@ -101,28 +107,31 @@ def shown_and_exported(
 
 @pytest.mark.timeout(120 + 2 * OUTAGE_SECONDS)
 @pytest.mark.sweep
-def test_a_training_goes_on_while_its_store_is_away_and_says_so(
-    s3_server: S3Server, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+def test_training_continues_through_store_outage(
+    s3_server: S3Server,
+    place: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+) -> None:
     (plain,) = weights(tmp_path / "plain", lambda worker: train(worker, 80))
     caplog.set_level(logging.INFO, "paceline")
     away, back_at, held = threading.Event(), [0.0], list[int]()
-    with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as it:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", it.endpoint)
+    with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as relay:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
         root = ObjectFolder(f"s3://{s3_server.bucket()}", timeout=0.0)
         kept = root.inside("test")
 
         def saved(step: int) -> bool:
-            """Whether there is a checkpoint of this step, or of a later one."""
+            """Return True if this step or a later one has a checkpoint."""
             return any(int(found.name[5:]) >= step for found in kept.complete())
 
         def waited() -> int:
-            """The step whose checkpoint was being written when the store went away."""
+            """Return the step that was being saved when the outage began."""
             return int(re.findall(r"the checkpoint of step (\d+) is still being written", caplog.text)[-1])
 
         def ready(step: int) -> bool:
-            """After a first checkpoint the store goes away; the training makes 40 steps before it is back."""
+            """Start the outage after the first checkpoint, and end it 40 steps later."""
             if step == 9:
                 return saved(2)
             if step == 10:

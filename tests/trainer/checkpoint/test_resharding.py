@@ -1,4 +1,4 @@
-"""A training that goes on with another number of workers: each epoch's samples once, from the same weights."""
+"""Resuming with another number of workers uses each sample once per epoch."""
 
 import subprocess
 from collections import Counter
@@ -52,35 +52,44 @@ open(f"{{os.environ['SEEN']}}-rate", "w").write(str(optimizer.param_groups[0]["l
 """
 ITEMS = 240
 MAPPED = SCRIPT.format(
-    kind="Dataset", shuffle=True, body=f"def __len__(self): return {ITEMS}\n    def __getitem__(self, i): return torch.tensor(float(i))"
-)  # fmt: skip
+    kind="Dataset",
+    shuffle=True,
+    body=f"def __len__(self): return {ITEMS}\n    def __getitem__(self, i): return torch.tensor(float(i))",
+)
 STREAMED = SCRIPT.format(
-    kind="IterableDataset", shuffle=False, body=f"def __iter__(self): return (torch.tensor(float(i)) for i in range({ITEMS}))"
-)  # fmt: skip
+    kind="IterableDataset",
+    shuffle=False,
+    body=f"def __iter__(self): return (torch.tensor(float(i)) for i in range({ITEMS}))",
+)
 SAVED = 10  # steps
 
 
 def outcome_of(
-    where: Path, script: str, mode: str, workers: int, last: int, resume: Path | None = None,
+    where: Path,
+    script: str,
+    mode: str,
+    workers: int,
+    last: int,
+    resume: Path | None = None,
     checkpoint: Mapping[str, int] = {"everySteps": SAVED},
-) -> Outcome:  # fmt: skip
+) -> Outcome:
     where.mkdir()
-    asked = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint=checkpoint)
-    told = environment() | {"SEEN": str(where / "seen"), "LAST": str(last)}
-    whole = command(write(where, script, asked), where / "run", *(("--resume", str(resume)) if resume else ()))
-    done = subprocess.run(whole, cwd=where, env=told, capture_output=True, text=True, timeout=110, check=False)
+    document = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint=checkpoint)
+    variables = environment() | {"SEEN": str(where / "seen"), "LAST": str(last)}
+    arguments = command(write(where, script, document), where / "run", *(("--resume", str(resume)) if resume else ()))
+    done = subprocess.run(arguments, cwd=where, env=variables, capture_output=True, text=True, timeout=110, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return Outcome(done.returncode, done.stdout + done.stderr, where / "run")
 
 
 def batches(where: Path, workers: int) -> list[list[list[int]]]:
-    """Of each worker its batches: the epoch, and the items."""
+    """Return each worker's batches, each as its epoch followed by its items."""
     lines = [(where / f"seen-{worker}").read_text().splitlines() for worker in range(workers)]
     return [[[int(word) for word in line.split()] for line in each] for each in lines]
 
 
 def once(where: Path, workers: int) -> list[list[list[int]]]:
-    """The same without those that came again, because their gradients were too stale."""
+    """Return each worker's batches, without the repeats that stale gradients caused."""
     return [[list(line) for line in dict.fromkeys(map(tuple, worker))] for worker in batches(where, workers)]
 
 
@@ -100,9 +109,7 @@ def items(lines: Sequence[Sequence[Sequence[int]]], epoch: int) -> Counter[int]:
     ids=["more", "fewer", "alone", "twice as many"],
 )
 @pytest.mark.sweep_except("more", "fewer")
-def test_each_sample_of_each_epoch_is_used_once(
-    tmp_path: Path, mode: str, before: int, after: int, script: str
-) -> None:
+def test_resharding_uses_each_sample_once(tmp_path: Path, mode: str, before: int, after: int, script: str) -> None:
     outcome_of(tmp_path / "before", script, mode, before, last=SAVED + 3)
     outcome = outcome_of(tmp_path / "after", script, mode, after, last=0, resume=tmp_path / "before/run")
     assert outcome.result["resumed_from"].endswith(f"step-{SAVED:09}")
@@ -117,15 +124,15 @@ def test_each_sample_of_each_epoch_is_used_once(
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_where_nobody_waits_what_each_has_left_is_divided(tmp_path: Path) -> None:
-    """Workers are in epochs of their own; each sample of each is used once, before the checkpoint or after it."""
+def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> None:
+    """The workers are in different epochs at each checkpoint."""
     script = MAPPED.replace(
         "        step += 1\n", "        step += 1; __import__('time').sleep(0.02 * paceline.rank())\n"
     )
     before, resume = [list[list[int]]()], None
     for number, workers in enumerate((3, 2, 4)):
-        asked = {"everySteps": 25, "keep": 50}
-        outcome_of(tmp_path / str(number), script, "Asynchronous", workers, 0, resume, checkpoint=asked)
+        settings = {"everySteps": 25, "keep": 50}
+        outcome_of(tmp_path / str(number), script, "Asynchronous", workers, 0, resume, checkpoint=settings)
         where, step = tmp_path / str(number), 25 * (number + 1)
         for epoch in range(2):
             used = items([*before, *once(where, workers)], epoch)
@@ -141,7 +148,7 @@ def test_where_nobody_waits_what_each_has_left_is_divided(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_it_may_change_more_than_once_in_an_epoch(tmp_path: Path) -> None:
+def test_repeated_resharding_uses_each_sample_once(tmp_path: Path) -> None:
     numbers = (2, 3, 1)
     resume, parts = None, []
     for number, workers in enumerate(numbers):
@@ -168,22 +175,22 @@ paceline.state(steps=steps)
 @pytest.mark.scalable
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
-def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(tmp_path: Path, mode: str) -> None:
-    """Two workers, one of which is killed; then three, of which one is killed, and then the server or a second one."""
+def test_resharding_with_kills_uses_each_sample_once(tmp_path: Path, mode: str) -> None:
+    """One of two workers is killed; after a resume with three, a worker and then a server or another worker."""
     script = (
         MAPPED.replace("step = 0\n", COUNTED)
         .replace("step += 1\n", "steps.made += 1; __import__('time').sleep(0.05)\n")
         .replace("if step == last", "if steps.made == last")
     )
-    arguments, parts, saved = list[str](), [], 15  # steps, after which what is left can be divided by three
+    arguments, parts, saved = list[str](), [], 15  # After 15 steps, the remainder divides by three.
     for number, (workers, victims) in enumerate(((2, ["worker-1"]), (3, ["worker-2", "ps-0"]))):
         folder, last = tmp_path / str(number), 0 if number else saved + 3
         folder.mkdir()
-        asked = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint={"everySteps": saved})
-        runner = started(folder, asked, script, arguments, LAST=str(last))
+        document = manifest(["python", "train.py"], mode, workers=workers, servers=2, checkpoint={"everySteps": saved})
+        runner = started(folder, document, script, arguments, LAST=str(last))
         for count, victim in enumerate(victims):
             name = "worker-0" if victim == "ps-0" and mode == "AllReduce" else victim
-            killed_when(runner, name, lambda: steps_of(folder) >= 5 + 10 * count)  # noqa: B023 - now
+            killed_when(runner, name, lambda: steps_of(folder) >= 5 + 10 * count)  # noqa: B023 - called within this iteration
         outcome = ended(runner, folder)
         assert outcome.code == 0, outcome.output
         assert len(outcome.result["restarts"]) == len(victims)
@@ -195,7 +202,7 @@ def test_each_sample_is_used_once_whoever_is_killed_and_however_many_there_are(t
         assert items([*before, *parts[1]], epoch) == Counter(range(ITEMS)), "none lost, none twice"
 
 
-def test_the_beginning_of_the_order_is_what_all_have_handed_out() -> None:
+def test_resharded_position_skips_consumed_samples() -> None:
     for workers, size, given in ((2, 4, 3), (5, 1, 7), (3, 8, 2)):
         place = DataPosition(0, given, {}, size, 12).for_resharding(workers)
         order = list(range(12, 500))
@@ -208,8 +215,8 @@ def test_the_beginning_of_the_order_is_what_all_have_handed_out() -> None:
         DataPosition(0, 2, {}, None, 0).for_resharding(2)
 
 
-def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
-    """Three with batches of two: one has ended the first epoch, one is in its second batch, one in the second epoch."""
+def test_uneven_resharding_keeps_unconsumed_samples() -> None:
+    """Of three workers, one has finished epoch 0, one is at its second batch, and one is in epoch 1."""
     order, at = list(range(24)), DataPosition(0, 1, {}, 2)
     place = at.for_uneven_resharding([(0, None), (0, 1), (1, 3)])
     assert (place.epoch, place.given) == (0, 0)
@@ -228,20 +235,20 @@ def test_what_workers_have_left_that_did_not_wait_for_each_other() -> None:
         DataPosition(0, 2, {}, None).for_uneven_resharding([(0, 2), (0, 1)])
 
 
-def test_an_epoch_of_which_others_have_made_all_counts() -> None:
+def test_epoch_finished_before_resharding_still_counts() -> None:
     epochs, seen = Epochs(lambda: 0), list[int]()
     epochs.seek(DataPosition(0, None, uneven={1: Uneven(WHOLE, (None, None))}))
     for _ in range(3):
-        it = epochs.begin()
-        if epochs.before(it, 2) is None:
-            epochs.reach(it)
-        epochs.end(it)
-        seen.append(it.epoch)
+        epoch = epochs.begin()
+        if epochs.before(epoch, 2) is None:
+            epochs.reach(epoch)
+        epochs.end(epoch)
+        seen.append(epoch.epoch)
     assert seen == [0, 1, 2]
 
 
-def a_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
-    """Of a worker: for each data set its epoch, and the batches that it was given in it."""
+def encoded_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
+    """Return a worker's encoded state, with an epoch and a batch count for each dataset."""
     data = {int(name[1:]): asdict(DataPosition(*place, {0: 1}, 4)) for name, place in places.items()}
     return state_values.encode({"numbers": [steps], "asker": asker, "data": data})
 
@@ -249,46 +256,54 @@ def a_state(steps: int, asker: int, **places: tuple[int, int | None]) -> bytes:
 @pytest.mark.parametrize(
     ("states", "behind", "places"),
     [
-        ((a_state(50, 1, _0=(4, None)), a_state(20, 0, _0=(2, 3))), 20, {0: [(4, None), (2, 3)]}),
-        ((b"", a_state(20, 0, _0=(2, 3))), 20, {0: [(2, None), (2, 3)]}),
+        ((encoded_state(50, 1, _0=(4, None)), encoded_state(20, 0, _0=(2, 3))), 20, {0: [(4, None), (2, 3)]}),
+        ((b"", encoded_state(20, 0, _0=(2, 3))), 20, {0: [(2, None), (2, 3)]}),
         (
-            (a_state(30, 0, _0=(2, 3)), a_state(50, 1, _0=(4, None), _1=(0, 7))),
-            30, {0: [(2, 3), (4, None)], 1: [(0, 0), (0, 7)]},
+            (encoded_state(30, 0, _0=(2, 3)), encoded_state(50, 1, _0=(4, None), _1=(0, 7))),
+            30,
+            {0: [(2, 3), (4, None)], 1: [(0, 0), (0, 7)]},
         ),
     ],
     ids=["one has ended, and evaluates", "one has no state", "one reads another data set by now"],
-)  # fmt: skip
-def test_all_go_on_from_the_one_that_was_furthest_behind(
+)
+def test_merged_state_resumes_from_slowest_worker(
     states: Sequence[bytes], behind: int, places: Mapping[int, list[tuple[int, int | None]]]
 ) -> None:
-    made = state_values.decode(merge(states.__getitem__, len(states)))
-    assert made["numbers"] == [behind]
-    assert made["places"] == places
-    assert made["data"].keys() == places.keys()
+    merged = state_values.decode(merge(states.__getitem__, len(states)))
+    assert merged["numbers"] == [behind]
+    assert merged["places"] == places
+    assert merged["data"].keys() == places.keys()
 
 
-def test_of_data_sets_that_are_gone_everywhere_the_places_stay() -> None:
+def test_merge_keeps_positions_of_discarded_datasets() -> None:
     def state(ended: int, given: int) -> bytes:
         runs: list[DatasetRun] = []
         for number in range(ended):
             add_discarded(runs, number, asdict(DataPosition(0, None, {}, 4)))
         assert len(runs) == 1
-        return state_values.encode({**state_values.decode(a_state(ended, ended)), "ended": runs,
-                                    "data": {ended: asdict(DataPosition(0, given, {}, 4))}})  # fmt: skip
+        return state_values.encode(
+            {
+                **state_values.decode(encoded_state(ended, ended)),
+                "ended": runs,
+                "data": {ended: asdict(DataPosition(0, given, {}, 4))},
+            }
+        )
 
     sets = Worker(0, 1, {}).sets
     resume = Resume(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
     resume.start(merge([state(5, 2), state(6, 1)].__getitem__, 2))
     goals = sets._goals
     assert {number: (place.epoch, place.given) for number, place in goals.items()} == {
-        **dict.fromkeys(range(5), (0, None)), 5: (0, 0), 6: (0, 0)
-    }  # fmt: skip
+        **dict.fromkeys(range(5), (0, None)),
+        5: (0, 0),
+        6: (0, 0),
+    }
     assert [goals[number].uneven[0].given for number in (5, 6)] == [(8, None), (0, 4)]
 
 
 @pytest.mark.parametrize(("before", "expected"), [(3, [0, 1, 2, 2, 2]), (1, [0] * 5)])
-def test_who_comes_in_addition_goes_on_as_the_last(tmp_path: Path, before: int, expected: list[int]) -> None:
-    """Not as worker 0, whose script may do more than the others': it looks at a batch, say, that counts in its data."""
+def test_added_workers_copy_state_of_last_rank(tmp_path: Path, before: int, expected: list[int]) -> None:
+    """Worker 0 is a poor model, because its script may read extra batches."""
     files = tuple(
         Folder(tmp_path).write(f"worker-{worker}.state", lambda path, held=bytes([worker]): path.write_bytes(held))  # type: ignore[misc]
         for worker in range(before)
@@ -298,8 +313,11 @@ def test_who_comes_in_addition_goes_on_as_the_last(tmp_path: Path, before: int, 
 
 
 @pytest.mark.slow
-def test_workers_that_come_in_addition_draw_other_random_numbers(tmp_path: Path) -> None:
-    script = MAPPED.replace("        step += 1\n", "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n")  # fmt: skip
+def test_added_workers_draw_different_random_numbers(tmp_path: Path) -> None:
+    script = MAPPED.replace(
+        "        step += 1\n",
+        "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n",
+    )
     outcome_of(tmp_path / "before", script, "Synchronous", 1, last=SAVED + 1)
     outcome_of(tmp_path / "after", script, "Synchronous", 2, last=0, resume=tmp_path / "before/run")
     first, second = ((tmp_path / f"after/seen-drawn-{rank}").read_text().splitlines() for rank in range(2))

@@ -1,4 +1,4 @@
-"""Checkpoints with topology AllReduce: a run that is killed goes on bit for bit, also with servers, and from theirs."""
+"""AllReduce checkpoints resume exactly, and are interchangeable with those of parameter servers."""
 
 from pathlib import Path
 from typing import Any
@@ -81,7 +81,7 @@ def difference(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> 
 
 
 def middle(of: Outcome) -> Path:
-    """A checkpoint of the run; one that is due while another is being written is left out, so that there may be few."""
+    """Return the run's middle checkpoint; there may be few, because one that is due during a write is skipped."""
     found = checkpoint_folder.complete(of.folder / "checkpoints")
     assert found
     return found[len(found) // 2]
@@ -89,13 +89,13 @@ def middle(of: Outcome) -> Path:
 
 @pytest.fixture(scope="module")
 def undisturbed(reference: Reference) -> dict[str, Outcome]:
-    """Runs that nobody kills, by strategy."""
+    """Return the undisturbed runs, by strategy."""
     return {strategy: to_the_end(reference, strategy) for strategy in ("AllReduce", "Synchronous")}
 
 
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
-def test_killed_after_any_step_it_goes_on_bit_for_bit(
+def test_all_reduce_resumes_exactly_after_any_kill(
     tmp_path: Path, run: Run, undisturbed: dict[str, Outcome], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
@@ -109,9 +109,7 @@ CLIPS = SCRIPT.replace(
 
 
 @pytest.mark.sweep
-def test_weights_that_a_script_clips_after_a_step_are_saved_so(
-    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_weights_clipped_after_step_resume_exactly(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
     whole = run(CLIPS, **RING, checkpoint=CHECKPOINT)
     assert whole.code == 0, whole.output
@@ -151,18 +149,18 @@ for step, x in enumerate(paceline.shard(data), START):
     [("Synchronous", "Synchronous"), ("AllReduce", "AllReduce"), ("Synchronous", "AllReduce")],
 )
 @pytest.mark.sweep_except("Synchronous-AllReduce")
-def test_a_target_network_that_follows_after_a_step_is_saved_so(run: Run, first: str, second: str) -> None:
+def test_target_network_updated_after_step_is_restored(run: Run, first: str, second: str) -> None:
     whole = run(FOLLOWS.replace("START", "1"), strategy=first, checkpoint=CHECKPOINT)
     assert whole.code == 0, whole.output
     path = middle(whole)
-    made = int(path.name[5:])
-    resumed = run(FOLLOWS.replace("START", str(made + 1)), "--resume", str(path), strategy=second)
+    steps_done = int(path.name[5:])
+    resumed = run(FOLLOWS.replace("START", str(steps_done + 1)), "--resume", str(path), strategy=second)
     assert resumed.code == 0, resumed.output
     assert difference(weights(resumed), weights(whole)) < (1e-99 if first == second else 1e-6)
 
 
 @pytest.mark.parametrize(("first", "second"), [("AllReduce", "Synchronous"), ("Synchronous", "AllReduce")])
-def test_the_other_topology_goes_on_from_it(
+def test_checkpoint_resumes_in_other_topology(
     tmp_path: Path, run: Run, undisturbed: dict[str, Outcome], monkeypatch: pytest.MonkeyPatch, first: str, second: str
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
@@ -176,7 +174,7 @@ def test_the_other_topology_goes_on_from_it(
         assert seen(tmp_path, rank) == seen(undisturbed[first].folder.parent, rank)[int(path.name[5:]) :]
 
 
-def test_it_is_listed_verified_and_exported_as_any_other(
+def test_checkpoint_commands_read_ring_checkpoints(
     tmp_path: Path, undisturbed: dict[str, Outcome], capsys: pytest.CaptureFixture[str]
 ) -> None:
     run, exported = str(undisturbed["AllReduce"].folder), tmp_path / "exported.safetensors"
@@ -187,17 +185,17 @@ def test_it_is_listed_verified_and_exported_as_any_other(
     assert load_file(exported).keys() == weights(undisturbed["AllReduce"]).keys()
 
 
-def test_all_steps_with_a_batch_are_made_before_a_checkpoint_and_none_after(run: Run) -> None:
+def test_checkpoint_waits_for_all_steps_of_batch(run: Run) -> None:
     whole = run(TWICE, checkpoint={"everySteps": 5, "keep": 99}, **RING)
     assert whole.code == 0, whole.output
-    saved = {checkpoint_folder.step_of(it.name) for it in checkpoint_folder.complete(whole.folder / "checkpoints")}
+    saved = {checkpoint_folder.step_of(path.name) for path in checkpoint_folder.complete(whole.folder / "checkpoints")}
     assert saved <= {6, 10, 16, 20, 26, 30, 36, 40}, "those of 5, 15, 25 and 35 wait for the second step"
     again = run(TWICE, "--resume", str(middle(whole)), **RING)
     assert again.result["weights_sha256"] == whole.result["weights_sha256"], again.output
 
 
 @pytest.mark.sweep
-def test_two_models_saved_by_time_go_on_together_and_with_servers(run: Run) -> None:
+def test_timed_two_model_checkpoint_resumes_in_both_topologies(run: Run) -> None:
     whole = run(TWO, **RING, checkpoint={"everySeconds": 0.05, "keep": 99})
     assert whole.code == 0, whole.output
     path = middle(whole)
@@ -235,8 +233,8 @@ for phase in range(2):
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep
-def test_a_model_that_is_distributed_later_begins_where_a_checkpoint_does_not_have_it(run: Run, strategy: str) -> None:
-    """Of 10 steps each, in the middle of the first ones, and at their end."""
+def test_model_distributed_after_checkpoint_starts_fresh(run: Run, strategy: str) -> None:
+    """Each model trains for 10 steps, and the run resumes from steps 5 and 10."""
     slow = PHASES.replace("optimizer.step()", "optimizer.step(); __import__('time').sleep(0.1)")
     whole = run(slow.replace("EARLY", "0"), strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
     assert whole.code == 0, whole.output
@@ -256,7 +254,7 @@ OTHER_WAY = TWO.replace("for pair in pairs:", "for pair in reversed(pairs):")
 
 @pytest.mark.parametrize("script", [TWO, OTHER_WAY])
 @pytest.mark.sweep_except("script1")
-def test_servers_leave_out_no_step_whichever_optimizer_steps_first(run: Run, script: str) -> None:
+def test_servers_resume_exactly_in_either_optimizer_order(run: Run, script: str) -> None:
     outcome = run(script, checkpoint={"everySteps": 7, "keep": 99})
     assert outcome.code == 0, outcome.output
     resumed = run(script, "--resume", str(middle(outcome)))
@@ -264,11 +262,11 @@ def test_servers_leave_out_no_step_whichever_optimizer_steps_first(run: Run, scr
 
 
 @pytest.mark.sweep
-def test_where_workers_do_not_wait_servers_say_when_another_optimizer_steps_after_the_last(run: Run) -> None:
-    for script, said in ((TWO, True), (OTHER_WAY, False)):
+def test_asynchronous_warns_about_optimizer_order(run: Run) -> None:
+    for script, warns in ((TWO, True), (OTHER_WAY, False)):
         outcome = run(script, strategy="Asynchronous", checkpoint={"everySteps": 7, "keep": 99})
         assert outcome.code == 0, outcome.output
-        assert ("call paceline.distribute() in the order of the steps" in outcome.output) == said
+        assert ("call paceline.distribute() in the order of the steps" in outcome.output) == warns
 
 
 BEST = """
@@ -288,14 +286,14 @@ for step, x in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.randn(
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_a_state_that_cannot_be_saved_any_more_is_said_and_ends_nothing(run: Run, strategy: str) -> None:
+def test_unsavable_state_warns_and_training_continues(run: Run, strategy: str) -> None:
     outcome = run(BEST, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == 0, outcome.output
     assert "a checkpoint could not be saved, and the training continues: the state of worker-" in outcome.output
     assert "['best']['path']: a PosixPath cannot be saved" in outcome.output
 
 
-def test_a_part_that_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(run: Run) -> None:
+def test_next_checkpoint_succeeds_after_failed_part(run: Run) -> None:
     outcome = run(LIMITED, **RING, checkpoint={"everySteps": 2, "keep": 99})
     assert outcome.code == 0, outcome.output
     assert "a checkpoint could not be saved, and the training continues: worker-1: " in outcome.output
@@ -305,7 +303,7 @@ def test_a_part_that_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
     assert all(int(path.name[5:]) >= 6 for path in kept), "that of step 6 is written when the seventh begins"
 
 
-def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(run: Run) -> None:
+def test_training_survives_broken_checkpoint_folder(run: Run) -> None:
     occupied = (
         "import os; folder = os.environ['PACELINE_OUTPUT'] + '/checkpoints'; paceline.all_gather(0)\n"
         "if paceline.rank() == 0: os.rename(folder, folder + '-gone'); open(folder, 'w').close()"
@@ -323,23 +321,37 @@ CHANGED = "optimizer.add_param_group({'params': [torch.nn.Parameter(torch.zeros(
     ("script", "code", "words"),
     [
         (DDP.replace("CHANGE", "pass"), 1, "must save and resume by itself"),
-        (LIMITED.replace("for step", f"{CHANGED}\nfor step"), 0, "has changed since paceline.distribute(): 3 parameters"),
-        (LIMITED.replace("Adam(model.parameters())", "Adam([{'params': model.parameters(), 'why': print}])"), 1, "['why']"),
-        (LIMITED.replace("torch.optim.Adam", "torch.optim.LBFGS").replace("optimizer.step()", "optimizer.step(lambda: model(torch.ones(8, 40)).square().mean())"), 0, "neither a tensor nor a number"),
+        (
+            LIMITED.replace("for step", f"{CHANGED}\nfor step"),
+            0,
+            "has changed since paceline.distribute(): 3 parameters",
+        ),
+        (
+            LIMITED.replace("Adam(model.parameters())", "Adam([{'params': model.parameters(), 'why': print}])"),
+            1,
+            "['why']",
+        ),
+        (
+            LIMITED.replace("torch.optim.Adam", "torch.optim.LBFGS").replace(
+                "optimizer.step()", "optimizer.step(lambda: model(torch.ones(8, 40)).square().mean())"
+            ),
+            0,
+            "neither a tensor nor a number",
+        ),
     ],
-)  # fmt: skip
+)
 @pytest.mark.sweep_except("script0-1-must save and resume by itself", "script2-1-['why']")
-def test_what_cannot_be_saved_is_said(run: Run, script: str, code: int, words: str) -> None:
+def test_unsavable_setups_are_reported(run: Run, script: str, code: int, words: str) -> None:
     outcome = run(script, **RING, checkpoint={"everySteps": 3})
     assert outcome.code == code, outcome.output
     assert words in outcome.output
 
 
-def test_a_ring_does_not_go_on_where_each_worker_made_other_steps(run: Run) -> None:
-    asked: dict[str, Any] = {"checkpoint": {"everySteps": 5}}
-    whole = run(LIMITED, strategy="Asynchronous", **asked)
+def test_ring_refuses_asynchronous_checkpoint(run: Run) -> None:
+    settings: dict[str, Any] = {"checkpoint": {"everySteps": 5}}
+    whole = run(LIMITED, strategy="Asynchronous", **settings)
     assert whole.code == 0, whole.output
-    refused = run(LIMITED, "--resume", str(whole.folder), **RING, **asked)
+    refused = run(LIMITED, "--resume", str(whole.folder), **RING, **settings)
     assert refused.code == 1
     assert "AllReduce can resume only if every worker took part in all" in refused.output
 

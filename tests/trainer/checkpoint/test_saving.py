@@ -1,4 +1,4 @@
-"""Servers save, and servers that begin with what was saved train on as if nothing had been."""
+"""Parameter servers save checkpoints and resume from them exactly."""
 
 import errno
 import logging
@@ -57,7 +57,7 @@ DRAW: list[Callable[[], float]] = [random.random, numpy.random.random, lambda: t
 
 
 def two(worker: Worker) -> None:
-    """Two models, each with an optimizer."""
+    """Train two models, each with its own optimizer."""
     models = [seeded(lambda: nn.Linear(20, 20)) for _ in range(2)]
     optimizers = [torch.optim.SGD(models[0].parameters(), 0.1, momentum=0.9), torch.optim.Adam(models[1].parameters())]
     for model, optimizer in zip(models, optimizers, strict=True):
@@ -70,7 +70,7 @@ def two(worker: Worker) -> None:
 
 
 def one_in_the_other(worker: Worker) -> None:
-    """Two models, of which the second has the first in it, each with an optimizer for what is its own."""
+    """Train two nested models, each with an optimizer for its own parameters."""
     first = seeded(lambda: nn.Linear(20, 20))
     models = [first, seeded(lambda: nn.Sequential(first, nn.Linear(20, 20)))]
     optimizers = [torch.optim.Adam(first.parameters(), 0.01), torch.optim.Adam(models[1][1].parameters(), 0.01)]
@@ -89,7 +89,7 @@ def newest(folder: Path) -> Path:
 
 @pytest.mark.parametrize(("shards", "later", "gradients"), [(1, 3, {}), (3, 2, {}), (3, 3, {"maxNorm": 0.05})])
 @pytest.mark.sweep_except("3-2-gradients1")
-def test_from_each_checkpoint_on_the_weights_are_the_same(
+def test_every_checkpoint_resumes_to_same_weights(
     tmp_path: Path, shards: int, later: int, gradients: dict[str, float]
 ) -> None:
     (expected,) = weights(tmp_path / "plain", train, shards=shards, gradients=gradients)
@@ -99,8 +99,8 @@ def test_from_each_checkpoint_on_the_weights_are_the_same(
     found = checkpoint_folder.complete(tmp_path / "saving" / "checkpoints")
     assert [int(path.name[5:]) for path in found] == [8, 6, 4, 2]
     for path in found:
-        asked = {"shards": later, "gradients": gradients, "resume": str(path), "checkpoint": CHECKPOINT}
-        (resumed,) = weights(tmp_path / path.name, train, **asked)
+        settings = {"shards": later, "gradients": gradients, "resume": str(path), "checkpoint": CHECKPOINT}
+        (resumed,) = weights(tmp_path / path.name, train, **settings)
         assert equal(resumed, expected), path.name
     again = newest(tmp_path / found[-1].name)
     (resumed,) = weights(tmp_path / "again", train, shards=later, gradients=gradients, resume=str(again))
@@ -108,7 +108,7 @@ def test_from_each_checkpoint_on_the_weights_are_the_same(
 
 
 def clipped(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> None:
-    """The script clips the weights after each step, as for a Wasserstein GAN's critic."""
+    """Train and clip the weights after each step, as for a Wasserstein GAN's critic."""
     model = seeded(lambda: nn.Sequential(nn.Linear(20, 30), nn.Tanh(), nn.Linear(30, 2)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
     worker.distribute(model, optimizer)
@@ -121,7 +121,7 @@ def clipped(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> No
         eventually(lambda before=step: ready(before))  # type: ignore[misc]
 
 
-def test_weights_that_a_script_changes_after_a_step_are_saved_so(tmp_path: Path) -> None:
+def test_weights_changed_after_step_resume_exactly(tmp_path: Path) -> None:
     (expected,) = weights(tmp_path / "plain", clipped, shards=2)
     saves = partial(clipped, ready=partial(is_saved, tmp_path / "saving"))
     (saving,) = weights(tmp_path / "saving", saves, shards=2, checkpoint=CHECKPOINT)
@@ -132,7 +132,7 @@ def test_weights_that_a_script_changes_after_a_step_are_saved_so(tmp_path: Path)
 
 
 def follows(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> None:
-    """A frozen target network becomes the other one after every second step, at which checkpoints are made."""
+    """Train, and copy the model into a frozen target network at every checkpoint step."""
     online, target = seeded(lambda: (nn.Linear(20, 20), nn.Linear(20, 20).requires_grad_(False)))
     model = nn.ModuleList([online, target])
     worker.distribute(model, torch.optim.SGD(online.parameters(), lr=0.05))
@@ -149,10 +149,8 @@ def follows(worker: Worker, ready: Callable[[int], bool] = lambda _: True) -> No
 
 
 @pytest.mark.parametrize("most", [capture.MAX_CHANGED_BYTES, 0])
-def test_what_is_frozen_and_follows_after_a_step_is_saved_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int
-) -> None:
-    """All workers keep it, of much only worker 0."""
+def test_frozen_target_network_changes_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int) -> None:
+    """Every worker saves small changes, but only worker 0 saves large ones."""
     monkeypatch.setattr(capture, "MAX_CHANGED_BYTES", most)
     saves = partial(follows, ready=partial(is_saved, tmp_path / "saving"))
     (expected,) = weights(tmp_path / "saving", saves, checkpoint=CHECKPOINT)
@@ -164,7 +162,7 @@ def test_what_is_frozen_and_follows_after_a_step_is_saved_so(
 
 
 @pytest.mark.parametrize("script", [two, one_in_the_other])
-def test_two_models_go_on_together(tmp_path: Path, script: Script) -> None:
+def test_two_models_resume_exactly(tmp_path: Path, script: Script) -> None:
     expected = weights(tmp_path / "whole", script, models=2, shards=2, checkpoint={"everySteps": 6, "keep": 9})
     path = checkpoint_folder.complete(tmp_path / "whole" / "checkpoints")[-1]
     assert manifest.read(path).versions == (3, 3)  # type: ignore[union-attr]
@@ -172,7 +170,7 @@ def test_two_models_go_on_together(tmp_path: Path, script: Script) -> None:
     assert all(map(equal, resumed, expected))
 
 
-def test_what_an_optimizer_of_ones_own_has_counted_goes_on(tmp_path: Path) -> None:
+def test_custom_optimizer_state_resumes_exactly(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = seeded(lambda: nn.Linear(20, 2))
         optimizer = own_optimizer.Counting(model.parameters(), lr=0.5)
@@ -182,25 +180,25 @@ def test_what_an_optimizer_of_ones_own_has_counted_goes_on(tmp_path: Path) -> No
             model(batch(worker.rank, step)).square().mean().backward()
             optimizer.step()
 
-    asked = {"optimizers": [f"{own_optimizer.__name__}:Counting"], "checkpoint": {"everySteps": 6}}
-    (whole,) = weights(tmp_path / "whole", script, shards=2, **asked)
-    (again,) = weights(tmp_path / "again", script, shards=3, resume=str(newest(tmp_path / "whole")), **asked)
+    settings = {"optimizers": [f"{own_optimizer.__name__}:Counting"], "checkpoint": {"everySteps": 6}}
+    (whole,) = weights(tmp_path / "whole", script, shards=2, **settings)
+    (again,) = weights(tmp_path / "again", script, shards=3, resume=str(newest(tmp_path / "whole")), **settings)
     assert equal(whole, again)
 
 
-def test_a_checkpoint_of_the_last_step_is_awaited_and_ends_at_once(tmp_path: Path) -> None:
+def test_last_step_checkpoint_resumes_to_final_weights(tmp_path: Path) -> None:
     (expected,) = weights(tmp_path / "whole", train, checkpoint={"everySteps": STEPS})
     (resumed,) = weights(tmp_path / "resumed", train, resume=str(newest(tmp_path / "whole")))
     assert equal(resumed, expected)
 
 
-def test_time_passes_too(tmp_path: Path) -> None:
+def test_every_seconds_triggers_checkpoint(tmp_path: Path) -> None:
     weights(tmp_path / "whole", train, checkpoint={"everySeconds": 0.001, "keep": 99})
     assert newest(tmp_path / "whole")
 
 
-def test_a_worker_that_had_left_has_left(tmp_path: Path) -> None:
-    """Asynchronous: worker 1 makes three steps alone."""
+def test_finished_worker_stays_finished_after_resume(tmp_path: Path) -> None:
+    """Worker 1 finishes after three steps, before the checkpoint."""
 
     left = threading.Event()
 
@@ -213,23 +211,23 @@ def test_a_worker_that_had_left_has_left(tmp_path: Path) -> None:
         else:
             train(worker, ready=lambda _: left.is_set())
 
-    asked = {"strategy": "Asynchronous", "checkpoint": {"everySteps": 8}}  # when worker 0 is alone
-    weights(tmp_path / "whole", script, **asked)
+    settings = {"strategy": "Asynchronous", "checkpoint": {"everySteps": 8}}  # when worker 0 is alone
+    weights(tmp_path / "whole", script, **settings)
     path = newest(tmp_path / "whole")
     numbers = [state_values.decode((path / f"worker-{rank}.state").read_bytes())["numbers"] for rank in (0, 1)]
     assert numbers[1] == [3]
-    made = [manifest.read(path).step]  # type: ignore[union-attr]
+    steps_done = [manifest.read(path).step]  # type: ignore[union-attr]
 
-    def goes_on(worker: Worker) -> None:
+    def resumed_script(worker: Worker) -> None:
         script(worker)
-        made.append(worker.session.exchanges[0].number)
+        steps_done.append(worker.session.exchanges[0].number)
 
-    weights(tmp_path / "resumed", goes_on, resume=str(path), **asked)
-    assert sorted(made[1:]) == [3, STEPS]
+    weights(tmp_path / "resumed", resumed_script, resume=str(path), **settings)
+    assert sorted(steps_done[1:]) == [3, STEPS]
 
 
 @pytest.mark.parametrize("strategy", ["Asynchronous", "BackupWorkers"])
-def test_where_nobody_waits_for_all_it_goes_on_and_ends(tmp_path: Path, strategy: str) -> None:
+def test_asynchronous_strategies_resume_and_finish(tmp_path: Path, strategy: str) -> None:
     weights(tmp_path / "whole", train, shards=2, strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
     numbers: list[int] = []
 
@@ -242,10 +240,10 @@ def test_where_nobody_waits_for_all_it_goes_on_and_ends(tmp_path: Path, strategy
     assert numbers == [STEPS, STEPS]
 
 
-def test_a_worker_that_is_lost_is_not_waited_for(tmp_path: Path) -> None:
-    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+def test_checkpoint_does_not_wait_for_lost_worker(tmp_path: Path) -> None:
+    server_launch = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
     away, recorded = set[int](), CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
-    saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
+    saving = Completion(server_launch, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     assert saving.begin(2)
     saving.add_part(0, {"step": 2, "versions": [2], "files": []})
     saving.add_worker_state(0, 2, b"state")
@@ -261,10 +259,9 @@ def test_a_worker_that_is_lost_is_not_waited_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_state_that_is_too_large_for_memory_goes_through_a_file(
+def test_large_worker_state_is_staged_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, has_room: bool
 ) -> None:
-    """As an average of a large model's weights."""
     monkeypatch.setattr(reports, "STATE_BYTES", 10_000)
     if not has_room:
         monkeypatch.setattr(reports.tempfile, "TemporaryFile", lambda: Path("/dev/full").open("r+b", buffering=0))
@@ -289,12 +286,12 @@ def test_a_state_that_is_too_large_for_memory_goes_through_a_file(
         weights(tmp_path / "resumed", partial(averages, resumed=True), resume=str(path))
 
 
-def test_a_state_that_never_comes_keeps_no_later_checkpoint_from_being_made(
+def test_overdue_state_does_not_block_later_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    server_launch = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
-    saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
+    saving = Completion(server_launch, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
     saving.add_part(0, {"step": 2, "versions": [2], "files": []})
     saving.add_worker_state(0, 2, b"state")
@@ -309,25 +306,27 @@ def test_a_state_that_never_comes_keeps_no_later_checkpoint_from_being_made(
 
 
 @pytest.mark.parametrize("in_place", [False, True])
-def test_what_a_killed_save_has_left_is_removed_before_the_next(tmp_path: Path, in_place: bool) -> None:
-    """Of an attempt before, also of a later step: while workers go on, they may be writing it."""
-    asked = launch(Role.SERVER, checkpoint=CHECKPOINT, output=str(tmp_path), resume=NEWEST, in_place=in_place)
+def test_leftovers_of_killed_save_are_removed(tmp_path: Path, in_place: bool) -> None:
+    """A replacement coordinator keeps those of later steps, which the workers may still be writing."""
+    server_launch = launch(Role.SERVER, checkpoint=CHECKPOINT, output=str(tmp_path), resume=NEWEST, in_place=in_place)
     place, left = Folder(tmp_path / "checkpoints"), {"step-000000007", "step-000000009"}
     for name in left:
         place.inside(name).write("x", lambda path: path.touch())
-    ResumePoint.of(asked)
+    ResumePoint.of(server_launch)
     assert {path.name for path in place.path.iterdir()} == (left if in_place else set())
-    saving = Completion(asked, place, 2, 1, set, dict, CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED)))
+    saving = Completion(
+        server_launch, place, 2, 1, set, dict, CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
+    )
     assert saving.begin(8)
     saving.close()
     assert {path.name for path in place.path.iterdir()} == ({"step-000000009"} if in_place else set())
 
 
 @pytest.mark.parametrize("kept", [b"its place", None])
-def test_what_a_lost_worker_had_not_sent_comes_from_its_place_or_not_at_all(tmp_path: Path, kept: bytes | None) -> None:
-    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+def test_snapshot_supplies_state_of_lost_worker(tmp_path: Path, kept: bytes | None) -> None:
+    server_launch = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
-    saving = Completion(asked, Folder(tmp_path), 2, 1, set, dict, recorded)
+    saving = Completion(server_launch, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
     saving.add_part(0, {"step": 2, "versions": [2], "files": []})
     saving.add_worker_state(0, 2, b"state")
@@ -341,13 +340,13 @@ def test_what_a_lost_worker_had_not_sent_comes_from_its_place_or_not_at_all(tmp_
         assert (tmp_path / "step-000000002/worker-1.state").read_bytes() == kept
 
 
-def test_one_that_may_be_behind_a_worker_that_is_gone_without_is_given_up(tmp_path: Path) -> None:
-    asked = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
-    least = asked.spec.workers.model_copy(update={"min_replicas": 1})
-    asked = replace(asked, spec=asked.spec.model_copy(update={"workers": least}))
+def test_dropping_worker_abandons_pending_checkpoint(tmp_path: Path) -> None:
+    server_launch = launch(Role.SERVER, workers=2, checkpoint=CHECKPOINT)
+    least = server_launch.spec.workers.model_copy(update={"min_replicas": 1})
+    server_launch = replace(server_launch, spec=server_launch.spec.model_copy(update={"workers": least}))
     away = set[int]()
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
-    saving = Completion(asked, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
+    saving = Completion(server_launch, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     for step in (2, 4):
         assert saving.begin(step)
         saving.add_part(0, {"step": step, "versions": [step], "files": []})
@@ -383,17 +382,17 @@ def full(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
     "name",
     ["ps-0.0.parameters.safetensors", "ps-1.0.optimizer.safetensors", "worker-1.state", manifest.FILE],
 )
-def test_what_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
+def test_next_checkpoint_succeeds_after_write_error(
     tmp_path: Path, full: Callable[[str], None], caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     (expected,) = weights(tmp_path / "plain", train, shards=2)
     full(name)
 
-    def said() -> bool:
+    def has_warned() -> bool:
         return "a checkpoint could not be saved, and the training continues" in caplog.text
 
     with caplog.at_level(logging.WARNING, "paceline"):
-        saves = partial(train, ready=lambda step: said() if step == 2 else is_saved(tmp_path / "saving", step))
+        saves = partial(train, ready=lambda step: has_warned() if step == 2 else is_saved(tmp_path / "saving", step))
         (saving,) = weights(tmp_path / "saving", saves, shards=2, checkpoint=CHECKPOINT)
     assert equal(saving, expected)
     assert f"step-000000002/{name}: No space left on device" in caplog.text
@@ -401,7 +400,7 @@ def test_what_cannot_be_written_is_said_and_the_next_checkpoint_is_saved(
     assert [path.name for path in kept] == ["step-000000008", "step-000000006", "step-000000004"]
 
 
-def test_no_memory_for_a_copy_costs_a_checkpoint(
+def test_out_of_memory_skips_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_memory(*_: Any) -> Any:
@@ -413,9 +412,7 @@ def test_no_memory_for_a_copy_costs_a_checkpoint(
     assert checkpoint_folder.complete(tmp_path / "saving" / "checkpoints") == []
 
 
-def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_training_survives_broken_checkpoint_folder(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def breaks_the_folder(worker: Worker) -> None:
         if worker.rank == 0:
             (tmp_path / "volume").rename(tmp_path / "gone")
@@ -426,17 +423,15 @@ def test_a_folder_that_breaks_after_the_start_does_not_end_the_training(
     assert "Not a directory" in caplog.text
 
 
-def test_all_servers_go_on_from_the_checkpoint_that_the_first_takes(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """It alone has read the newest, and passes it over."""
-    asked: dict[str, Any] = {"shards": 3, "checkpoint": {**CHECKPOINT, "to": str(tmp_path / "kept")}}
+def test_all_servers_skip_same_corrupt_checkpoint(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Only server 0 verifies the newest checkpoint and finds it corrupt."""
+    settings: dict[str, Any] = {"shards": 3, "checkpoint": {**CHECKPOINT, "to": str(tmp_path / "kept")}}
     saves = partial(
         train, ready=lambda step: step % 2 == 1 or step == 0 or (str(tmp_path / "kept/test"), step) in SAVED
     )
-    (expected,) = weights(tmp_path / "saving", saves, **asked)
+    (expected,) = weights(tmp_path / "saving", saves, **settings)
     damage(checkpoint_folder.complete(tmp_path / "kept/test")[0] / "ps-2.0.optimizer.safetensors")
-    (resumed,) = weights(tmp_path / "resumed", train, resume=NEWEST, **asked)
+    (resumed,) = weights(tmp_path / "resumed", train, resume=NEWEST, **settings)
     assert equal(resumed, expected)
     assert "skipping a checkpoint" in caplog.text
 
@@ -453,10 +448,14 @@ def damaged(path: Path) -> None:
         (lambda _: None, two, {}, ModelMismatch, "is for a different model"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_words(
-    tmp_path: Path, change: Callable[[Path], None], script: Script, more: dict[str, Any],
-    error: type[Exception], words: str,
-) -> None:  # fmt: skip
+def test_corrupt_or_mismatched_checkpoint_is_refused(
+    tmp_path: Path,
+    change: Callable[[Path], None],
+    script: Script,
+    more: dict[str, Any],
+    error: type[Exception],
+    words: str,
+) -> None:
     weights(tmp_path / "whole", train, checkpoint={"everySteps": 4})
     path = newest(tmp_path / "whole")
     change(path)
@@ -464,20 +463,23 @@ def test_what_does_not_fit_is_refused_in_words(
         weights(tmp_path / "resumed", script, resume=str(path), **more)
 
 
-def test_weights_that_are_not_finite_are_not_saved(tmp_path: Path) -> None:
-    told: list[dict[str, Any]] = []
-    writer = PartWriter(1, Folder(tmp_path), told.append)
+def test_nonfinite_weights_are_not_saved(tmp_path: Path) -> None:
+    part_reports: list[dict[str, Any]] = []
+    writer = PartWriter(1, Folder(tmp_path), part_reports.append)
     for step, value in ((2, 1.0), (4, math.nan), (6, -math.inf)):
         tensors = {"0:0": torch.ones(3), "3:5": torch.tensor([1.0, value]), "mask": torch.tensor([-math.inf])}
         writer.write(step, Part(step, 0, 1, step, tensors, [], None))
     writer.close()
-    assert [it.get("error") for it in told] == [None, *2 * ["the weights are not finite: parameter 3 of model 1"]]
+    assert [report.get("error") for report in part_reports] == [
+        None,
+        *2 * ["the weights are not finite: parameter 3 of model 1"],
+    ]
 
 
-def test_what_is_written_is_not_copied_again_nor_kept(tmp_path: Path) -> None:
-    """A part may be gibibytes: while bytes of it are made, the interpreter is held, and the training waits."""
-    told: list[dict[str, Any]] = []
-    writer = PartWriter(0, Folder(tmp_path), told.append)
+def test_writer_neither_copies_nor_retains_tensors(tmp_path: Path) -> None:
+    """Copying a large part into bytes would hold the GIL and pause the training."""
+    part_reports: list[dict[str, Any]] = []
+    writer = PartWriter(0, Folder(tmp_path), part_reports.append)
     state = {"exp_avg": torch.ones(1 << 22), "step": torch.tensor(3.0)}
     kept = weakref.ref(state["exp_avg"])
     part = Part(2, 0, 1, 2, {"0:0": torch.ones(1 << 22)}, [(Slice(0, 0, 1 << 22, 0), state)], None)
@@ -491,7 +493,7 @@ def test_what_is_written_is_not_copied_again_nor_kept(tmp_path: Path) -> None:
     finally:
         tracemalloc.stop()
         writer.close()
-    assert "error" not in told[0]
+    assert "error" not in part_reports[0]
     assert most < 8 << 20
     held = optimizer_state.unpack((tmp_path / "step-000000002/ps-0.0.optimizer.safetensors").read_bytes())
     assert held[0, 0]["exp_avg"].sum() == 1 << 22
@@ -499,7 +501,7 @@ def test_what_is_written_is_not_copied_again_nor_kept(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.complex64])
 @pytest.mark.parametrize("rows", [0, 3, 3000])
-def test_a_copy_stays_what_it_was(dtype: torch.dtype, rows: int) -> None:
+def test_tensor_copy_is_contiguous_and_independent(dtype: torch.dtype, rows: int) -> None:
     values = torch.ones(1000, rows, dtype=dtype).T
     copied = part_writer.copy(values)
     values.zero_()
@@ -512,7 +514,7 @@ def as_tensors(text: str, dtype: torch.dtype) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("before", ["now", "tensors", "numbers"])
-def test_random_generators_go_on_as_checkpoints_of_every_version_have_them(before: str) -> None:
+def test_rng_state_restores_from_every_stored_format(before: str) -> None:
     held = state_values.decode(state_values.encode(random_states.random_states()))
     if before != "now":
         version, words, gauss = held["python"]

@@ -1,4 +1,4 @@
-"""Every scheduler of torch, saved in the middle, goes on as one that was not; and what others may keep their states in."""
+"""Every torch scheduler, and the containers that states use, survive saving and restoring."""
 
 import inspect
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -19,36 +19,36 @@ from tests.support.together import Worker, together
 STEPS = 12
 Make = Callable[[torch.optim.Optimizer], Any]
 MAKE: dict[str, Make] = {
-    "LambdaLR": lambda it: schedulers.LambdaLR(it, lambda epoch: 0.9**epoch),
-    "MultiplicativeLR": lambda it: schedulers.MultiplicativeLR(it, lambda _: 0.9),
-    "StepLR": lambda it: schedulers.StepLR(it, 3),
-    "MultiStepLR": lambda it: schedulers.MultiStepLR(it, [2, 7, 7, 9]),
-    "ConstantLR": lambda it: schedulers.ConstantLR(it, total_iters=8),
-    "LinearLR": lambda it: schedulers.LinearLR(it, total_iters=8),
-    "ExponentialLR": lambda it: schedulers.ExponentialLR(it, 0.9),
-    "SequentialLR": lambda it: schedulers.SequentialLR(
-        it, [schedulers.ConstantLR(it), schedulers.MultiStepLR(it, [2, 4])], [3]
+    "LambdaLR": lambda optimizer: schedulers.LambdaLR(optimizer, lambda epoch: 0.9**epoch),
+    "MultiplicativeLR": lambda optimizer: schedulers.MultiplicativeLR(optimizer, lambda _: 0.9),
+    "StepLR": lambda optimizer: schedulers.StepLR(optimizer, 3),
+    "MultiStepLR": lambda optimizer: schedulers.MultiStepLR(optimizer, [2, 7, 7, 9]),
+    "ConstantLR": lambda optimizer: schedulers.ConstantLR(optimizer, total_iters=8),
+    "LinearLR": lambda optimizer: schedulers.LinearLR(optimizer, total_iters=8),
+    "ExponentialLR": lambda optimizer: schedulers.ExponentialLR(optimizer, 0.9),
+    "SequentialLR": lambda optimizer: schedulers.SequentialLR(
+        optimizer, [schedulers.ConstantLR(optimizer), schedulers.MultiStepLR(optimizer, [2, 4])], [3]
     ),
-    "PolynomialLR": lambda it: schedulers.PolynomialLR(it, 9),
-    "CosineAnnealingLR": lambda it: schedulers.CosineAnnealingLR(it, 9),
-    "ChainedScheduler": lambda it: schedulers.ChainedScheduler(
-        [schedulers.LinearLR(it), schedulers.MultiStepLR(it, [7, 8])]
+    "PolynomialLR": lambda optimizer: schedulers.PolynomialLR(optimizer, 9),
+    "CosineAnnealingLR": lambda optimizer: schedulers.CosineAnnealingLR(optimizer, 9),
+    "ChainedScheduler": lambda optimizer: schedulers.ChainedScheduler(
+        [schedulers.LinearLR(optimizer), schedulers.MultiStepLR(optimizer, [7, 8])]
     ),
-    "ReduceLROnPlateau": lambda it: schedulers.ReduceLROnPlateau(it, patience=1, cooldown=1),
-    "CyclicLR": lambda it: schedulers.CyclicLR(it, 0.01, 0.1, 4),
-    "CosineAnnealingWarmRestarts": lambda it: schedulers.CosineAnnealingWarmRestarts(it, 3, 2),
-    "OneCycleLR": lambda it: schedulers.OneCycleLR(it, 0.5, total_steps=STEPS + 1),
-    "SWALR": lambda it: SWALR(it, 0.01),
+    "ReduceLROnPlateau": lambda optimizer: schedulers.ReduceLROnPlateau(optimizer, patience=1, cooldown=1),
+    "CyclicLR": lambda optimizer: schedulers.CyclicLR(optimizer, 0.01, 0.1, 4),
+    "CosineAnnealingWarmRestarts": lambda optimizer: schedulers.CosineAnnealingWarmRestarts(optimizer, 3, 2),
+    "OneCycleLR": lambda optimizer: schedulers.OneCycleLR(optimizer, 0.5, total_steps=STEPS + 1),
+    "SWALR": lambda optimizer: SWALR(optimizer, 0.01),
 }
 
 
-def made(make: Make) -> tuple[torch.optim.Optimizer, Any]:
+def build(make: Make) -> tuple[torch.optim.Optimizer, Any]:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1, momentum=0.9)
     return optimizer, make(optimizer)
 
 
 def rates(optimizer: torch.optim.Optimizer, scheduler: Any, steps: range) -> list[float]:
-    """The learning rate after each of these steps; the loss falls for a while."""
+    """Return the learning rate after each step, with a loss that falls and then plateaus."""
     found = []
     for step in steps:
         optimizer.step()
@@ -57,18 +57,20 @@ def rates(optimizer: torch.optim.Optimizer, scheduler: Any, steps: range) -> lis
     return found
 
 
-def test_the_table_has_all() -> None:
+def test_table_covers_every_torch_scheduler() -> None:
     known = {
-        name for name, it in inspect.getmembers(schedulers, inspect.isclass) if issubclass(it, schedulers.LRScheduler)
+        name
+        for name, kind in inspect.getmembers(schedulers, inspect.isclass)
+        if issubclass(kind, schedulers.LRScheduler)
     }
     assert known - {"LRScheduler", "_LRScheduler"} <= MAKE.keys()
 
 
 @pytest.mark.parametrize("name", MAKE)
-def test_it_goes_on_after_any_step(name: str) -> None:
-    expected = rates(*made(MAKE[name]), range(STEPS))
+def test_scheduler_resumes_after_any_step(name: str) -> None:
+    expected = rates(*build(MAKE[name]), range(STEPS))
     for step in range(STEPS):
-        before, after = made(MAKE[name]), made(MAKE[name])
+        before, after = build(MAKE[name]), build(MAKE[name])
         rates(*before, range(step))
         after[1].load_state_dict(state_values.decode(state_values.encode(before[1].state_dict())))
         after[0].param_groups[0].update({k: v for k, v in before[0].param_groups[0].items() if k != "params"})
@@ -87,17 +89,17 @@ def test_it_goes_on_after_any_step(name: str) -> None:
         {"nested": [Counter(), (deque([Counter("a")]),)]},
     ],
 )
-def test_what_states_are_kept_in_comes_back_as_it_was(value: Any) -> None:
+def test_collections_round_trip_with_their_types(value: Any) -> None:
     found = state_values.decode(state_values.encode(value))
     assert repr(found) == repr(value)
 
 
-def test_numbers_of_numpy_come_back_as_numbers() -> None:
+def test_numpy_scalars_decode_as_numbers() -> None:
     value = [np.float64(0.1), np.float32(0.5), np.int64(3), np.bool_(True)]
     assert state_values.decode(state_values.encode(value)) == [0.1, 0.5, 3, True]
 
 
-def test_where_a_worker_was_replaced_the_others_schedule_counts(tmp_path: Path) -> None:
+def test_replacement_does_not_set_learning_rate(tmp_path: Path) -> None:
     def script(worker: Worker) -> float:
         model = torch.nn.Linear(1, 1, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.25)
@@ -106,7 +108,7 @@ def test_where_a_worker_was_replaced_the_others_schedule_counts(tmp_path: Path) 
         worker.distribute(model, optimizer)
         before = model.weight.item()
         if worker.rank == 0:
-            optimizer.param_groups[0]["lr"] = 8.0  # of a scheduler that paceline.state() was not given
+            optimizer.param_groups[0]["lr"] = 8.0  # As from an unregistered scheduler.
         model.weight.sum().backward()
         optimizer.step()
         return before - model.weight.item()

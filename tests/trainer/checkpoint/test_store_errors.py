@@ -37,13 +37,13 @@ STATUS = "Server returned non-2xx status code:"
         ("DeleteObjects request failed for key a/b: Try again (code: InternalError)", False, "Try again"),
     ],
 )
-def test_an_error_is_final_or_retried(text: str, is_final: bool, words: str) -> None:
+def test_store_error_is_classified_as_final_or_retryable(text: str, is_final: bool, words: str) -> None:
     refusal = store_errors.refused(GenericError(text), "s3")
     assert (refusal is not None) is is_final
     assert words in (refusal or store_errors.failed(GenericError(text), "s3"))
 
 
-def test_the_environments_client_options_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_options_come_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
         "ENDPOINT_URL_S3": "http://store.test",
         "PROXY_URL": "http://proxy.test",

@@ -1,4 +1,4 @@
-"""What a script does between epochs, or once in its course, is not done twice to a training that goes on."""
+"""A resume does not repeat changes that a script makes between epochs or only once."""
 
 import pytest
 
@@ -40,15 +40,15 @@ for epoch in range(3):
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_it_goes_on_in_the_middle_of_an_epoch_bit_for_bit(run: Run, strategy: str) -> None:
-    asked = {"strategy": strategy, "workers": 2, "checkpoint": {"everySteps": 10, "keep": 9}}
-    whole = run(SCRIPT, **asked)
+def test_resume_does_not_repeat_between_epoch_changes(run: Run, strategy: str) -> None:
+    settings = {"strategy": strategy, "workers": 2, "checkpoint": {"everySteps": 10, "keep": 9}}
+    whole = run(SCRIPT, **settings)
     assert whole.code == 0, whole.output
     saved = checkpoint_folder.complete(whole.folder / "checkpoints")
     assert len(saved) > 1, "one that is due while another is being written is left out"
     for path in saved:  # of 48 steps, 16 in an epoch
         step = int(path.name.partition("-")[2])
-        again = run(SCRIPT, "--resume", str(path), **asked)
+        again = run(SCRIPT, "--resume", str(path), **settings)
         assert again.code == 0, again.output
         assert f"from step {step} " in again.output
         assert again.result["weights_sha256"] == whole.result["weights_sha256"], step
@@ -74,11 +74,11 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), batch_si
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_buffers_that_change_between_two_optimizers_steps_are_restored(run: Run, strategy: str) -> None:
-    asked = {"strategy": strategy, "checkpoint": {"everySteps": 6}}
-    whole = run(TWO_MODELS, **asked)
+def test_buffers_changed_between_optimizer_steps_are_restored(run: Run, strategy: str) -> None:
+    settings = {"strategy": strategy, "checkpoint": {"everySteps": 6}}
+    whole = run(TWO_MODELS, **settings)
     assert whole.code == 0, whole.output
     oldest = checkpoint_folder.complete(whole.folder / "checkpoints")[-1]
-    again = run(TWO_MODELS, "--resume", str(oldest), **asked)
+    again = run(TWO_MODELS, "--resume", str(oldest), **settings)
     assert again.code == 0, again.output
     assert again.result["weights_sha256"] == whole.result["weights_sha256"]

@@ -1,9 +1,7 @@
-"""Two faults at about the same moment, of any two processes of a run: a right result, or an end that can be gone on from.
+"""Two simultaneous faults end in the right result or in a resumable state.
 
-What happens, to whom and when is drawn from a seed that is printed: a process is killed (SIGKILL), told to end (SIGTERM),
-or stopped for a while (SIGSTOP), as one is whose machine swaps or whose disk does not answer; its connections are cut, or
-silent for a while; its wall clock jumps; the disk under the checkpoints is full; a bit of the newest one flips, and all is
-killed. tests/support/faults.py does it.
+A printed seed selects the faults, their targets and their times. tests/support/faults.py injects them: SIGKILL,
+SIGTERM, SIGSTOP, cut or silent connections, clock jumps, a full disk, or a flipped bit in the newest checkpoint.
 """
 
 import os
@@ -35,14 +33,14 @@ ROLES = {
 EXACT = ("Synchronous", "AllReduce")
 
 
-def drawn(chance: random.Random, mode: str, weights: dict[str, int]) -> tuple[int, list[Fault]]:
-    """The step at which two faults begin, and they."""
+def random_faults(rng: random.Random, mode: str, weights: dict[str, int]) -> tuple[int, list[Fault]]:
+    """Return a random step and two faults that start at it."""
     faults = []
-    for who in chance.sample(ROLES[mode], 2):
-        (what,) = chance.choices(list(weights), list(weights.values()))
-        after = chance.choice((0.0, chance.uniform(0, 0.2), chance.uniform(0, 4)))
-        faults.append(Fault(what, "runner" if what == "flip" else who, after, chance.uniform(0.1, 3)))
-    return chance.randrange(1, STEPS - 3), faults
+    for who in rng.sample(ROLES[mode], 2):
+        (what,) = rng.choices(list(weights), list(weights.values()))
+        after = rng.choice((0.0, rng.uniform(0, 0.2), rng.uniform(0, 4)))
+        faults.append(Fault(what, "runner" if what == "flip" else who, after, rng.uniform(0.1, 3)))
+    return rng.randrange(1, STEPS - 3), faults
 
 
 @pytest.fixture(scope="module")
@@ -50,20 +48,20 @@ def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
     return lambda mode: reference(asked(mode, WORKERS, EVERY), SCRIPT)
 
 
-def begun(here: Machine, name: str, *arguments: str) -> subprocess.Popen[str]:
-    """A run on this machine."""
-    told = environment() | {"SEEN": str(here.folder / "seen")} | here.variables()
-    whole = here.inside(*command(here.folder / "training.yaml", here.folder / name, *arguments))
+def start_run(here: Machine, name: str, *arguments: str) -> subprocess.Popen[str]:
+    """Start a run on this machine."""
+    variables = environment() | {"SEEN": str(here.folder / "seen")} | here.variables()
+    words = here.inside(*command(here.folder / "training.yaml", here.folder / name, *arguments))
     with (here.folder / "output").open("w") as output:
-        return subprocess.Popen(whole, cwd=here.folder, env=told, stdout=output, stderr=output, text=True)
+        return subprocess.Popen(words, cwd=here.folder, env=variables, stdout=output, stderr=output, text=True)
 
 
-def punished(here: Machine, mode: str, step: int, faults: list[Fault]) -> Outcome:
-    """A run to which they happen."""
-    asked_for = asked(mode, WORKERS, EVERY)
-    asked_for["spec"]["checkpoint"]["to"] = str(here.disk)
-    write(here.folder, SLOW, asked_for)
-    runner = begun(here, "run")
+def run_with_faults(here: Machine, mode: str, step: int, faults: list[Fault]) -> Outcome:
+    """Run a training, inject the faults at `step`, and return its outcome."""
+    document = asked(mode, WORKERS, EVERY)
+    document["spec"]["checkpoint"]["to"] = str(here.disk)
+    write(here.folder, SLOW, document)
+    runner = start_run(here, "run")
     eventually(lambda: steps_of(here.folder) >= step or runner.poll() is not None)
     threads = [threading.Thread(target=fault.happen, args=(runner.pid, here)) for fault in faults]
     for each in threads:
@@ -73,15 +71,15 @@ def punished(here: Machine, mode: str, step: int, faults: list[Fault]) -> Outcom
     return ended(runner, here.folder)
 
 
-def gone_on(here: Machine) -> Outcome:
-    """What a user does whose run ended: the same, from its newest checkpoint if there is one."""
+def resume_run(here: Machine) -> Outcome:
+    """Run the training again, from its newest checkpoint if there is one."""
     saved = checkpoint_folder.complete(here.checkpoints)
-    again = begun(here, "again", *(("--resume", str(here.disk / "test")) if saved else ()))
+    again = start_run(here, "again", *(("--resume", str(here.disk / "test")) if saved else ()))
     return replace(ended(again, here.folder), folder=here.folder / "again")
 
 
 def left_behind(folder: Path) -> list[str]:
-    """Processes that still know this run's folder."""
+    """Return the command lines of this run's remaining processes."""
     found = []
     for each in Path("/proc").iterdir():
         try:
@@ -102,27 +100,29 @@ def left_behind(folder: Path) -> list[str]:
     ids=["signals", "all faults"],
 )
 @pytest.mark.sweep_except("signals-Synchronous")
-def test_two_faults_at_once(tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, as_root: bool) -> None:
+def test_training_recovers_from_two_simultaneous_faults(
+    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, as_root: bool
+) -> None:
     clock = clock_library(tmp_path) if as_root else None
     expected = undisturbed(mode).result
     seed = chosen_seed()
     for number in range(seed, seed + MOMENTS):
         folder = tmp_path / str(number)
         folder.mkdir()
-        step, faults = drawn(random.Random(number), mode, kinds() if as_root else SIGNALS | FLIP)
+        step, faults = random_faults(random.Random(number), mode, kinds() if as_root else SIGNALS | FLIP)
         print(f"PACELINE_SEED={number}: in step {step} {faults}", flush=True)
         began = time.monotonic()
         with machine(folder, clock, isolated=as_root) as here:
-            outcome = punished(here, mode, step, faults)
+            outcome = run_with_faults(here, mode, step, faults)
             if outcome.code != 0 and any(fault.who == "runner" for fault in faults):
-                eventually(lambda: not left_behind(folder))  # noqa: B023 - of this round
-                outcome = gone_on(here)
+                eventually(lambda: not left_behind(folder))  # noqa: B023 - called within this iteration
+                outcome = resume_run(here)
         print(f"  {time.monotonic() - began:.1f} s", flush=True)
         assert outcome.code == 0, outcome.output
         assert not left_behind(folder)
         if mode in EXACT:
             assert outcome.result["weights_sha256"] == expected["weights_sha256"], outcome.output
-        else:  # a restart leaves out a step of each worker, at most
+        else:  # A restart skips at most one step per worker.
             restarts = len(outcome.result["restarts"]) + (outcome.folder.name == "again")
             assert outcome.result["version"] >= expected["version"] - WORKERS * restarts
             assert all(worker["state"] == "finished" for worker in outcome.result["workers"])

@@ -66,7 +66,7 @@ def settings(strategy: str, servers: str, **more: Any) -> dict[str, Any]:
     return {"parameterServer": own, "gradients": gradients, "checkpoint": {"everySteps": 2, "keep": 10}}
 
 
-def asked(strategy: str, servers: str, **more: Any) -> dict[str, Any]:
+def device_manifest(strategy: str, servers: str, **more: Any) -> dict[str, Any]:
     return manifest(["python", "train.py"], **settings(strategy, servers, **more))
 
 
@@ -82,26 +82,26 @@ def check_same(outcome: Outcome, expected: Outcome, servers: str) -> None:
 
 @ROWS
 @pytest.mark.sweep_except("Synchronous-sim")
-def test_a_resumed_run_equals_the_undisturbed_one(run: Run, reference: Reference, strategy: str, servers: str) -> None:
-    whole = reference(asked(strategy, "cpu"), SCRIPT)
+def test_resumed_run_equals_undisturbed_run(run: Run, reference: Reference, strategy: str, servers: str) -> None:
+    whole = reference(device_manifest(strategy, "cpu"), SCRIPT)
     check_same(run(SCRIPT, "--resume", first_checkpoint(whole), **settings(strategy, servers)), whole, servers)
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_servers_on_the_cpu_resume_from_servers_on_a_device(run: Run, reference: Reference, strategy: str) -> None:
-    whole = reference(asked(strategy, "sim"), SCRIPT)
-    check_same(whole, reference(asked(strategy, "cpu"), SCRIPT), "sim")
+def test_cpu_servers_resume_from_servers_on_a_device(run: Run, reference: Reference, strategy: str) -> None:
+    whole = reference(device_manifest(strategy, "sim"), SCRIPT)
+    check_same(whole, reference(device_manifest(strategy, "cpu"), SCRIPT), "sim")
     check_same(run(SCRIPT, "--resume", first_checkpoint(whole), **settings(strategy, "cpu")), whole, "cpu")
 
 
 @ROWS
 @pytest.mark.sweep_except("Synchronous-cpu")
-def test_a_replacement_continues_where_the_lost_worker_was(
+def test_replacement_continues_random_number_sequence(
     tmp_path: Path, reference: Reference, strategy: str, servers: str
 ) -> None:
-    whole = reference(asked(strategy, "cpu"), SCRIPT)
-    outcome = ended(started(tmp_path, asked(strategy, servers), SCRIPT, DIES="1"), tmp_path)
+    whole = reference(device_manifest(strategy, "cpu"), SCRIPT)
+    outcome = ended(started(tmp_path, device_manifest(strategy, servers), SCRIPT, DIES="1"), tmp_path)
     assert outcome.code == 0, outcome.output
     assert [*dict.fromkeys(seen(tmp_path, 1))] == seen(whole.folder.parent, 1)  # The device's random numbers.
     if strategy == "Synchronous":  # With local steps, the others do not wait for the replacement.
@@ -110,17 +110,17 @@ def test_a_replacement_continues_where_the_lost_worker_was(
 
 
 @pytest.mark.sweep
-def test_a_lost_server_is_saved_from_its_replica_on_a_device(tmp_path: Path, reference: Reference) -> None:
-    runner = started(tmp_path, asked("Synchronous", "sim", replication=1), SCRIPT)
+def test_lost_shard_saved_from_replica_on_a_device(tmp_path: Path, reference: Reference) -> None:
+    runner = started(tmp_path, device_manifest("Synchronous", "sim", replication=1), SCRIPT)
     killed_when(runner, "ps-1", lambda: steps_of(tmp_path) >= 3)
     outcome = ended(runner, tmp_path)
-    check_same(outcome, reference(asked("Synchronous", "cpu"), SCRIPT), "sim")
+    check_same(outcome, reference(device_manifest("Synchronous", "cpu"), SCRIPT), "sim")
     assert "including the shard of ps-1" in outcome.output
 
 
 @pytest.mark.parametrize("more", [{}, {"overlapSteps": 1, "encoding": "Int8"}], ids=["plain", "overlap"])
 @pytest.mark.sweep_except("overlap")
-def test_a_pod_of_two_processes_resumes_exactly(run: Run, more: dict[str, Any]) -> None:
+def test_two_process_pod_resumes_exactly(run: Run, more: dict[str, Any]) -> None:
     spec = settings("LocalSteps", "sim", localSteps={"steps": 2, **more}) | {"workers": 1, "processes": 2}
     # The second process resumes from the first one's snapshot with a new seed, so its dropout would differ.
     script = SCRIPT.replace("Dropout(0.3)", "Tanh()") + (
@@ -135,7 +135,7 @@ def test_a_pod_of_two_processes_resumes_exactly(run: Run, more: dict[str, Any]) 
 
 @pytest.mark.parametrize(("strategy", "state"), [("AllReduce", 2), ("LocalSteps", 2), ("Synchronous", 0)])
 @pytest.mark.sweep_except("AllReduce-2")
-def test_a_resume_holds_the_optimizer_state_once(run: Run, strategy: str, state: int) -> None:
+def test_resume_holds_optimizer_state_only_once(run: Run, strategy: str, state: int) -> None:
     spec = {"strategy": strategy, "workers": 1, "checkpoint": {"everySteps": 1, "keep": 10}}
     fresh = run(MEMORY, **spec)
     resumed = run(MEMORY, "--resume", first_checkpoint(fresh), **spec)

@@ -1,4 +1,4 @@
-"""The faults of the punisher happen: a punisher whose faults do nothing would find nothing."""
+"""The injected faults take effect, so that the tests that use them are meaningful."""
 
 import os
 import subprocess
@@ -33,53 +33,51 @@ for line in sys.stdin:
 def here(tmp_path: Path) -> Iterator[Machine]:
     if not {"cut", "clock"} <= kinds().keys():
         pytest.skip("this user has no namespaces, or there is no C compiler")
-    with machine(tmp_path, clock_library(tmp_path)) as made:
-        yield made
+    with machine(tmp_path, clock_library(tmp_path)) as instance:
+        yield instance
 
 
 @pytest.fixture
 def talking(here: Machine) -> Iterator[tuple[int, Callable[[], list[str]]]]:
-    """A process with a connection to itself, and what it tells of one byte: seconds or an error, and the time of day."""
-    words, told = here.inside(sys.executable, "-c", TALKS), os.environ | here.variables()
-    with subprocess.Popen(words, env=told, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    """Yield a process's pid, and a function that returns its loopback latency or error, and its wall time."""
+    words, variables = here.inside(sys.executable, "-c", TALKS), os.environ | here.variables()
+    with subprocess.Popen(words, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
-        def ask() -> list[str]:
+        def probe() -> list[str]:
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write("\n")
             process.stdin.flush()
             return process.stdout.readline().split()
 
-        ask()
-        yield process.pid, ask
+        probe()
+        yield process.pid, probe
         process.communicate()
 
 
 @pytest.mark.cluster
-def test_connections_are_silent_for_a_while_and_then_cut(
-    here: Machine, talking: tuple[int, Callable[[], list[str]]]
-) -> None:
-    pid, ask = talking
+def test_network_faults_delay_and_cut_connections(here: Machine, talking: tuple[int, Callable[[], list[str]]]) -> None:
+    pid, probe = talking
     delay = threading.Thread(target=Fault("delay", "runner", 0, 1).happen, args=(pid, here))
     delay.start()
-    eventually(lambda: float(ask()[0]) > 0.2)
+    eventually(lambda: float(probe()[0]) > 0.2)
     delay.join()
     Fault("cut", "runner", 0, 0).happen(pid, here)
-    assert ask()[0] in ("ConnectionAbortedError", "ConnectionResetError", "BrokenPipeError")
+    assert probe()[0] in ("ConnectionAbortedError", "ConnectionResetError", "BrokenPipeError")
 
 
 @pytest.mark.cluster
-def test_a_clock_is_wrong_from_then_on(here: Machine, talking: tuple[int, Callable[[], list[str]]]) -> None:
-    pid, ask = talking
-    assert abs(float(ask()[1]) - time.time()) < 60
+def test_clock_fault_shifts_wall_time(here: Machine, talking: tuple[int, Callable[[], list[str]]]) -> None:
+    pid, probe = talking
+    assert abs(float(probe()[1]) - time.time()) < 60
     Fault("clock", "runner", 0, 0).happen(pid, here)
     wrong_by = int((here.clocks / "runner").read_text())
     assert abs(wrong_by) > 200
-    assert abs(float(ask()[1]) - time.time() - wrong_by) < 60
+    assert abs(float(probe()[1]) - time.time() - wrong_by) < 60
 
 
 @pytest.mark.cluster
-def test_a_disk_is_full_for_a_while(here: Machine) -> None:
+def test_disk_fault_fills_disk_temporarily(here: Machine) -> None:
     disk = here.checkpoints.parent
     fill = threading.Thread(target=Fault("fill", "runner", 0, 1).happen, args=(os.getpid(), here))
     fill.start()

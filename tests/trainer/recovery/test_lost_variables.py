@@ -1,4 +1,4 @@
-"""A run whose replacement has lost the script's variables says so, and names the call that keeps them."""
+"""A replacement that lost the script's variables causes a warning that names `paceline.state`."""
 
 import pytest
 
@@ -66,7 +66,7 @@ def epochs(turn, end="", register=""):
     ],
 )
 @pytest.mark.sweep_except("ring deadlock", "server deadlock", "server early stop")
-def test_different_paths_are_reported(run, strategy, turn, end, evidence):
+def test_diverging_control_flow_after_replacement_is_reported(run, strategy, turn, end, evidence):
     outcome = run(epochs(turn, end), strategy=strategy, **SPEC)
     warnings = [warning for warning in outcome.result["warnings"] if DIVERGED in warning]
     assert warnings, outcome.output
@@ -97,7 +97,7 @@ def test_registered_best_weights_survive(run, strategy):
 
 
 @pytest.mark.sweep
-def test_a_loop_that_restarts_its_loader_makes_all_updates(run):
+def test_loop_restarting_its_loader_makes_all_updates(run):
     fetch = "try: x = next(source)\n    except StopIteration: source = iter(batches); x = next(source)"
     outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
     assert outcome.code == 0, outcome.output
@@ -105,7 +105,7 @@ def test_a_loop_that_restarts_its_loader_makes_all_updates(run):
     assert "Exception ignored" not in outcome.output
 
 
-def test_a_loop_that_cannot_skip_epochs_is_told_to_use_steps(run):
+def test_unresumable_loop_error_suggests_paceline_steps(run):
     fetch = "if (x := next(source, None)) is None: source = iter(batches); x = next(source)"
     outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
     assert outcome.code == 1, outcome.output
@@ -127,7 +127,7 @@ print("updates", round(model.bias.item()))
 
 
 @pytest.mark.sweep
-def test_a_loop_over_epochs_that_needs_their_first_batch_resumes(run):
+def test_prefetching_epoch_loop_resumes(run):
     outcome = run(START + PREFETCHING, strategy="Synchronous", **SPEC)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("updates 30") == 2

@@ -1,4 +1,4 @@
-"""One training whose processes are killed again and again: in each of its first steps, and at random moments."""
+"""Trainings survive repeated kills, in their first steps and at random times."""
 
 import csv
 import os
@@ -20,7 +20,7 @@ from tests.support.trainer import min_replicas, ring_min_replicas
 from tests.support.trainer.restarts import ended, process_of, started, steps_of
 
 IN_STEPS, AT_RANDOM = map(int, os.environ.get("PACELINE_KILLS", "1,1").split(","))  # `make sweep` has more
-LONGEST_SECONDS = 4.0  # between two kills at random moments: a new process needs about half of it until it trains
+LONGEST_SECONDS = 4.0  # Between two random kills; a new process starts in about half of it.
 STEPS_EACH, EPOCH = 25, 6  # steps for each kill, and in an epoch
 SCRIPT = f"""
 import os, time, torch, paceline
@@ -50,25 +50,24 @@ EPOCHS = str(-(-STEPS_EACH * (IN_STEPS + AT_RANDOM) // EPOCH))
 WORKERS = tuple(f"worker-{rank}" for rank in range(3))
 
 
-def asked(mode: str) -> dict[str, Any]:
-    made = manifest(["python", "train.py"], mode, workers=3, servers=2, checkpoint={"everySteps": 10})
-    made["spec"]["runPolicy"] = {"backoffLimit": 10_000}
-    return made
+def training_manifest(mode: str) -> dict[str, Any]:
+    document = manifest(["python", "train.py"], mode, workers=3, servers=2, checkpoint={"everySteps": 10})
+    document["spec"]["runPolicy"] = {"backoffLimit": 10_000}
+    return document
 
 
-def killed(runner: subprocess.Popen[str], folder: Path, victims: tuple[str, ...], chance: random.Random) -> int:
-    """Kill one of these after another; gives how many were, before the training ended.
+def kill_repeatedly(runner: subprocess.Popen[str], folder: Path, victims: tuple[str, ...], rng: random.Random) -> int:
+    """Kill random victims in turn, and return the number of kills before the training ended.
 
-    At random moments half of them are killed after another step, so that the training gets on also where new processes
-    need long to begin.
+    Every other random kill first waits for a step, so that the training progresses even if processes start slowly.
     """
     for number in range(IN_STEPS + AT_RANDOM):
         if number < IN_STEPS or number % 2:
-            made = steps_of(folder)
-            eventually(lambda: steps_of(folder) > made or runner.poll() is not None)  # noqa: B023
+            steps_before = steps_of(folder)
+            eventually(lambda: steps_of(folder) > steps_before or runner.poll() is not None)  # noqa: B023
         if number >= IN_STEPS:
-            time.sleep(chance.uniform(0, LONGEST_SECONDS))  # the moment is what is drawn
-        name = chance.choice(victims)
+            time.sleep(rng.uniform(0, LONGEST_SECONDS))  # The delay is the random input.
+        name = rng.choice(victims)
         while (pid := process_of(runner.pid, name)) is None:
             if runner.poll() is not None:
                 return number
@@ -80,13 +79,13 @@ def killed(runner: subprocess.Popen[str], folder: Path, victims: tuple[str, ...]
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dict[str, Any]]:
-    """The result of a run in which nobody is killed, by its mode."""
+    """Return a function that returns a mode's undisturbed result."""
 
     @cache
     def of_mode(mode: str) -> dict[str, Any]:
         where = tmp_path_factory.mktemp(mode)
         (where / "seen-enough").touch()
-        return ended(started(where, asked(mode), SCRIPT, EPOCHS=EPOCHS), where, LIMIT).result
+        return ended(started(where, training_manifest(mode), SCRIPT, EPOCHS=EPOCHS), where, LIMIT).result
 
     return of_mode
 
@@ -104,13 +103,13 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dic
     ],
 )
 @pytest.mark.sweep_except("AllReduce-victims2")
-def test_a_training_that_is_killed_again_and_again(
+def test_training_survives_repeated_kills(
     tmp_path: Path, undisturbed: Callable[[str], dict[str, Any]], mode: str, victims: tuple[str, ...]
 ) -> None:
     seed = drawn_seed()
-    runner = started(tmp_path, asked(mode), SCRIPT, EPOCHS=EPOCHS)
+    runner = started(tmp_path, training_manifest(mode), SCRIPT, EPOCHS=EPOCHS)
     try:
-        count = killed(runner, tmp_path, victims, random.Random(seed))
+        count = kill_repeatedly(runner, tmp_path, victims, random.Random(seed))
         print(f"PACELINE_SEED={seed}: {count} kills")
         (tmp_path / "seen-enough").touch()
     finally:
@@ -122,30 +121,31 @@ def test_a_training_that_is_killed_again_and_again(
         return
     expected = undisturbed(mode)
     assert (outcome.result["version"], outcome.result["weights_sha256"]) == (
-        expected["version"], expected["weights_sha256"],
-    )  # fmt: skip
+        expected["version"],
+        expected["weights_sha256"],
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 @pytest.mark.sweep
-def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
-    """One worker is spared: were all lost at a time, all would begin from the checkpoint."""
+def test_ring_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
+    """One worker is spared, because losing all at once would cause a full restart."""
     seed = drawn_seed()
-    chance, manifest = random.Random(seed), ring_min_replicas.asked()
+    rng, manifest = random.Random(seed), ring_min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
-    victims = ("coordinator-0", *chance.sample(WORKERS, 2))
+    victims = ("coordinator-0", *rng.sample(WORKERS, 2))
     runner = started(tmp_path, manifest, ring_min_replicas.SCRIPT, LATE="0")
     try:
-        count = killed(runner, tmp_path, victims, chance)
+        count = kill_repeatedly(runner, tmp_path, victims, rng)
         print(f"PACELINE_SEED={seed}: {count} kills")
         ring_min_replicas.soon_enough(tmp_path)
     finally:
         outcome = ended(runner, tmp_path, LIMIT)
     assert outcome.code == 0, outcome.output
     assert count == IN_STEPS + AT_RANDOM
-    assert all(it["alone"] for it in outcome.result["restarts"]), outcome.output
+    assert all(restart["alone"] for restart in outcome.result["restarts"]), outcome.output
     spared = [rank for rank, name in enumerate(WORKERS) if name not in victims]
     ring_min_replicas.each_sample_once(tmp_path, spared)
 
@@ -154,20 +154,20 @@ def test_a_ring_that_goes_on_without_those_that_are_killed_again_and_again(tmp_p
 @pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 @pytest.mark.sweep
-def test_rounds_that_go_on_without_those_that_are_killed_again_and_again(tmp_path: Path) -> None:
+def test_synchronous_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
     seed, epochs = drawn_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
     manifest = min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
     runner = started(tmp_path, manifest, min_replicas.SCRIPT, LATE="1", EPOCHS=str(epochs))
     try:
-        count = killed(runner, tmp_path, WORKERS, random.Random(seed))
+        count = kill_repeatedly(runner, tmp_path, WORKERS, random.Random(seed))
         print(f"PACELINE_SEED={seed}: {count} kills")
         (tmp_path / "seen-enough").touch()
     finally:
         outcome = ended(runner, tmp_path, LIMIT)
     assert outcome.code == 0, outcome.output
     assert count > 0
-    assert all(it["alone"] for it in outcome.result["restarts"]), outcome.output
+    assert all(restart["alone"] for restart in outcome.result["restarts"]), outcome.output
     min_replicas.every_sample_once(tmp_path, min_replicas.applied(tmp_path / "run"), epochs)
 
 
@@ -176,7 +176,7 @@ def drawn_seed() -> int:
 
 
 def each_gradient_once(outcome: Outcome) -> None:
-    """Every update is of one gradient, every gradient that a worker was told of as applied is in one, and of one step."""
+    """Check that each update applied one gradient, and that no worker made a step twice."""
     with (outcome.folder / "steps.csv").open() as file:
         rows = list(csv.DictReader(file))
     versions = [int(row["version"]) for row in rows if row["accepted"] == "True"]

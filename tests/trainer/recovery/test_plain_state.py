@@ -59,14 +59,14 @@ def test_plain_state_resumes_after_any_step():
         assert resumed.seen == whole.seen[step:], step
 
 
-def test_a_loss_with_a_gradient_function_can_be_saved():
+def test_loss_with_grad_fn_can_be_saved():
     script = Script(0, {}, b"", ())
     loss = torch.ones(1, requires_grad=True) * 2
     script.state(totals={"loss": loss, "history": [loss]})
     assert script.script_state.data_states() == {"totals": {"loss": loss, "history": [loss]}}
 
 
-def test_restoring_does_not_write_into_tensors_that_the_model_shares():
+def test_restore_does_not_overwrite_shared_tensors():
     parameter = torch.zeros(2)
     best = {"weights": parameter, "added later": 1}
     script = Script(0, {}, b"", ())
@@ -78,7 +78,7 @@ def test_restoring_does_not_write_into_tensors_that_the_model_shares():
 
 
 @pytest.mark.parametrize(("value", "is_replayable"), [({"loss": 1.0}, False), (torch.Generator(), True)])
-def test_a_replay_cannot_restore_values_that_may_follow_the_loss(value, is_replayable):
+def test_plain_values_prevent_replay_unlike_generators(value, is_replayable):
     script = Script(0, {}, b"", ())
     script.state(value=value)
     assert script.script_state.depends_on_weights(()) != is_replayable
@@ -93,6 +93,6 @@ def test_a_replay_cannot_restore_values_that_may_follow_the_loss(value, is_repla
         ({"seen": {1}}, r"best\['seen'\]: a set cannot be saved"),
     ],
 )
-def test_a_value_that_cannot_be_restored_is_refused(value, cure):
+def test_unrestorable_value_is_refused(value, cure):
     with pytest.raises(UsageError, match=cure):
         Script(0, {}, b"", ()).state(best=value)

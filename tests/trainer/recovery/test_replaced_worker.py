@@ -1,4 +1,4 @@
-"""A worker that is killed where all wait for each other: another goes on where it was, and the others wait for it."""
+"""In Synchronous and AllReduce, a killed worker is replaced while the others wait."""
 
 import os
 import random
@@ -28,26 +28,28 @@ def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 @pytest.mark.parametrize("mode", MODES)
-def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the_same(
+def test_killed_worker_is_replaced_with_exact_result(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
     expected = undisturbed(mode)
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for number in range(SAMPLE):
         folder = tmp_path / str(number)
         folder.mkdir()
-        worker, step = chance.randrange(3), chance.randrange(1, STEPS - 3)  # it has not ended then
+        worker, step = rng.randrange(3), rng.randrange(1, STEPS - 3)  # Before the script ends.
         print(f"killed around step {step}: worker-{worker}")
         runner = started(folder, asked(mode, 3, 1000), SLOW)
         killed_when(runner, f"worker-{worker}", lambda: steps_of(folder, worker) >= step)  # noqa: B023
         outcome = ended(runner, folder)
         assert outcome.code == 0, outcome.output
         assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
-        assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [(f"worker-{worker}", True)]
+        assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
+            (f"worker-{worker}", True)
+        ]
         assert not (folder / "run/attempt-1").exists()
-        for other in {0, 1, 2} - {worker}:  # each step once: nothing was begun anew
+        for other in {0, 1, 2} - {worker}:  # The others repeat no step.
             assert seen(folder, other) == seen(expected.folder.parent, other)
         assert dict.fromkeys(seen(folder, worker)) == dict.fromkeys(seen(expected.folder.parent, worker))
         assert re.search(rf"worker-{worker} rejoined at step \d+", outcome.output)
@@ -56,7 +58,7 @@ def test_whichever_worker_is_killed_it_alone_is_replaced_and_the_weights_are_the
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep
-def test_the_others_wait_for_another_longer_than_for_a_gradient(
+def test_replacement_may_start_later_than_gradient_timeout(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
     late = SLOW.replace("model, optimizer = pa", LATE + "model, optimizer = pa", 1)
@@ -64,7 +66,7 @@ def test_the_others_wait_for_another_longer_than_for_a_gradient(
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
     assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
 
 
@@ -95,7 +97,7 @@ COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer =
     [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
 )
 @pytest.mark.sweep_except("AllReduce-told2")
-def test_one_that_is_killed_before_all_have_begun_is_replaced_alone(
+def test_worker_killed_during_startup_is_replaced_alone(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, told: dict[str, str]
 ) -> None:
     runner = started(tmp_path, asked(mode, 3, 1000), COME, **told)
@@ -103,7 +105,7 @@ def test_one_that_is_killed_before_all_have_begun_is_replaced_alone(
         killed_when(runner, "worker-1", lambda: process_of(runner.pid, "worker-1") is not None)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
     assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
 
 
@@ -134,11 +136,11 @@ print("frozen", model[0].weight.sum().item())
 
 
 @pytest.mark.slow
-def test_what_is_not_trained_is_all_workers_though_the_first_was_lost_before_all_had_joined(tmp_path: Path) -> None:
+def test_frozen_weights_agree_after_early_rank_0_loss(tmp_path: Path) -> None:
     runner = started(tmp_path, asked("Asynchronous", 2, 1000), JOINS, DIES="1")
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-0", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-0", True)]
     assert len(set(re.findall(r"frozen \S+", outcome.output))) == 1, outcome.output
     assert outcome.result["weights_sha256"]
 
@@ -165,17 +167,15 @@ model, optimizer = paceline""",
 
 
 @pytest.mark.slow
-def test_one_that_is_killed_while_it_waits_for_others_to_join_is_replaced_alone(
-    tmp_path: Path, undisturbed: Callable[[str], Outcome]
-) -> None:
+def test_worker_killed_awaiting_peers_is_replaced_alone(tmp_path: Path, undisturbed: Callable[[str], Outcome]) -> None:
     outcome = ended(started(tmp_path, asked("Synchronous", 3, 1000), WAITS_FOR_OTHERS), tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
     assert outcome.result["weights_sha256"] == undisturbed("Synchronous").result["weights_sha256"]
 
 
 @pytest.mark.slow
-def test_an_interruption_before_all_have_joined_is_one(tmp_path: Path) -> None:
+def test_interrupt_during_join_exits_cleanly(tmp_path: Path) -> None:
     runner = started(tmp_path, asked("Asynchronous", 2, 1000), JOINS)
     eventually((tmp_path / "seen-joined-0").exists)
     runner.send_signal(signal.SIGINT)
@@ -196,30 +196,28 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 @pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
 @pytest.mark.sweep_except("AllReduce-plain-drawn 1", "Synchronous-two batches for a step-drawn 1")
-def test_scripts_whose_worker_is_killed(
+def test_varied_scripts_recover_exactly_from_worker_loss(
     tmp_path: Path, reference: Reference, mode: str, script: str, place: str
 ) -> None:
     text, alone = SCRIPTS[script]
     victim = str(CASES.index((mode, script, place)) % 2)
-    if "not finite" in script:  # of worker 0, by a count of steps that begins anew with its process
+    if "not finite" in script:  # The script counts worker 0's steps, and a replacement would restart the count.
         victim = "1"
     undisturbed = reference(asked(mode, 2, 3), text, DIES="", VICTIM=victim)
     outcome = ended(started(tmp_path, asked(mode, 2, 3), text, DIES=place, VICTIM=victim), tmp_path)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
-    restarts = [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
-    if script == "plain" and not place.endswith(
-        " 1"
-    ):  # the others waited for a process that was not there, and for nobody's sake
+    restarts = [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]]
+    if script == "plain" and not place.endswith(" 1"):  # Waiting for a replacement is not blamed on a straggler.
         assert outcome.result["verdict"] is None
         assert outcome.result["goodput"]["lost"]["restart"] > 0.5
-    waits = mode == "AllReduce" and script == "a mean over all workers"  # nobody can join who waits for a value
+    waits = mode == "AllReduce" and script == "a mean over all workers"  # No replacement can join during a collective.
     between_steps = (script == "two models by turns" or waits) and place.startswith("stepped")
     changed_buffers = script == "weights that are loaded after distribute" and place == "drawn 1"
     if between_steps or (mode == "AllReduce" and (script in NOT_IN_A_RING or changed_buffers)):
-        assert not restarts[-1][1]  # all, in the end
+        assert not restarts[-1][1]  # It ends in a full restart.
         return
     alone = alone and not (mode == "Synchronous" and "average" in script)
-    if mode == "Synchronous" and place == "drawn 1":  # it has done nothing: another begins as it would have
+    if mode == "Synchronous" and place == "drawn 1":  # The worker made no step, so its replacement starts fresh.
         alone = True
     assert restarts == [(f"worker-{victim}", alone)]

@@ -1,4 +1,4 @@
-"""Where scripts go on that do more with their data than to train with it: looks, evaluations, other loaders of it."""
+"""Resuming scripts that also peek at their data, evaluate, or use several loaders."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -21,17 +21,17 @@ from tests.support.trainer.sampling import Worker, flat, no_counting_for_others,
 Train = Callable[[Script], None]
 
 
-def whole(train: Train) -> tuple[dict[str, Any], Script]:
-    """What workers said, and a script that nobody stopped."""
-    said: dict[str, Any] = {}
-    script = Script(0, said, b"", tuple(range(1, 1000)))
+def run_whole(train: Train) -> tuple[dict[str, Any], Script]:
+    """Run an uninterrupted script, and return the shared store and the script."""
+    store: dict[str, Any] = {}
+    script = Script(0, store, b"", tuple(range(1, 1000)))
     train(script)
-    return said, script
+    return store, script
 
 
-def again(said: dict[str, Any], state: bytes, train: Train, ask: tuple[int, ...] = ()) -> Script:
-    """One that goes on, in a run of its own."""
-    script = Script(0, {key: value for key, value in said.items() if not key.startswith("agree/")}, state, ask)
+def resume(store: dict[str, Any], state: bytes, train: Train, ask: tuple[int, ...] = ()) -> Script:
+    """Resume a script from `state` in a new run."""
+    script = Script(0, {key: value for key, value in store.items() if not key.startswith("agree/")}, state, ask)
     train(script)
     return script
 
@@ -79,16 +79,16 @@ def an_older_data_set_goes_after_younger_ones(script: Script) -> None:
         an_older_data_set_goes_after_younger_ones,
     ],
 )
-def test_stopped_after_any_step_each_sample_comes_once_and_no_evaluation_is_empty(train: Train) -> None:
-    said, before = whole(train)
+def test_resume_keeps_batches_and_evaluations_intact(train: Train) -> None:
+    store, before = run_whole(train)
     for stopped in range(1, before.number + 1):
-        after = again(said, before.states[stopped], train)
+        after = resume(store, before.states[stopped], train)
         assert all(after.evaluated), stopped
         assert [x for x, *_ in after.seen] == [x for x, *_ in before.seen[stopped:]], stopped
 
 
 class Model:
-    """When it was called, and when its gradient came."""
+    """A fake model that records the times of its forward and backward passes."""
 
     called, came = 0.0, 0.0
 
@@ -100,7 +100,7 @@ class Model:
 
 
 def a_step_with_each(batches: int, script: Script, model: Model) -> None:
-    """And one with the last, after the loop."""
+    """Step after every `batches` batches, and after the loop with the remainder."""
     loader = script.shard(shuffled(24, 4))
     for _ in loader.epochs(4):
         held = list[torch.Tensor]()
@@ -133,24 +133,24 @@ def one_backward_pass_for_all_batches(script: Script, model: Model) -> None:
     [partial(a_step_with_each, 2), partial(a_step_with_each, 9), one_backward_pass_for_all_batches],
     ids=["a step with two batches", "one step", "one backward pass"],
 )
-def test_a_step_after_the_loop_is_one_of_its_epoch(accumulate: Callable[..., None]) -> None:
+def test_step_after_loop_belongs_to_its_epoch(accumulate: Callable[..., None]) -> None:
     def train(script: Script) -> None:
         model = Model()
 
         def step(*batches: torch.Tensor) -> None:
-            made(*batches)
+            original_step(*batches)
             model.came = 0.0
 
-        made, script.step = script.step, step  # type: ignore[method-assign]
+        original_step, script.step = script.step, step  # type: ignore[method-assign]
         script.gradient_time, script.forward_time = lambda: model.came or None, lambda: model.called or None
         accumulate(script, model)
 
-    said, before = whole(train)
+    store, before = run_whole(train)
     for stopped in range(1, before.number):
-        assert again(said, before.states[stopped], train).seen == before.seen[stopped:], stopped
+        assert resume(store, before.states[stopped], train).seen == before.seen[stopped:], stopped
 
 
-def test_the_last_evaluation_is_whole_once_the_training_has_made_its_updates() -> None:
+def test_evaluation_is_complete_after_update_limit() -> None:
     script = Script(0, {}, b"", ())
     loader, test = script.shard(shuffled()), script.shard(DataLoader(numbers(8), 2))
     for number, (x,) in enumerate(loader):
@@ -162,7 +162,7 @@ def test_the_last_evaluation_is_whole_once_the_training_has_made_its_updates() -
     assert [len(each) for each in script.evaluated] == [4, 4]
 
 
-def test_who_draws_batches_itself_and_evaluates_through_shard_makes_as_many_steps() -> None:
+def test_sharding_only_evaluation_keeps_step_count() -> None:
     def train(script: Script) -> None:
         test, done = script.shard(DataLoader(numbers(8), 2)), Counter()
         script.state(done=done)
@@ -174,12 +174,12 @@ def test_who_draws_batches_itself_and_evaluates_through_shard_makes_as_many_step
                 with torch.no_grad():
                     script.evaluate(test)
 
-    said, before = whole(train)
+    store, before = run_whole(train)
     for stopped in range(1, 9):
-        assert len(again(said, before.states[stopped], train).seen) == 9 - stopped, stopped
+        assert len(resume(store, before.states[stopped], train).seen) == 9 - stopped, stopped
 
 
-def test_worker_0_may_look_with_a_loader_that_it_keeps() -> None:
+def test_rank_0_peek_keeps_shards_disjoint() -> None:
     a, b = workers(2)
     data = {w.rank: numbers(40) for w in (a, b)}
 
@@ -193,15 +193,15 @@ def test_worker_0_may_look_with_a_loader_that_it_keeps() -> None:
         assert sorted(first + epoch(b)) == list(range(40))
 
 
-def test_two_loaders_in_turn_from_where_they_go_on_twice() -> None:
+def test_alternating_loaders_resume_twice() -> None:
     train = two_data_sets_in_turn_from_where_they_go_on
-    said, before = whole(train)
-    first = again(said, before.states[8], train, ask=(9,))
-    second = again(said, first.states[9], train)
+    store, before = run_whole(train)
+    first = resume(store, before.states[8], train, ask=(9,))
+    second = resume(store, first.states[9], train)
     assert [x for x, *_ in second.seen] == [x for x, *_ in before.seen[9:]]
 
 
-def test_two_kinds_of_data_sets_in_each_round_take_no_more_room() -> None:
+def test_alternating_short_lived_datasets_keep_state_bounded() -> None:
     script = Script(0, {}, b"", ())
     for _ in range(50):
         for epochs in (2, 1):
@@ -212,7 +212,7 @@ def test_two_kinds_of_data_sets_in_each_round_take_no_more_room() -> None:
     assert len(script.worker.sets.ended) < 10
 
 
-def test_a_subset_for_each_epoch_in_a_script_that_needs_a_batch_of_each() -> None:
+def test_per_epoch_subsets_resume_with_dry_runs() -> None:
     within = [False]
 
     @contextmanager
@@ -230,6 +230,6 @@ def test_a_subset_for_each_epoch_in_a_script_that_needs_a_batch_of_each() -> Non
                 if not within[0]:
                     script.step(x)
 
-    said, before = whole(train)
-    after = again(said, before.states[9], train)
+    store, before = run_whole(train)
+    after = resume(store, before.states[9], train)
     assert [x for x, *_ in after.seen] == [x for x, *_ in before.seen[9:]]

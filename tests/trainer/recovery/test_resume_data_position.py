@@ -1,4 +1,4 @@
-"""Where a script goes on in its data: stopped after any step, it sees what it would have seen, and nothing else."""
+"""A script that resumes after any step gets exactly its remaining batches."""
 
 import random
 import time
@@ -27,7 +27,7 @@ from tests.support.trainer.sampling import Nothing, Worker, no_counting_for_othe
 
 
 class Augmented(Dataset[Any]):
-    """Samples that are changed at random as they are read."""
+    """A dataset with random augmentation."""
 
     def __len__(self) -> int:
         return 24
@@ -37,7 +37,7 @@ class Augmented(Dataset[Any]):
 
 
 class Read(IterableDataset[Any]):
-    """A stream in an order that is drawn."""
+    """A stream in random order."""
 
     def __iter__(self) -> Iterator[torch.Tensor]:
         return iter(torch.randperm(24))
@@ -227,7 +227,7 @@ def two_data_sets_together_that_are_left_early(script: Script) -> None:
 
 
 class Shuffles(Sampler[int]):
-    """Shuffles in each epoch what it has shuffled before."""
+    """A sampler that reshuffles its previous order in each epoch."""
 
     def __init__(self) -> None:
         self.order = list(range(24))
@@ -327,7 +327,7 @@ def it_draws_by_itself(script: Script) -> None:
 
 @dataclass
 class Whole:
-    """A run that nobody stopped."""
+    """An uninterrupted run."""
 
     said: dict[str, Any]
     scripts: list[Script] = field(default_factory=list)
@@ -347,7 +347,10 @@ def whole(name: str) -> Whole:
     return run
 
 
-UNCLEAR = ("it_draws_by_itself", "a_batch_drawn_for_each_step")  # where a value is exchanged
+UNCLEAR = (
+    "it_draws_by_itself",
+    "a_batch_drawn_for_each_step",
+)  # The position of a collective call is ambiguous in these.
 
 
 @pytest.mark.scalable
@@ -363,15 +366,15 @@ UNCLEAR = ("it_draws_by_itself", "a_batch_drawn_for_each_step")  # where a value
     "two_loaders_of_one_data_set",
     "a_batch_drawn_for_each_step",
 )
-def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> None:
+def test_resume_after_any_step_yields_remaining_batches(name: str) -> None:
     run = whole(name)
     assert run.steps >= 6
     for stopped in range(1, run.steps + 1):
-        said = {key: value for key, value in run.said.items() if not key.startswith("agree/")}
+        store = {key: value for key, value in run.said.items() if not key.startswith("agree/")}
         for rank, before in enumerate(run.scripts):
             if not is_sweep() and rank != stopped % len(run.scripts):
                 continue  # The workers take turns.
-            script = Script(rank, said, before.states[stopped], ())
+            script = Script(rank, store, before.states[stopped], ())
             KINDS[name](script)
             assert script.seen == before.seen[stopped:], (rank, stopped)
             for evaluated in script.evaluated:
@@ -386,7 +389,7 @@ def test_stopped_after_any_step_it_sees_what_it_would_have_seen(name: str) -> No
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_worker_that_had_ended_ends_at_once(name: str) -> None:
+def test_finished_worker_gets_no_batches_after_resume(name: str) -> None:
     run = whole(name)
     for rank, before in enumerate(run.scripts):
         script = Script(rank, dict(run.said), before.states[FINAL], ())
@@ -394,7 +397,7 @@ def test_a_worker_that_had_ended_ends_at_once(name: str) -> None:
         assert script.seen == []
 
 
-def test_a_script_that_counts_its_steps_makes_as_many_as_it_was_to() -> None:
+def test_step_counting_loop_resumes_to_its_total() -> None:
     def train(script: Script) -> None:
         loader, step = script.shard(shuffled()), script.own.completed_steps()
         while step < 10:
@@ -406,11 +409,11 @@ def test_a_script_that_counts_its_steps_makes_as_many_as_it_was_to() -> None:
         assert not script.own.would_end_early
         script.own.script_ended()
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before)
     for stopped in range(1, 11):
-        after = Script(0, said, before.states[stopped], ())
+        after = Script(0, store, before.states[stopped], ())
         train(after)
         assert after.seen == before.seen[stopped:], stopped
 
@@ -428,21 +431,21 @@ def it_fetches_ahead(script: Script) -> None:
             computed[0] = 0.0
 
 
-def test_who_fetches_ahead_gets_the_batch_again_that_no_step_was_made_with() -> None:
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+def test_prefetched_batch_is_repeated_after_resume() -> None:
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     it_fetches_ahead(before)
-    for stopped in range(3, before.number):  # it is known after three steps
-        script = Script(0, said, before.states[stopped], (stopped + 1,))
+    for stopped in range(3, before.number):  # Prefetching is detected after three steps.
+        script = Script(0, store, before.states[stopped], (stopped + 1,))
         it_fetches_ahead(script)
         assert script.seen == before.seen[stopped:], stopped
         if stopped + 1 in script.states:
-            again = Script(0, said, script.states[stopped + 1], ())
+            again = Script(0, store, script.states[stopped + 1], ())
             it_fetches_ahead(again)
             assert again.seen == before.seen[stopped + 1 :], stopped
 
 
-def test_goes_on_again_and_again() -> None:
+def test_repeated_resumes_yield_same_batches() -> None:
     run = whole("plain")
     state, seen = b"", list[Any]()
     for stopped in (3, 4, 9, 12):
@@ -453,7 +456,7 @@ def test_goes_on_again_and_again() -> None:
     assert seen == run.scripts[0].seen
 
 
-def test_a_script_that_needs_a_batch_of_each_epoch_is_given_one_that_counts_nowhere() -> None:
+def test_skipped_epochs_yield_one_dry_run_batch() -> None:
     def train(script: Script, needs_dry_runs: bool) -> list[int]:
         within, training = [False], script.worker.training
 
@@ -473,19 +476,19 @@ def test_a_script_that_needs_a_batch_of_each_epoch_is_given_one_that_counts_nowh
             del x
         return last
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before, needs_dry_runs=False)
     for stopped in range(1, before.number + 1):
         if stopped > 4:
             with pytest.raises(UnboundLocalError):
-                train(Script(0, said, before.states[stopped], ()), needs_dry_runs=False)
-        script = Script(0, said, before.states[stopped], ())
+                train(Script(0, store, before.states[stopped], ()), needs_dry_runs=False)
+        script = Script(0, store, before.states[stopped], ())
         assert len(train(script, needs_dry_runs=True)) == 3
         assert script.seen == before.seen[stopped:]
 
 
-def test_going_on_with_another_batch_size_each_sample_comes_once() -> None:
+def test_new_batch_size_uses_each_sample_once() -> None:
     def train(script: Script, size: int) -> None:
         loader = script.shard(shuffled(24, size))
         for _ in range(2):
@@ -495,12 +498,12 @@ def test_going_on_with_another_batch_size_each_sample_comes_once() -> None:
     def samples(scripts: list[Script]) -> list[float]:
         return [sample for script in scripts for batch, *_ in script.seen for sample in batch]
 
-    said: dict[str, Any] = {}
-    before = [Script(rank, said, b"", (2,)) for rank in range(WORLD_SIZE)]
+    store: dict[str, Any] = {}
+    before = [Script(rank, store, b"", (2,)) for rank in range(WORLD_SIZE)]
     for script in before:
         train(script, 2)
-    said = {}
-    after = [Script(rank, said, b.states[2], ()) for rank, b in enumerate(before)]
+    store = {}
+    after = [Script(rank, store, b.states[2], ()) for rank, b in enumerate(before)]
     for script in after:
         train(script, 4)
         script.seen = script.seen[:-3]  # those of the second epoch
@@ -510,7 +513,7 @@ def test_going_on_with_another_batch_size_each_sample_comes_once() -> None:
 
 
 @pytest.mark.sweep
-def test_a_data_set_for_each_of_many_rounds_takes_no_more_time_nor_room() -> None:
+def test_many_short_lived_datasets_keep_state_bounded() -> None:
     script = Script(0, {}, b"", (1500,))
     for _ in range(1000):
         for (x,) in script.shard(DataLoader(numbers(8), batch_size=2)):
@@ -520,7 +523,7 @@ def test_a_data_set_for_each_of_many_rounds_takes_no_more_time_nor_room() -> Non
     assert len(script.states[1500]) < 50_000
 
 
-def test_a_step_with_each_of_two_data_sets_by_turns() -> None:
+def test_alternating_steps_on_two_datasets_resume() -> None:
     def train(script: Script) -> None:
         one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
         for _ in range(3):
@@ -529,17 +532,17 @@ def test_a_step_with_each_of_two_data_sets_by_turns() -> None:
                 (y,) = next(iter(two))
                 script.step(y)
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before)
     for stopped in range(2, before.number + 1, 2):
-        script = Script(0, said, before.states[stopped], ())
+        script = Script(0, store, before.states[stopped], ())
         train(script)
         assert script.seen == before.seen[stopped:], stopped
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_what_is_cycled_beside_a_data_set_goes_on_and_nothing_is_left_out(is_first: bool) -> None:
+def test_cycled_second_dataset_resumes_without_gaps(is_first: bool) -> None:
     def train(script: Script) -> None:
         one, two = script.shard(shuffled()), script.shard(shuffled(8, 2))
         for _ in range(3):
@@ -547,18 +550,18 @@ def test_what_is_cycled_beside_a_data_set_goes_on_and_nothing_is_left_out(is_fir
             for (x,), (y,) in pairs:
                 script.step(x, y)
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before)
     for stopped in range(1, before.number + 1):
         if stopped % 4 == 2:
-            continue  # whether the second is cycled, or ends both, shows only when it is asked for more
-        script = Script(0, said, before.states[stopped], ())
+            continue  # Only the next fetch shows whether the second loader is cycled or ends both.
+        script = Script(0, store, before.states[stopped], ())
         train(script)
-        assert [it[:2] for it in script.seen] == [it[:2] for it in before.seen[stopped:]], stopped
+        assert [step[:2] for step in script.seen] == [step[:2] for step in before.seen[stopped:]], stopped
 
 
-def test_a_batch_whose_gradient_was_stale_comes_again_also_after_going_on() -> None:
+def test_stale_batch_is_repeated_after_resume() -> None:
     def train(script: Script) -> None:
         script.worker.training.recomputes = True
         for (x,) in script.shard(shuffled()):
@@ -566,16 +569,16 @@ def test_a_batch_whose_gradient_was_stale_comes_again_also_after_going_on() -> N
             script.worker.training.last = LastStep(len(script.seen), 0, accepted, "" if accepted else "stale")
             script.step(x)
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", (2,))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", (2,))
     train(before)
     assert before.seen[1][0] == before.seen[2][0]
-    after = Script(0, said, before.states[2], ())
+    after = Script(0, store, before.states[2], ())
     train(after)
     assert [batch for batch, *_ in after.seen[:1]] == [before.seen[1][0]]
 
 
-def test_a_script_that_cycles_one_epoch_goes_on_with_all_of_it() -> None:
+def test_cycled_loader_resumes_with_all_batches() -> None:
     def train(script: Script) -> None:
         done = Counter()
         script.state(done=done)
@@ -585,11 +588,11 @@ def test_a_script_that_cycles_one_epoch_goes_on_with_all_of_it() -> None:
             done.count += 1
             script.step(x)
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before)
     for stopped in (1, 3, 4, 6, 9):
-        script = Script(0, said, before.states[stopped], ())
+        script = Script(0, store, before.states[stopped], ())
         train(script)
         assert len(script.seen) == 14 - stopped
         assert len({str(x) for x, *_ in script.seen[:4]}) == 4, "all batches come, and then again"
@@ -598,7 +601,7 @@ def test_a_script_that_cycles_one_epoch_goes_on_with_all_of_it() -> None:
 
 
 @pytest.mark.parametrize("in_each_step", [True, False])
-def test_a_schedule_that_begins_anew_is_said(in_each_step: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_unregistered_per_step_scheduler_causes_warning(in_each_step: bool, caplog: pytest.LogCaptureFixture) -> None:
     def train(script: Script) -> None:
         loader = script.shard(shuffled())
         for _ in range(3):
@@ -606,19 +609,19 @@ def test_a_schedule_that_begins_anew_is_said(in_each_step: bool, caplog: pytest.
                 script.step(x)
                 if in_each_step:
                     script.scheduler.step()
-            if not in_each_step:  # so it is where it was when finished epochs have passed
+            if not in_each_step:  # Skipping the finished epochs then advances it correctly.
                 script.scheduler.step()
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", (4, 6))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", (4, 6))
     train(before)
     for state in before.states[4], before.states[6]:
-        train(Script(0, said, state, ()))
+        train(Script(0, store, state, ()))
     assert caplog.text.count(SCHEDULE) == 2 * in_each_step
 
 
 @pytest.mark.parametrize("batches", [1, 2])  # for each step
-def test_first_steps_that_a_scaler_leaves_out_are_no_batches_fetched_ahead(batches: int) -> None:
+def test_scaler_skipped_steps_are_not_mistaken_for_prefetching(batches: int) -> None:
     def train(script: Script) -> None:
         done, computed = Counter(), [0.0]
         script.state(done=done)
@@ -626,14 +629,14 @@ def test_first_steps_that_a_scaler_leaves_out_are_no_batches_fetched_ahead(batch
         for (x,) in script.shard(shuffled(72)):
             done.count += 1
             computed[0] = time.perf_counter()
-            if done.count > 2 and done.count % batches == 0:  # else infinite gradients, or some that are added up
+            if done.count > 2 and done.count % batches == 0:  # Otherwise the gradients overflow or accumulate.
                 script.step(x)
                 computed[0] = 0.0
 
-    said: dict[str, Any] = {}
-    before = Script(0, said, b"", tuple(range(1, 1000)))
+    store: dict[str, Any] = {}
+    before = Script(0, store, b"", tuple(range(1, 1000)))
     train(before)
     for stopped in range(1, before.number):
-        script = Script(0, said, before.states[stopped], ())
+        script = Script(0, store, before.states[stopped], ())
         train(script)
         assert script.seen == before.seen[stopped:], stopped

@@ -11,7 +11,7 @@ from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 
 @pytest.mark.parametrize(
     ("loop", "epochs", "warnings"), [("range", 1, 1), ("epochs", 2, 0), ("counts steps", 1, 0), ("counts steps", 2, 1)]
 )
-def test_a_loop_that_would_repeat_its_epochs_is_warned_once(
+def test_loop_that_repeats_epochs_warns_once(
     loop: str, epochs: int, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     script = Script(0, {}, b"", ())
@@ -32,7 +32,7 @@ def test_a_loop_that_would_repeat_its_epochs_is_warned_once(
         ("after each step", "step 2 after the resume uses the learning rate 1, but the checkpoint has 0.333333"),
     ],
 )
-def test_a_learning_rate_that_differs_is_reported(
+def test_changed_learning_rate_after_resume_is_reported(
     schedule: str, warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     def train(script: Script) -> None:
@@ -55,7 +55,7 @@ def test_a_learning_rate_that_differs_is_reported(
     assert warning in caplog.text
 
 
-def test_a_rate_that_the_checkpoint_overrides_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_learning_rate_overridden_by_checkpoint_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     warn_if_overridden([{"lr": 0.1, "initial_lr": 0.1}], [{"lr": 0.05, "initial_lr": 0.1}])
     assert not caplog.text
     warn_if_overridden([{"lr": 0.2}], [{"lr": 0.1}])

@@ -1,4 +1,4 @@
-"""LocalSteps, where the script changes the weights after each step, as to keep them within bounds."""
+"""LocalSteps with scripts that change the weights after each step, for example to bound them."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.support.together import Worker, saved, together
 
 
 def trained(folder: Path, steps: int, bounds: bool, best: float | None = None) -> float:
-    """The weight that two workers train, or the best one, which they load at the end."""
+    """Train one weight on two workers and return its final value; `best` is loaded after the last step."""
 
     def script(worker: Worker) -> None:
         model = torch.nn.Linear(1, 1, bias=False)
@@ -35,7 +35,9 @@ def trained(folder: Path, steps: int, bounds: bool, best: float | None = None) -
 
 @pytest.mark.parametrize("overlap", [0, 3])
 @pytest.mark.parametrize("steps", [5, 10, 14, 50])
-def test_it_belongs_to_the_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int, overlap: int) -> None:
+def test_weight_changes_after_steps_preserve_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int, overlap: int
+) -> None:
     local = {"steps": 10, "overlapSteps": overlap}
     monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": local})
     free, bounded = (trained(tmp_path / str(bounds), steps, bounds) for bounds in (False, True))
@@ -43,8 +45,6 @@ def test_it_belongs_to_the_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert bounded == pytest.approx(free, rel=1e-3)
 
 
-def test_the_best_weights_that_are_loaded_at_the_end_count_all_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_weights_loaded_at_end_become_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": {"steps": 10}})
     assert trained(tmp_path / "run", 20, bounds=True, best=-3.0) == -3.0

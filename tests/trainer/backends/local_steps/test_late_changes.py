@@ -1,4 +1,4 @@
-"""LocalSteps: what comes of changes that were late, and of those that travel in fewer bits."""
+"""LocalSteps with late and encoded changes."""
 
 import threading
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from tests.support.together import Worker, saved, together
 
 
 def one_weight(worker: Worker) -> Callable[..., None]:
-    """Gives what makes a step, which adds 1 to the only weight, for a gradient of -1."""
+    """Return a step function whose default gradient adds 1 to the only weight."""
     model = torch.nn.Linear(1, 1, bias=False)
     with torch.no_grad():
         model.weight.zero_()
@@ -27,8 +27,8 @@ def one_weight(worker: Worker) -> Callable[..., None]:
     return step
 
 
-def test_the_last_change_of_who_was_late_is_in_the_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both make 2 steps, which are a round. Worker 1 brings them just after the update, and both scripts end."""
+def test_late_final_change_is_merged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Worker 1 sends its round of two steps just after the update, and then both scripts end."""
     monkeypatch.setitem(
         inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": {"steps": 2, "quorum": 1, "graceSeconds": 0}}
     )
@@ -46,16 +46,14 @@ def test_the_last_change_of_who_was_late_is_in_the_weights(tmp_path: Path, monke
             began.set()
             updated.wait(20)
             step()
-        measured.wait(20)  # each looks at its model, and then ends
+        measured.wait(20)  # Both scripts end together.
 
     together(script, tmp_path, workers=2, strategy="LocalSteps")
     assert float(saved(tmp_path)["weight"]) == pytest.approx(4.0), "worker 1's 2 steps are in no update"
 
 
-def test_what_was_no_number_and_too_old_does_not_end_the_training(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """onNonFinite: Skip. What rounding left out of the rejected change stays NaN, and goes with the next one."""
+def test_stale_nan_change_does_not_fail_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rejected change leaves NaN in the encoding's residual, which is sent with the next change."""
     settings = {"steps": 1, "quorum": 1, "graceSeconds": 0, "maxStaleness": 0, "encoding": "Int8"}
     monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", {"localSteps": settings})
     updated, ended = threading.Event(), threading.Event()
@@ -69,7 +67,7 @@ def test_what_was_no_number_and_too_old_does_not_end_the_training(
             return
         updated.wait(20)
         try:
-            step(float("nan"))  # too old, and no number
+            step(float("nan"))  # Both stale and NaN.
             step()
         finally:
             ended.set()
@@ -77,7 +75,7 @@ def test_what_was_no_number_and_too_old_does_not_end_the_training(
     together(script, tmp_path, workers=2, strategy="LocalSteps")
 
 
-def test_an_encoding_leaves_batchnorms_variances_positive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_int8_encoding_keeps_batchnorm_variances_nonnegative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = {"localSteps": {"steps": 50, "encoding": "Int8"}}
     monkeypatch.setitem(inprocess.UPDATES_EACH_STEP, "LocalSteps", local)
     torch.manual_seed(1)

@@ -1,4 +1,4 @@
-"""Several processes of one replica as one learner, in real runs: with LocalSteps a ring inside, and one voice outside."""
+"""LocalSteps with several processes per replica, which form one learner with a local leader."""
 
 import csv
 import subprocess
@@ -20,20 +20,20 @@ PLAIN = {"learningRate": 1, "momentum": 0}
 
 @pytest.mark.parametrize(("replicas", "steps"), [(2, 1), (1, 7)])
 @pytest.mark.sweep_except("2-1")
-def test_learners_make_what_as_many_workers_do(run: Run, replicas: int, steps: int) -> None:
-    """Bit for bit where no number is rounded: with one step, or of one learner, it is data parallelism."""
-    asked = local(steps=steps, outer=PLAIN)
-    learners = run(EXACT, workers=replicas, processes=2, parameterServer=asked)
+def test_multiprocess_learners_match_all_reduce(run: Run, replicas: int, steps: int) -> None:
+    """With one local step or one learner, LocalSteps is plain data parallelism."""
+    settings = local(steps=steps, outer=PLAIN)
+    learners = run(EXACT, workers=replicas, processes=2, parameterServer=settings)
     workers = run(EXACT, workers=2 * replicas, strategy="AllReduce")
     assert weights(learners).keys() == weights(workers).keys()
     assert learners.result["weights_sha256"] == workers.result["weights_sha256"]
     with (learners.folder / "arrivals-ps-0.csv").open() as file:
         pushed = {row["worker"] for row in csv.DictReader(file) if row["kind"] != "leave"}
-    assert pushed == {str(2 * it) for it in range(replicas)}
+    assert pushed == {str(2 * replica) for replica in range(replicas)}
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="machine: fewer than two GPUs")
-def test_a_learner_on_gpus_makes_what_as_many_workers_do(run: Run) -> None:
+def test_gpu_learner_matches_all_reduce(run: Run) -> None:
     script = 'import torch\ntorch.set_default_device("cuda")\n' + textwrap.dedent(EXACT)
     learner = run(script, workers=1, processes=2, parameterServer=local(steps=7, outer=PLAIN))
     workers = run(script, workers=2, strategy="AllReduce")
@@ -43,58 +43,65 @@ def test_a_learner_on_gpus_makes_what_as_many_workers_do(run: Run) -> None:
 
 @pytest.mark.parametrize(("victim", "saves"), [(2, False), (3, False), (2, True), (3, True)])
 @pytest.mark.sweep_except("3-True")
-def test_a_learner_is_lost_as_a_whole_and_the_others_go_on(tmp_path: Path, victim: int, saves: bool) -> None:
-    """Without checkpoints the others begin their scripts anew; with them they go on, both after the same exchange."""
+def test_lost_learner_restarts_while_others_continue(tmp_path: Path, victim: int, saves: bool) -> None:
+    """The learner's processes restart their scripts, or with checkpoints resume after the same exchange."""
     servers = local(steps=10, quorum=1, **({} if saves else {"updates": 30}))
     more = {"checkpoint": {"everySteps": 1000}} if saves else {}
-    asked = manifest(["python", "train.py"], workers=2, processes=2, parameterServer=servers, **more)
-    runner = started(tmp_path, asked, shared(4800, 1 if saves else 100))
+    document = manifest(["python", "train.py"], workers=2, processes=2, parameterServer=servers, **more)
+    runner = started(tmp_path, document, shared(4800, 1 if saves else 100))
     killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= 35)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [(f"worker-{victim}", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
+        (f"worker-{victim}", True)
+    ]
     assert outcome.result["version"] >= 12
     assert outcome.result["workers"][1]["loss"] < 3.0
     if saves:
         for worker in range(4):
-            made = (tmp_path / f"seen-{worker}").read_text().splitlines()
-            assert len(set(made)) == 120, "every batch was trained with"
-            assert len(made) <= 131, "what was not exchanged was made again"
+            batches = (tmp_path / f"seen-{worker}").read_text().splitlines()
+            assert len(set(batches)) == 120, "every batch was trained with"
+            assert len(batches) <= 131, "what was not exchanged was made again"
 
 
 @pytest.mark.parametrize(("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (1, 4))])
 @pytest.mark.sweep
-def test_other_processes_go_on_as_learners(tmp_path: Path, before: tuple[int, int], after: tuple[int, int]) -> None:
-    """From where each process was in the data: each sample is used once, before the checkpoint or after it."""
+def test_resume_with_different_learner_size_loses_no_sample(
+    tmp_path: Path, before: tuple[int, int], after: tuple[int, int]
+) -> None:
     resume, used = list[str](), Counter[str]()
     script = shared(1600).replace("sleep(0.02", "sleep(0.02 + 0.01 * (paceline.rank() // 2)")
     for number, (replicas, processes) in enumerate((before, after)):
         where = tmp_path / str(number)
         where.mkdir()
         servers, checkpoint = local(steps=5, quorum=1), {"everySteps": 3, "keep": 50}
-        asked = manifest(
+        document = manifest(
             ["python", "train.py"],
             workers=replicas,
             processes=processes,
             parameterServer=servers,
             checkpoint=checkpoint,
         )
-        told = environment() | {"SEEN": str(where / "seen")}
-        whole = command(write(where, script, asked), where / "run", *resume)
-        done = subprocess.run(whole, cwd=where, env=told, capture_output=True, text=True, timeout=120, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
+        variables = environment() | {"SEEN": str(where / "seen")}
+        arguments = command(write(where, script, document), where / "run", *resume)
+        result = subprocess.run(
+            arguments, cwd=where, env=variables, capture_output=True, text=True, timeout=120, check=False
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
         saved = where / "run/checkpoints/step-000000003"
         resume = ["--resume", str(saved)]
         for worker in range(4):
-            made = (where / f"seen-{worker}").read_text().splitlines()
+            batches = (where / f"seen-{worker}").read_text().splitlines()
             if number == 0:
-                made = made[: state_values.decode((saved / f"worker-{worker}.state").read_bytes())["data"][0]["given"]]
-            used.update(item for line in made for item in line.split()[1:])
+                batches = batches[
+                    : state_values.decode((saved / f"worker-{worker}.state").read_bytes())["data"][0]["given"]
+                ]
+            used.update(item for line in batches for item in line.split()[1:])
     assert len(used) == 1600, "none is lost"
     assert used.total() <= 1600 + 40, "none is there twice, but for filling up an uneven rest"
 
 
-def test_an_error_of_one_process_ends_the_run(run: Run) -> None:
+def test_error_in_one_learner_process_fails_run(run: Run) -> None:
     script = shared(2400).replace("loss.backward()", "loss.backward(); 1 / (seen != 15 or paceline.rank() != 3)")
     outcome = run(script, workers=2, processes=2, parameterServer=local(steps=10, quorum=1))
     assert outcome.code == 1, outcome.output
@@ -104,12 +111,12 @@ def test_an_error_of_one_process_ends_the_run(run: Run) -> None:
 
 
 @pytest.mark.sweep
-def test_a_learner_goes_on_while_its_change_travels(run: Run) -> None:
-    asked = local(steps=10, quorum=1, overlapSteps=4, encoding="Int8")
-    outcome = run(shared(2400), workers=2, processes=2, parameterServer=asked)
+def test_overlapped_learner_run_replays_exactly(run: Run) -> None:
+    settings = local(steps=10, quorum=1, overlapSteps=4, encoding="Int8")
+    outcome = run(shared(2400), workers=2, processes=2, parameterServer=settings)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("made 60 steps") == 4
-    again = run(shared(2400), "--replay", str(outcome.folder), workers=2, processes=2, parameterServer=asked)
+    again = run(shared(2400), "--replay", str(outcome.folder), workers=2, processes=2, parameterServer=settings)
     assert again.code == 0, again.output
     assert again.result["weights_sha256"] == outcome.result["weights_sha256"]
 
@@ -132,11 +139,12 @@ for step in range(17):
 """
 
 
-def test_all_processes_of_a_learner_hold_the_same_in_the_middle_of_a_round(run: Run) -> None:
+def test_learner_processes_share_weights_mid_round(run: Run) -> None:
     outcome = run(ALIKE, workers=2, processes=2, parameterServer=local(steps=10))
     assert outcome.code == 0, outcome.output
     sums = [
-        (outcome.folder / f"logs/worker-{it}.log").read_text().partition("SUM")[2].splitlines()[0] for it in range(4)
+        (outcome.folder / f"logs/worker-{rank}.log").read_text().partition("SUM")[2].splitlines()[0]
+        for rank in range(4)
     ]
     assert sums[0] == sums[1]
     assert sums[2] == sums[3]
@@ -144,7 +152,7 @@ def test_all_processes_of_a_learner_hold_the_same_in_the_middle_of_a_round(run: 
 
 
 @pytest.mark.sweep
-def test_a_kill_that_is_asked_for_is_of_one_process(run: Run) -> None:
+def test_killing_one_learner_process_counts_one_restart(run: Run) -> None:
     servers = local(steps=10, quorum=1, updates=30)
     outcome = run(shared(3600, 100), "--kill", "worker-3@1s+2s", workers=2, processes=2, parameterServer=servers)
     assert outcome.code == 0, outcome.output

@@ -36,9 +36,7 @@ if paceline.rank() == 0:
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"overlapSteps": 2, "encoding": "Int8"}], ids=["plain", "overlap"])
 @pytest.mark.sweep_except("overlap")
-def test_resume_is_exact_and_the_script_holds_the_merged_model(
-    run: Run, tmp_path: Path, settings: dict[str, Any]
-) -> None:
+def test_resume_is_exact_and_ends_with_merged_model(run: Run, tmp_path: Path, settings: dict[str, Any]) -> None:
     spec = {"parameterServer": local(steps=5, **settings), "checkpoint": {"everySteps": 1, "keep": 10}}
     whole = run(SCRIPT, **spec)
     torch.testing.assert_close(load_file(tmp_path / "held.safetensors"), weights(whole), rtol=0, atol=0)
@@ -51,7 +49,7 @@ def test_resume_is_exact_and_the_script_holds_the_merged_model(
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_another_number_of_workers_resumes_with_an_optimizer_state(run: Run) -> None:
+def test_resume_with_more_workers_keeps_optimizer_state(run: Run) -> None:
     spec = {"parameterServer": local(steps=5), "checkpoint": {"everySteps": 1, "keep": 10}}
     script = SCRIPT.replace("paceline.epochs(batches, 2)", "range(2)")
     whole = run(script, **spec)
@@ -73,7 +71,9 @@ def stepped(kind: Any) -> torch.optim.Optimizer:
     ("saved_by", "warning"),
     [(torch.optim.AdamW, ""), (torch.optim.RMSprop, "is for RMSprop"), (None, "has no optimizer state")],
 )
-def test_only_a_matching_state_is_loaded(saved_by: Any, warning: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_only_matching_optimizer_state_is_restored(
+    saved_by: Any, warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
     saved = saved_by and state_values.decode(state_values.encode(optimizer_state.capture(stepped(saved_by))))
     optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))], lr=0.5)
     group = optimizer.param_groups[0]
@@ -84,14 +84,14 @@ def test_only_a_matching_state_is_loaded(saved_by: Any, warning: str, caplog: py
     assert group["lr"] == 0.5
 
 
-def test_a_state_that_cannot_be_saved_is_omitted_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsavable_optimizer_state_is_omitted_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     optimizer = stepped(torch.optim.AdamW)
     next(iter(optimizer.state.values()))["exp_avg"] = torch.ones(3).to_sparse()
     assert optimizer_state.capture(optimizer) is None
     assert "a sparse tensor cannot be saved" in caplog.text
 
 
-def test_merged_snapshots_keep_one_optimizer_state_and_no_open_round() -> None:
+def test_merged_snapshot_keeps_optimizer_but_drops_round() -> None:
     def state_of(rank: int) -> bytes:
         own = {"rank": rank}
         return WorkerSnapshot(steps=[3 - rank], positions={}, local_optimizer=own, local_round=own).encode()

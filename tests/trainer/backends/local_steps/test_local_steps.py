@@ -1,4 +1,4 @@
-"""LocalSteps in real runs: its formula bit for bit, who is called, what a lost worker costs, its replay and its end."""
+"""LocalSteps in real runs: exactness, quorums, lost workers, replay and the update limit."""
 
 from pathlib import Path
 
@@ -67,7 +67,7 @@ for x, y in data:
 
 
 @pytest.mark.parametrize("overlap", [0, 2])
-def test_of_one_worker_it_is_a_plain_loop_bit_for_bit(run: Run, tmp_path: Path, overlap: int) -> None:
+def test_single_worker_matches_reference_diloco_loop(run: Run, tmp_path: Path, overlap: int) -> None:
     script = TRAINED.replace("STEPS", "23") + ALONE.replace("OVERLAP", str(overlap)) + PART
     outer = {"learningRate": 0.7, "momentum": 0.9}
     outcome = run(script, workers=1, parameterServer=local(steps=5, outer=outer, overlapSteps=overlap))
@@ -78,8 +78,8 @@ def test_of_one_worker_it_is_a_plain_loop_bit_for_bit(run: Run, tmp_path: Path, 
 
 
 @pytest.mark.sweep
-def test_with_one_step_and_plain_sgd_it_is_synchronous(run: Run) -> None:
-    """Bit for bit where no number is rounded; else a change has the rounding of the parameters, and not its own."""
+def test_one_local_sgd_step_matches_synchronous(run: Run) -> None:
+    """The match is exact without rounding, and otherwise within the parameters' rounding error."""
     plain = local(steps=1, outer={"learningRate": 1, "momentum": 0})
     merged, expected = run(EXACT, parameterServer=plain), run(EXACT, servers=2)
     assert weights(merged).keys() == weights(expected).keys()
@@ -93,12 +93,12 @@ def test_with_one_step_and_plain_sgd_it_is_synchronous(run: Run) -> None:
 
 @pytest.mark.parametrize("overlap", [0, 4])
 @pytest.mark.sweep
-def test_nobody_waits_for_a_slow_worker_whose_steps_count_all_the_same(run: Run, overlap: int) -> None:
-    asked = {
+def test_slow_worker_contributes_without_delaying_quorum(run: Run, overlap: int) -> None:
+    settings = {
         "workers": 3,
         "parameterServer": local(steps=10, quorum=2, outer={"momentum": 0.5}, overlapSteps=overlap),
     }
-    first = run(shared(2400), "--slow", "worker-2=200ms", **asked)
+    first = run(shared(2400), "--slow", "worker-2=200ms", **settings)
     assert first.code == 0, first.output
     fast, slow = first.result["workers"][0], first.result["workers"][2]
     assert fast["step"] == slow["step"] == 80
@@ -107,12 +107,12 @@ def test_nobody_waits_for_a_slow_worker_whose_steps_count_all_the_same(run: Run,
     assert not fast["verdicts"]
     assert slow["applied"] >= 8
     assert slow["rejected"] == 0
-    again = run(shared(2400), "--replay", str(first.folder), **asked)
+    again = run(shared(2400), "--replay", str(first.folder), **settings)
     assert again.code == 0, again.output
     assert again.result["weights_sha256"] == first.result["weights_sha256"]
 
 
-def test_the_training_ends_after_so_many_updates(run: Run) -> None:
+def test_training_stops_at_update_limit(run: Run) -> None:
     outcome = run(shared(3000, epochs=100), workers=3, parameterServer=local(steps=10, updates=7))
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 7
@@ -120,30 +120,30 @@ def test_the_training_ends_after_so_many_updates(run: Run) -> None:
 
 
 @pytest.mark.parametrize("saves", [False, True])
-def test_a_worker_that_is_killed_costs_its_last_steps_alone(tmp_path: Path, saves: bool) -> None:
-    """Without checkpoints another begins its script anew; with them it goes on after the last exchange."""
+def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path, saves: bool) -> None:
+    """The replacement restarts its script, or with checkpoints resumes after the last exchange."""
     more = {"checkpoint": {"everySteps": 1000}} if saves else {}
-    asked = manifest(["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), **more)
+    document = manifest(["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), **more)
     if not saves:
-        asked["spec"]["parameterServer"]["localSteps"]["updates"] = 12
-    runner = started(tmp_path, asked, shared(3600, 1 if saves else 100))
+        document["spec"]["parameterServer"]["localSteps"]["updates"] = 12
+    runner = started(tmp_path, document, shared(3600, 1 if saves else 100))
     killed_when(runner, "worker-0", lambda: steps_of(tmp_path, 0) >= 35)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-0", True)]
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-0", True)]
     assert outcome.result["version"] >= 12
     assert outcome.result["workers"][1]["loss"] < 3.0
     if saves:
-        made = (tmp_path / "seen-0").read_text().splitlines()
-        assert len(set(made)) == 120, "every batch was trained with"
-        assert 120 < len(made) <= 131, "what was not exchanged was made again"
+        batches = (tmp_path / "seen-0").read_text().splitlines()
+        assert len(set(batches)) == 120, "every batch was trained with"
+        assert 120 < len(batches) <= 131, "what was not exchanged was made again"
 
 
-def test_steps_that_are_not_finite_are_left_out_and_their_worker_goes_on(run: Run) -> None:
-    odd = shared(1800).replace("loss.backward()", "(loss * (float('nan') if seen == 15 else 1)).backward()")
-    odd = odd.replace("seen == 15", "seen == 15 and paceline.rank() == 1")
-    outcome = run(odd, workers=3, parameterServer=local(steps=10))
-    assert all(bool(torch.isfinite(it).all()) for it in weights(outcome).values())
+def test_nonfinite_round_is_dropped_and_worker_continues(run: Run) -> None:
+    script = shared(1800).replace("loss.backward()", "(loss * (float('nan') if seen == 15 else 1)).backward()")
+    script = script.replace("seen == 15", "seen == 15 and paceline.rank() == 1")
+    outcome = run(script, workers=3, parameterServer=local(steps=10))
+    assert all(bool(torch.isfinite(tensor).all()) for tensor in weights(outcome).values())
     assert [w["rejected_by_reason"] for w in outcome.result["workers"]] == [{}, {"nonfinite": 1}, {}]
     assert outcome.result["version"] == 6
     assert outcome.result["workers"][1]["loss"] < 10
@@ -155,9 +155,9 @@ def test_steps_that_are_not_finite_are_left_out_and_their_worker_goes_on(run: Ru
     )
 
 
-def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
-    asked = {"workers": 3, "parameterServer": local(steps=10, quorum=2, updates=25)}
-    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+2s", **asked)
+def test_kill_option_records_restart_and_absence(run: Run) -> None:
+    settings = {"workers": 3, "parameterServer": local(steps=10, quorum=2, updates=25)}
+    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+2s", **settings)
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 25
     (restart,) = outcome.result["restarts"]
@@ -167,35 +167,35 @@ def test_a_kill_on_purpose_is_one_line(run: Run) -> None:
 
 
 @pytest.mark.sweep
-def test_a_killed_worker_delays_nobody_although_the_quorum_is_all(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_worker_does_not_block_full_quorum(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server sees that the process has ended. The grace period and the replacement's delay outlast the test."""
     for name, value in Timeouts(worker_grace=3600, short_worker_grace=3600).to_environment().items():
         monkeypatch.setenv(name, value)
-    asked = {"workers": 3, "parameterServer": local(steps=10, updates=15)}
-    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+3600s", **asked)
+    settings = {"workers": 3, "parameterServer": local(steps=10, updates=15)}
+    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+3600s", **settings)
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 15
     first, killed, third = (worker["step"] for worker in outcome.result["workers"])
     assert killed < min(first, third)
 
 
-def test_a_run_that_is_interrupted_saves_the_steps_of_a_round_that_would_last_long(tmp_path: Path) -> None:
+def test_interrupt_saves_steps_of_unfinished_round(tmp_path: Path) -> None:
     saves = {"everySteps": 1000}
-    asked = manifest(["python", "train.py"], workers=2, parameterServer=local(steps=1000), checkpoint=saves)
-    outcome = told_at(tmp_path, asked, "runner", step=30, script=shared(2400))
+    document = manifest(["python", "train.py"], workers=2, parameterServer=local(steps=1000), checkpoint=saves)
+    outcome = told_at(tmp_path, document, "runner", step=30, script=shared(2400))
     assert outcome.code == 130, outcome.output
     resumed = gone_on(tmp_path, outcome)
     assert resumed.code == 0, resumed.output
     assert "from step 1 of" in resumed.output
     for worker in range(2):
-        made = (tmp_path / f"seen-{worker}").read_text().splitlines()
-        assert len(made) == len(set(made)) == 120, "each batch was trained with once"
+        batches = (tmp_path / f"seen-{worker}").read_text().splitlines()
+        assert len(batches) == len(set(batches)) == 120, "each batch was trained with once"
 
 
 @pytest.mark.parametrize("encoding", ["BFloat16", "Int8", "Int4"])
 @pytest.mark.sweep_except("Int8")
-def test_changes_may_travel_in_fewer_bits(run: Run, encoding: str) -> None:
-    """What rounding leaves out is sent later: with workers that stand still at the end, all of it has come."""
+def test_training_converges_with_encoded_changes(run: Run, encoding: str) -> None:
+    """Error feedback sends the rounding errors later, so the weights still reach the target."""
     outcome = run(shared(1200, epochs=4), parameterServer=local(steps=10, encoding=encoding, outer={"momentum": 0.5}))
     assert outcome.code == 0, outcome.output
     torch.manual_seed(3)
@@ -223,18 +223,20 @@ LAST
 
 @pytest.mark.parametrize("steps", [5, 7])
 @pytest.mark.sweep_except("7")
-def test_what_a_script_sets_between_two_steps_is_no_change_of_theirs(run: Run, steps: int) -> None:
+def test_weights_set_by_script_are_kept_exactly(run: Run, steps: int) -> None:
     outcome = run(SETS.replace("LAST", ""), parameterServer=local(steps=steps))
     found = weights(outcome)
     assert torch.equal(found["0.weight"], torch.full((8, 4), 2.0)), "it is frozen, and stays what it was set to"
     assert outcome.result["version"] == 3
     assert float(found["1.bias"].max()) < 2.0
-    ended = run(SETS.replace("LAST", "model.load_state_dict({k: 0 * v for k, v in best.items()})"),
-                parameterServer=local(steps=steps))  # fmt: skip
-    assert not any(bool(it.any()) for it in weights(ended).values()), "best weights that are loaded at the end"
+    ended = run(
+        SETS.replace("LAST", "model.load_state_dict({k: 0 * v for k, v in best.items()})"),
+        parameterServer=local(steps=steps),
+    )
+    assert not any(bool(tensor.any()) for tensor in weights(ended).values()), "best weights that are loaded at the end"
 
 
-def test_after_its_last_update_a_training_can_be_measured(run: Run) -> None:
+def test_evaluation_gets_all_batches_after_update_limit(run: Run) -> None:
     measured = (
         shared(3000, epochs=100)
         + """
@@ -247,24 +249,24 @@ print("measured", sum(len(x) for x, y in paceline.shard(test)), flush=True)
     assert outcome.output.count("measured 1500") == 2
 
 
-def test_a_second_optimizer_is_refused_with_what_to_do(run: Run) -> None:
+def test_second_optimizer_is_refused(run: Run) -> None:
     two = SETS.replace("LAST", "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))")
     outcome = run(two, parameterServer=local())
     assert outcome.code == 1
     assert "LocalSteps supports only one optimizer" in outcome.result["error"]["message"]
 
 
-def test_a_step_that_raised_does_not_end_the_exchanges() -> None:
-    weight, said = torch.nn.Parameter(torch.ones(2)), list[str]()
+def test_step_hooks_still_run_after_failed_step() -> None:
+    weight, calls = torch.nn.Parameter(torch.ones(2)), list[str]()
     optimizer = torch.optim.SGD([weight], lr=0.1)
-    on_step(optimizer, lambda *_: said.append("begins"), lambda *_: said.append("ends"))
+    on_step(optimizer, lambda *_: calls.append("begins"), lambda *_: calls.append("ends"))
     with pytest.raises(MemoryError):
         optimizer.step(lambda: (_ for _ in ()).throw(MemoryError()))
     optimizer.step()
-    assert said == ["begins", "begins", "ends"]
+    assert calls == ["begins", "begins", "ends"]
 
 
-def test_averages_that_are_swapped_in_for_a_measurement_leave_the_last_steps_in(run: Run) -> None:
+def test_temporary_weight_swap_keeps_last_steps(run: Run) -> None:
     swaps = """
 kept = copy.deepcopy(model.state_dict())
 model.load_state_dict({k: 0 * v for k, v in kept.items()})

@@ -1,4 +1,4 @@
-"""A script with torch's own DistributedDataParallel, which knows nothing of Paceline, runs as it is."""
+"""Unmodified DistributedDataParallel scripts run under Paceline."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ from tests.support.trainer.ring import launch
 
 
 @pytest.mark.slow
-def test_it_is_measured_and_the_straggler_named(run: Run, tmp_path: Path) -> None:
+def test_ddp_script_is_measured_and_straggler_named(run: Run, tmp_path: Path) -> None:
     script = DDP.replace("CHANGE", "pass")
     outcome = run(script, "--slow", "worker-1=150ms", strategy="AllReduce", workers=3)
     assert outcome.code == 0, outcome.output
@@ -44,7 +44,7 @@ weights.save = seen
 @pytest.mark.slow
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_an_encoding_is_refused(run: Run) -> None:
+def test_ddp_script_refuses_gradient_encoding(run: Run) -> None:
     outcome = run(DDP, strategy="AllReduce", gradients={"encoding": "BFloat16"})
     assert outcome.code == 1, outcome.output
     assert "spec.gradients.encoding does not apply" in outcome.output
@@ -52,16 +52,16 @@ def test_an_encoding_is_refused(run: Run) -> None:
 
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_its_weights_are_written_once(run: Run, tmp_path: Path) -> None:
-    """All had written to the same temporary file, and one of them took it away from the others."""
+def test_only_rank_0_writes_final_weights(run: Run, tmp_path: Path) -> None:
+    """Several writers would race for the same temporary file."""
     outcome = run(DDP.replace("CHANGE", "pass") + SEEN, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
-    assert [it.name for it in tmp_path.glob("saved-by-*")] == ["saved-by-0"]
+    assert [path.name for path in tmp_path.glob("saved-by-*")] == ["saved-by-0"]
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_its_weights_are_compared_too(run: Run) -> None:
+def test_diverged_ddp_weights_fail_run(run: Run) -> None:
     change = "if step == 5 and rank == 1: model.module.bias.data.add_(1)"
     outcome = run(DDP.replace("CHANGE", change), strategy="AllReduce")
     assert outcome.code == 1, outcome.output
@@ -83,7 +83,7 @@ model.register_comm_hook(local.PostLocalSGDState(None, dist.new_subgroups(1)[0],
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
 @pytest.mark.sweep
-def test_an_optimizer_may_hand_out_the_weights_when_another_has_stepped(run: Run, name: str) -> None:
+def test_zero_and_post_local_sgd_optimizers_train(run: Run, name: str) -> None:
     script = "import torch.distributed.optim\n" + DDP.replace("CHANGE", "pass").replace(SGD, AROUND[name])
     outcome = run(script, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
@@ -92,7 +92,7 @@ def test_an_optimizer_may_hand_out_the_weights_when_another_has_stepped(run: Run
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_who_leaves_a_plain_ring_is_named(run: Run) -> None:
+def test_crashed_ddp_worker_is_named(run: Run) -> None:
     change = "if step == 5 and rank == 1: os._exit(3)"
     outcome = run(DDP.replace("CHANGE", change), strategy="AllReduce", workers=3)
     assert outcome.code == 1, outcome.output
@@ -100,7 +100,7 @@ def test_who_leaves_a_plain_ring_is_named(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_script_that_reduces_by_itself_has_joined(run: Run) -> None:
+def test_script_with_manual_all_reduce_succeeds(run: Run) -> None:
     script = """
     import torch, torch.distributed as dist
     dist.init_process_group("gloo", init_method="env://")
@@ -114,7 +114,7 @@ def test_a_script_that_reduces_by_itself_has_joined(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_an_error_before_there_is_a_model_is_told(run: Run) -> None:
+def test_error_before_model_creation_is_reported(run: Run) -> None:
     script = """
     import torch.distributed as dist
     dist.init_process_group("gloo")
@@ -127,7 +127,7 @@ def test_an_error_before_there_is_a_model_is_told(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_both_ways_in_one_script_are_refused(run: Run) -> None:
+def test_ddp_combined_with_distribute_is_refused(run: Run) -> None:
     script = """
     import torch, paceline, torch.distributed as dist
     dist.init_process_group("gloo")
@@ -140,7 +140,7 @@ def test_both_ways_in_one_script_are_refused(run: Run) -> None:
 
 
 @pytest.mark.real_start
-def test_the_sitecustomize_that_is_there_is_run_too(tmp_path: Path) -> None:
+def test_existing_sitecustomize_still_runs(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import builtins; builtins.there = 5")
     given = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     worker = launch(Role.WORKER, 1).to_environment()
@@ -150,7 +150,7 @@ def test_the_sitecustomize_that_is_there_is_run_too(tmp_path: Path) -> None:
     assert done.stdout == "5 False _Finder\n", done.stderr
 
 
-def test_a_worker_of_a_ring_is_told_what_torchrun_tells() -> None:
+def test_ring_worker_gets_torchrun_variables() -> None:
     found = launch(Role.WORKER, 2, "ring-coordinator-0.ns:7070").to_environment()
     expected = {
         "RANK": "2",
@@ -167,13 +167,13 @@ def test_a_worker_of_a_ring_is_told_what_torchrun_tells() -> None:
     names = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
     each = [pod | process for process in local_environments(pod)]
     assert [tuple(e[n] for n in names) for e in each] == [("2", "0", "2", "1"), ("3", "1", "2", "1")]
-    pod |= {"PACELINE_GPUS": "2"}  # of which each process sees its own alone, as number 0
+    pod |= {"PACELINE_GPUS": "2"}  # Each process sees only its own GPU, as device 0.
     each = [pod | process for process in local_environments(pod)]
     assert [tuple(e[n] for n in names) for e in each] == [("2", "0", "1", "2"), ("3", "0", "1", "3")]
 
 
 @pytest.mark.parametrize("it", [launch(Role.COORDINATOR), in_server(Role.WORKER), in_server(Role.SERVER)])
-def test_nobody_else_is(it: Launch) -> None:
+def test_only_ring_workers_get_torchrun_variables(it: Launch) -> None:
     found = it.to_environment()
     assert all(name.startswith("PACELINE_") for name in found)
     assert (startup.environment(found) == found) == (it.role is not Role.WORKER)
@@ -182,7 +182,7 @@ def test_nobody_else_is(it: Launch) -> None:
 @pytest.mark.parametrize("it", [launch(Role.WORKER), in_server(Role.WORKER)])
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_a_worker_imports_torch_without_collecting_garbage_and_then_collects(it: Launch) -> None:
+def test_garbage_collection_pauses_during_torch_import(it: Launch) -> None:
     given = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     code = """if True:
         import gc, sys

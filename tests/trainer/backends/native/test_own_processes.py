@@ -1,4 +1,4 @@
-"""Scripts that count or start their own processes train, or are refused with the cure."""
+"""Scripts that count or start their own processes either train or are refused with a fix."""
 
 import socket
 
@@ -44,14 +44,14 @@ trainer.fit(Module(), torch.utils.data.DataLoader(torch.randn(80, 4), 4))
 
 
 @pytest.mark.slow
-def test_workers_that_spawn_several_processes_are_refused(run: Run) -> None:
+def test_workers_spawning_several_processes_are_refused(run: Run) -> None:
     outcome = run(SPAWN.format(join=OWN_PORT % 1 + "; signal.pause()", processes=2), strategy="AllReduce")
     assert outcome.code == 1, outcome.output
     assert "remove torch.multiprocessing.spawn()" in outcome.result["error"]["message"]
 
 
 @pytest.mark.slow
-def test_each_worker_may_train_in_one_child_process(run: Run) -> None:
+def test_worker_may_train_in_one_child_process(run: Run) -> None:
     outcome = run(SPAWN.format(join='dist.init_process_group("gloo")', processes=1), strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert "finished 1 of 2" in outcome.output
@@ -61,7 +61,7 @@ def test_each_worker_may_train_in_one_child_process(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep  # Another process could take the port.
-def test_the_children_of_a_single_worker_train_together(run: Run) -> None:
+def test_children_of_single_worker_train_together(run: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     join = 'os.environ["GLOO_SOCKET_IFNAME"] = "lo"; ' + OWN_PORT % port
@@ -73,7 +73,7 @@ def test_the_children_of_a_single_worker_train_together(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_lightning_with_several_devices_is_refused_and_the_cure_trains(run: Run) -> None:
+def test_multi_device_lightning_is_refused_with_working_fix(run: Run) -> None:
     refused = run(LIGHTNING % "devices=2", strategy="AllReduce")
     assert refused.code == 1, refused.output
     assert "devices=1, num_nodes=2" in refused.result["error"]["message"]
@@ -84,7 +84,7 @@ def test_lightning_with_several_devices_is_refused_and_the_cure_trains(run: Run)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rank", "code"), [("dist.get_rank()", 0), ("rank", 1)], ids=["unused", "used"])
-def test_a_wrong_rank_is_named_and_fails_only_where_it_is_used(run: Run, rank: str, code: int) -> None:
+def test_wrong_rank_fails_only_when_used(run: Run, rank: str, code: int) -> None:
     script = f"""
     import os, torch, torch.distributed as dist
     rank = 2 * int(os.environ["RANK"])
@@ -101,5 +101,5 @@ def test_a_wrong_rank_is_named_and_fails_only_where_it_is_used(run: Run, rank: s
 @pytest.mark.parametrize(
     ("rank", "world_size", "agrees"), [(None, None, True), (1, 4, True), (0, 4, False), (1, 8, False), (None, 1, False)]
 )
-def test_counts_must_match_the_launch(rank: int | None, world_size: int | None, agrees: bool) -> None:
+def test_rank_and_world_size_must_match_launch(rank: int | None, world_size: int | None, agrees: bool) -> None:
     assert (miscount(launch(Role.WORKER, 1), rank, world_size) is None) == agrees

@@ -1,4 +1,4 @@
-"""BackupWorkers: whose learning rate an update has."""
+"""Which worker's learning rate BackupWorkers uses for an update."""
 
 import threading
 from pathlib import Path
@@ -9,8 +9,8 @@ import torch
 from tests.support.together import Worker, saved, together
 
 
-def test_a_worker_that_is_behind_does_not_set_the_learning_rate_of_the_others(tmp_path: Path) -> None:
-    """Each script lowers it from 1 to 0.001 after five steps. Worker 0 was slow for a while, and is well again."""
+def test_lagging_worker_does_not_set_learning_rate(tmp_path: Path) -> None:
+    """Each worker lowers its rate from 1 to 0.001 after five steps, and worker 0 is five steps behind."""
     others, caught_up, done = threading.Barrier(2), threading.Event(), threading.Barrier(3)
 
     def script(worker: Worker) -> None:
@@ -19,19 +19,19 @@ def test_a_worker_that_is_behind_does_not_set_the_learning_rate_of_the_others(tm
             model.weight.zero_()
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         worker.distribute(model, optimizer)
-        made = 0
+        steps_done = 0
 
-        def step() -> None:  # adds the learning rate to the weight
-            nonlocal made
-            optimizer.param_groups[0]["lr"] = 1.0 if made < 5 else 0.001
+        def step() -> None:  # Adds the learning rate to the weight.
+            nonlocal steps_done
+            optimizer.param_groups[0]["lr"] = 1.0 if steps_done < 5 else 0.001
             optimizer.zero_grad()
             (-model.weight.sum()).backward()
             optimizer.step()
-            made += 1
+            steps_done += 1
 
         if worker.rank == 0:
             caught_up.wait(20)
-            step()  # too late for its update: rejected, with fresh parameters
+            step()  # Rejected as late, and answered with fresh parameters.
             others.wait(20)
             step()
         else:

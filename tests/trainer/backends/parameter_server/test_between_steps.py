@@ -1,4 +1,4 @@
-"""What a script does to the parameters, to the optimizer's state and to buffers between two steps is carried out."""
+"""Changes that a script makes to parameters, optimizer state and buffers between steps reach the servers."""
 
 import copy
 import pickle
@@ -38,10 +38,19 @@ def loads_at_the_end(model: nn.Module, optimizer: torch.optim.Optimizer, rank: i
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
 @pytest.mark.parametrize(
     "after",
-    [nothing, loads, writes_through_data, replaces_data, empties_a_row, averages_for_a_test, loads_at_the_end,
-     optimizer_goes_back, zeroes_momentum],
-)  # fmt: skip
-def test_a_script_changes_weights_or_state(tmp_path: Path, after: Script, strategy: str) -> None:
+    [
+        nothing,
+        loads,
+        writes_through_data,
+        replaces_data,
+        empties_a_row,
+        averages_for_a_test,
+        loads_at_the_end,
+        optimizer_goes_back,
+        zeroes_momentum,
+    ],
+)
+def test_changes_between_steps_match_single_process(tmp_path: Path, after: Script, strategy: str) -> None:
     workers = 2 if strategy == "Synchronous" else 1
 
     def script(worker: Worker) -> dict[str, torch.Tensor]:
@@ -58,7 +67,7 @@ def test_a_script_changes_weights_or_state(tmp_path: Path, after: Script, strate
             assert torch.equal(found[name], tensor), (name, (found[name] - tensor).abs().max())
 
 
-def test_a_layer_made_anew_at_random_is_worker_0s(tmp_path: Path) -> None:
+def test_reinitialized_layer_takes_rank_0_values(tmp_path: Path) -> None:
     def script(worker: Worker) -> dict[str, torch.Tensor]:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
@@ -73,7 +82,7 @@ def test_a_layer_made_anew_at_random_is_worker_0s(tmp_path: Path) -> None:
         assert torch.equal(found["2.weight"], torch.ones(2, 300))
 
 
-def test_a_change_by_one_worker_alone_is_refused_by_name(tmp_path: Path) -> None:
+def test_weight_change_on_one_worker_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -96,7 +105,7 @@ def test_a_change_by_one_worker_alone_is_refused_by_name(tmp_path: Path) -> None
 @pytest.mark.sweep_except(
     "SGD-before distribute", "Adam-after distribute", "NAdam-before distribute", "ASGD-after distribute"
 )
-def test_save_and_resume_as_without_interruption(tmp_path: Path, kind: Any, order: str) -> None:
+def test_manual_save_and_load_resumes_exactly(tmp_path: Path, kind: Any, order: str) -> None:
     settings: dict[str, Any] = {"lr": 0.01} | ({"momentum": 0.9} if kind is torch.optim.SGD else {})
     file = tmp_path / "checkpoint.pt"
 
@@ -108,7 +117,7 @@ def test_save_and_resume_as_without_interruption(tmp_path: Path, kind: Any, orde
         if worker.rank == 0:
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
 
-    def go_on(worker: Worker) -> dict[str, torch.Tensor]:
+    def resume(worker: Worker) -> dict[str, torch.Tensor]:
         model = network()
         optimizer = kind(model.parameters(), **settings)
         if order == "after distribute":
@@ -124,7 +133,7 @@ def test_save_and_resume_as_without_interruption(tmp_path: Path, kind: Any, orde
     (tmp_path / "first").mkdir()
     (tmp_path / "second").mkdir()
     together(begin, tmp_path / "first", shards=2)
-    found = together(go_on, tmp_path / "second", shards=2)[1]
+    found = together(resume, tmp_path / "second", shards=2)[1]
     model = network()
     optimizer = kind(model.parameters(), **settings)
     for _ in range(2):
@@ -133,7 +142,7 @@ def test_save_and_resume_as_without_interruption(tmp_path: Path, kind: Any, orde
         assert torch.equal(found[name], tensor), (name, (found[name] - tensor).abs().max())
 
 
-def test_copies_and_pickles_hold_nothing_of_paceline(tmp_path: Path) -> None:
+def test_copied_optimizer_has_state_without_paceline_references(tmp_path: Path) -> None:
     def script(worker: Worker) -> tuple[bytes, Any, dict[Any, Any]]:
         model = network()
         optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -144,12 +153,12 @@ def test_copies_and_pickles_hold_nothing_of_paceline(tmp_path: Path) -> None:
     data, copied, state = together(script, tmp_path)[0]
     assert b"paceline" not in data
     assert type(copied) is torch.optim.Adam
-    for it in (copied, pickle.loads(data)):
-        assert it.state_dict()["state"][0]["step"] == STEPS
-        assert torch.equal(it.state_dict()["state"][0]["exp_avg"], state["state"][0]["exp_avg"])
+    for clone in (copied, pickle.loads(data)):
+        assert clone.state_dict()["state"][0]["step"] == STEPS
+        assert torch.equal(clone.state_dict()["state"][0]["exp_avg"], state["state"][0]["exp_avg"])
 
 
-def test_a_group_added_late_is_refused(tmp_path: Path) -> None:
+def test_parameter_group_added_after_distribute_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model, late = network(), nn.Linear(2, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -161,7 +170,7 @@ def test_a_group_added_late_is_refused(tmp_path: Path) -> None:
 
 
 class Assigns(nn.Module):
-    """Its buffer is another tensor after each forward; a large one never changes."""
+    """A model that reassigns a small buffer in each forward pass, and has a large constant one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,7 +187,7 @@ class Assigns(nn.Module):
         return self.norm(self.layer(x) + self.teacher(x)) * self.mask[0]
 
 
-def test_buffers_belong_to_their_names_and_travel_when_they_change(tmp_path: Path) -> None:
+def test_buffers_sync_by_name_only_when_changed(tmp_path: Path) -> None:
     sent: list[int] = []
 
     def script(worker: Worker) -> dict[str, torch.Tensor]:
@@ -203,7 +212,7 @@ def test_buffers_belong_to_their_names_and_travel_when_they_change(tmp_path: Pat
     assert sent[0] < 1 << 18, "the mask of 256 KiB travelled"
 
 
-def test_buffers_come_from_the_lowest_worker_that_is_there(tmp_path: Path) -> None:
+def test_buffers_come_from_lowest_remaining_rank(tmp_path: Path) -> None:
     def script(worker: Worker) -> torch.Tensor:
         model = seeded(lambda: nn.Sequential(nn.Linear(20, 4), nn.BatchNorm1d(4)))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
@@ -219,24 +228,24 @@ def test_buffers_come_from_the_lowest_worker_that_is_there(tmp_path: Path) -> No
     assert torch.equal(saved(tmp_path)["1.running_mean"], late)
 
 
-def test_changes_are_noticed_whoever_writes() -> None:
+def test_tensor_watcher_detects_writes_and_replacements() -> None:
     tensors = [torch.arange(1000.0), torch.ones(4, 5).t(), torch.zeros(3, dtype=torch.bfloat16), torch.tensor(5), None]
-    it = TensorWatcher(lambda: tensors)
-    assert it.changes().all == []
+    watcher = TensorWatcher(lambda: tensors)
+    assert watcher.changes().all == []
     tensors[2].data.fill_(float("nan"))  # type: ignore[union-attr]
-    assert it.changes() == ([2], [])
-    it.reset()
-    assert it.changes().all == [], "NaN is what it was"
+    assert watcher.changes() == ([2], [])
+    watcher.reset()
+    assert watcher.changes().all == [], "NaN is what it was"
     tensors[0][501] = 1.0  # type: ignore[index]
     tensors[3] = torch.tensor(5)
-    assert it.changes() == ([], [0, 3])
-    it.reset()
+    assert watcher.changes() == ([], [0, 3])
+    watcher.reset()
     tensors[0].data[502] = 1.0  # type: ignore[union-attr]
-    assert it.changes() == ([0], []), "once noticed, a tensor is compared whole"
+    assert watcher.changes() == ([0], []), "once noticed, a tensor is compared whole"
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
-def test_a_model_that_is_converted_at_the_end_is_saved_as_it_was_trained(tmp_path: Path, strategy: str) -> None:
+def test_dtype_conversion_after_training_is_not_saved(tmp_path: Path, strategy: str) -> None:
     def script(worker: Worker) -> dict[str, torch.Tensor]:
         model = seeded(lambda: nn.Sequential(nn.Linear(20, 4), nn.BatchNorm1d(4)))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -251,7 +260,7 @@ def test_a_model_that_is_converted_at_the_end_is_saved_as_it_was_trained(tmp_pat
     assert all(torch.equal(found[name], tensor) for name, tensor in trained.items())
 
 
-def test_a_model_that_is_converted_between_two_steps_is_refused(tmp_path: Path) -> None:
+def test_dtype_conversion_during_training_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -264,9 +273,7 @@ def test_a_model_that_is_converted_between_two_steps_is_refused(tmp_path: Path) 
         together(script, tmp_path, workers=1)
 
 
-def test_what_a_worker_ends_with_does_not_replace_what_others_train_after_it(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_finished_worker_does_not_overwrite_later_updates(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ended = threading.Event()
 
     def script(worker: Worker) -> dict[str, torch.Tensor]:
@@ -289,7 +296,7 @@ def test_what_a_worker_ends_with_does_not_replace_what_others_train_after_it(
     assert "worker-0's changes after its last step are not saved: other workers made more steps" in caplog.text
 
 
-def test_frozen_weights_may_move_after_the_lowest_worker_has_ended(tmp_path: Path) -> None:
+def test_frozen_weights_can_change_after_rank_0_finishes(tmp_path: Path) -> None:
     def script(worker: Worker) -> torch.Tensor:
         model = network()
         model[2].weight.requires_grad_(False)
@@ -307,10 +314,10 @@ def test_frozen_weights_may_move_after_the_lowest_worker_has_ended(tmp_path: Pat
     assert torch.equal(saved(tmp_path)["2.weight"], torch.full((2, 300), 6.0))
 
 
-def test_who_takes_a_place_compares_whole_what_others_have_seen_change() -> None:
+def test_full_comparison_detects_unsampled_write() -> None:
     tensor = torch.zeros(1000)
-    it = TensorWatcher(lambda: [tensor])
-    it.compare_whole([0])
-    it.reset()
+    watcher = TensorWatcher(lambda: [tensor])
+    watcher.compare_whole([0])
+    watcher.reset()
     tensor.data[503] = 1.0
-    assert it.changes() == ([0], [])
+    assert watcher.changes() == ([0], [])

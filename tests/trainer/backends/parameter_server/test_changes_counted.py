@@ -1,4 +1,4 @@
-"""Whose change counts, and when: cases in which a change was once lost, undone or taken from the wrong worker."""
+"""Which worker's changes between steps take effect, and when."""
 
 import threading
 from collections import defaultdict
@@ -31,7 +31,7 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int = 0) -> N
 
 
 @pytest.mark.parametrize("rows", [10, 200_000])
-def test_unscaled_gradients_that_are_nearly_all_zero(tmp_path: Path, rows: int) -> None:
+def test_mostly_zero_gradients_are_unscaled_correctly(tmp_path: Path, rows: int) -> None:
     def run(distribute: Any) -> torch.Tensor:
         model = seeded(lambda: nn.Embedding(rows, 4))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -49,7 +49,7 @@ def test_unscaled_gradients_that_are_nearly_all_zero(tmp_path: Path, rows: int) 
     torch.testing.assert_close(found, run(lambda *_: None))
 
 
-def test_an_early_leavers_swap_does_not_undo_what_the_others_train(tmp_path: Path) -> None:
+def test_weight_swap_by_finished_worker_keeps_updates(tmp_path: Path) -> None:
     def script(worker: Worker) -> dict[str, torch.Tensor]:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -66,8 +66,8 @@ def test_an_early_leavers_swap_does_not_undo_what_the_others_train(tmp_path: Pat
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
-def test_a_private_change_after_the_last_step_is_not_saved(tmp_path: Path, strategy: str) -> None:
-    stepped = threading.Barrier(2)  # where worker 0 has left before, worker 1 is the lowest
+def test_final_change_on_rank_1_is_not_saved(tmp_path: Path, strategy: str) -> None:
+    stepped = threading.Barrier(2)  # If worker 0 left first, worker 1 would be the lowest rank.
 
     def script(worker: Worker) -> None:
         model = network()
@@ -95,10 +95,10 @@ def clips(model: nn.Linear, _: torch.optim.Optimizer, update: Callable[[], None]
 
 
 @pytest.mark.parametrize(("change", "expected"), [(swaps, [-5.0, -5.0]), (clips, [-1.0, -6.0])])
-def test_a_change_does_not_undo_the_others_updates(
+def test_weight_change_keeps_concurrent_asynchronous_updates(
     tmp_path: Path, change: Callable[..., None], expected: list[float]
 ) -> None:
-    """Asynchronous: worker 0 has changed its weights while worker 1 makes three updates."""
+    """Worker 1 makes three updates while worker 0 holds changed weights."""
     turns = [threading.Event() for _ in range(2)]
 
     def script(worker: Worker) -> None:
@@ -126,7 +126,7 @@ def test_a_change_does_not_undo_the_others_updates(
     assert saved(tmp_path)["weight"].tolist() == [expected]
 
 
-def test_a_parameter_put_in_anothers_place_is_refused(tmp_path: Path) -> None:
+def test_replaced_parameter_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -140,7 +140,7 @@ def test_a_parameter_put_in_anothers_place_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["clear", "assign"])
-def test_an_emptied_state_is_emptied_on_the_servers(tmp_path: Path, way: str) -> None:
+def test_clearing_optimizer_state_clears_it_on_servers(tmp_path: Path, way: str) -> None:
     def run(distribute: Any) -> nn.Module:
         model = network()
         optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -158,7 +158,7 @@ def test_an_emptied_state_is_emptied_on_the_servers(tmp_path: Path, way: str) ->
         assert torch.equal(found[name], tensor), name
 
 
-def test_writing_into_the_servers_state_is_refused(tmp_path: Path) -> None:
+def test_assigning_optimizer_state_directly_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -171,7 +171,7 @@ def test_writing_into_the_servers_state_is_refused(tmp_path: Path) -> None:
         together(script, tmp_path, 1)
 
 
-def test_a_frozen_parameter_changed_on_one_worker_is_refused(tmp_path: Path) -> None:
+def test_frozen_parameter_change_on_one_worker_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         model[0].requires_grad_(False)
@@ -186,7 +186,7 @@ def test_a_frozen_parameter_changed_on_one_worker_is_refused(tmp_path: Path) -> 
         together(script, tmp_path)
 
 
-def test_a_buffer_changed_on_one_worker_is_given_back(tmp_path: Path) -> None:
+def test_buffer_change_on_one_worker_is_reverted(tmp_path: Path) -> None:
     def script(worker: Worker) -> float:
         model = network()
         model.register_buffer("scale", torch.ones(3))
@@ -201,7 +201,7 @@ def test_a_buffer_changed_on_one_worker_is_given_back(tmp_path: Path) -> None:
     assert together(script, tmp_path) == [3.0, 3.0]
 
 
-def test_frozen_weights_loaded_with_the_values_they_had_travel_once(tmp_path: Path) -> None:
+def test_reloaded_frozen_weights_are_sent_once(tmp_path: Path) -> None:
     def script(worker: Worker) -> list[int]:
         model = seeded(lambda: nn.Sequential(nn.Linear(20, 3000), nn.Linear(3000, 2)))
         model[0].requires_grad_(False)
@@ -220,7 +220,7 @@ def test_frozen_weights_loaded_with_the_values_they_had_travel_once(tmp_path: Pa
     assert first[2] > 200_000 > max(first[1], first[3], first[4])
 
 
-def test_a_model_within_another_is_trained_by_its_own_optimizer(tmp_path: Path) -> None:
+def test_nested_models_train_with_separate_optimizers(tmp_path: Path) -> None:
     def run(distribute: Any) -> nn.Module:
         encoder, head = seeded(lambda: nn.Linear(20, 30)), seeded(lambda: nn.Linear(30, 2))
         whole = nn.Sequential(encoder, head)
@@ -241,7 +241,7 @@ def test_a_model_within_another_is_trained_by_its_own_optimizer(tmp_path: Path) 
             assert torch.equal(found[name], tensor), name
 
 
-def test_scaled_gradients_keep_their_precision() -> None:
+def test_unscaling_keeps_float64_precision() -> None:
     info = TensorInfo("p", (1,), "float64")
     shard = Shard(Signature("SGD", ({"lr": 1.0},), (info,), (0,), (), (), (), {}), 0, 1, 1 << 20)
     for worker in range(2):

@@ -1,4 +1,4 @@
-"""A worker on the simulated accelerator waits for it at most twice a step, and sends the gradients that it has then."""
+"""A worker syncs the simulated accelerator at most twice per step, and sends its final gradients."""
 
 import json
 import re
@@ -65,7 +65,7 @@ for change in (nothing, replaces, clamps, flips_two_signs, accumulates, overflow
 """
 
 
-def test_a_step_waits_at_most_twice_whatever_the_size_of_the_model(run: Run) -> None:
+def test_step_syncs_accelerator_at_most_twice(run: Run) -> None:
     outcome = run(BUDGET, workers=1, gradients={"bucketMib": 0.004})
     assert outcome.code == 0, outcome.output
     rows = [json.loads(row) for row in re.findall(r"counted (.*)", outcome.output)]
@@ -76,6 +76,6 @@ def test_a_step_waits_at_most_twice_whatever_the_size_of_the_model(run: Run) -> 
 
 
 @pytest.mark.sweep
-def test_gradients_that_change_after_they_were_sent_are_sent_again(run: Run) -> None:
+def test_gradients_changed_after_sending_are_resent(run: Run) -> None:
     outcome = run(WRITES, workers=1, gradients={"bucketMib": 0.03})
     assert outcome.code == 0, outcome.output

@@ -41,7 +41,7 @@ def assert_near(found: torch.Tensor, expected: torch.Tensor) -> None:
 
 
 @each_encoding
-def test_errors_do_not_accumulate_and_both_directions_shrink(tmp_path: Path, encoding: str) -> None:
+def test_encoding_shrinks_traffic_without_accumulating_error(tmp_path: Path, encoding: str) -> None:
     def script(worker: Worker) -> torch.Tensor:
         weights = descend(worker)
         for nbytes in worker.session.exchanges[0].traffic:
@@ -55,7 +55,7 @@ def test_errors_do_not_accumulate_and_both_directions_shrink(tmp_path: Path, enc
 
 
 @each_encoding
-def test_a_skipped_step_and_a_repeated_bucket_leave_the_residual_alone(tmp_path: Path, encoding: str) -> None:
+def test_skipped_steps_and_resends_keep_residual_unchanged(tmp_path: Path, encoding: str) -> None:
     def disturb(step: int, weight: torch.Tensor) -> None:
         if step == 3:
             weight.grad = weight.grad.clone()  # The buckets are sent again.
@@ -81,7 +81,7 @@ def test_training_recovers_from_a_non_finite_gradient(tmp_path: Path) -> None:
     assert_near(saved(tmp_path)["0"], -(STEPS - 1) * GRADIENT)
 
 
-def test_a_reported_non_finite_gradient_reaches_only_its_own_weight(tmp_path: Path) -> None:
+def test_reported_nan_gradient_affects_only_its_weight(tmp_path: Path) -> None:
     def overflow(step: int, weight: torch.Tensor) -> None:
         if step == 3:
             weight.grad[5] = math.nan
@@ -91,7 +91,7 @@ def test_a_reported_non_finite_gradient_reaches_only_its_own_weight(tmp_path: Pa
     assert weights.isnan().nonzero().tolist() == [[5]]
 
 
-def test_parameters_that_the_script_changes_come_back_exactly(tmp_path: Path) -> None:
+def test_parameters_changed_by_script_stay_exact(tmp_path: Path) -> None:
     def clamp(_: int, weight: torch.Tensor) -> None:
         weight.data.clamp_(-0.77, 0.77)
 
@@ -100,7 +100,7 @@ def test_parameters_that_the_script_changes_come_back_exactly(tmp_path: Path) ->
 
 
 @each_encoding
-def test_other_dtypes_in_the_same_bucket_stay_exact(tmp_path: Path, encoding: str) -> None:
+def test_encoding_leaves_other_dtypes_exact(tmp_path: Path, encoding: str) -> None:
     dtypes = (torch.float64, torch.float32, torch.bfloat16, torch.float32, torch.float16)
 
     def train(distribute: Callable[..., object]) -> list[torch.Tensor]:
@@ -119,7 +119,7 @@ def test_other_dtypes_in_the_same_bucket_stay_exact(tmp_path: Path, encoding: st
 
 
 @pytest.mark.parametrize("strategy", ENCODED_MODES)
-def test_every_strategy_converges(tmp_path: Path, strategy: str) -> None:
+def test_every_strategy_converges_with_int8(tmp_path: Path, strategy: str) -> None:
     def script(worker: Worker) -> None:
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.zeros_like(GRADIENT))])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
@@ -133,7 +133,7 @@ def test_every_strategy_converges(tmp_path: Path, strategy: str) -> None:
     assert_near(saved(tmp_path)["0"], GRADIENT)
 
 
-def test_broken_connections_count_nothing_twice() -> None:
+def test_reconnects_apply_no_encoded_gradient_twice() -> None:
     gradients = {"encoding": "Int8"}
     served = Served(gradients=gradients)
     relay = Cutting(served.address, random.Random(chosen_seed()), cuts=8, most=60_000)
@@ -169,6 +169,6 @@ assert (model[0].detach().cpu() + 20 * gradient).abs().max() < 0.01
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("on_device")
-def test_a_run_on_a_device(run: Run) -> None:
+def test_int8_encoding_trains_on_a_device(run: Run) -> None:
     outcome = run(ON_DEVICE, gradients={"encoding": "Int8", "bucketMib": 0.01})
     assert outcome.code == 0, outcome.output

@@ -1,4 +1,4 @@
-"""Synchronous training is, bit for bit, one process that sums the same gradients in worker order."""
+"""Synchronous training exactly equals one process that sums the same gradients in worker order."""
 
 import runpy
 import subprocess
@@ -78,13 +78,13 @@ def script(kind: str, clip: bool = False) -> str:
 def one_process(tmp_path: Path, kind: str, clip: bool) -> dict[str, torch.Tensor]:
     file = tmp_path / "model.py"
     file.write_text(MODEL)
-    made = runpy.run_path(str(file))
-    model, optimizer, schedule = made["make"](kind)
+    module = runpy.run_path(str(file))
+    model, optimizer, schedule = module["make"](kind)
     for step in range(STEPS):
         sums: dict[torch.nn.Parameter, torch.Tensor] = {}
         for rank in range(WORKERS):
             optimizer.zero_grad()
-            made["loss"](model, rank, step).backward()
+            module["loss"](model, rank, step).backward()
             if clip:
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             for parameter in model.parameters():
@@ -162,7 +162,7 @@ def test_all_reduce_equals_plain_ddp(run: Run, tmp_path: Path, workers: int, kin
             process.kill()
             process.wait()
     found, expected = load_file(outcome.folder / "weights.safetensors"), load_file(tmp_path / "plain.safetensors")
-    # gloo adds an element up in an order that depends on its place in the buffer; with two workers there is one order
+    # gloo's summation order depends on the position in the buffer, which matters only with more than two workers.
     largest = max(tensor.abs().max() for tensor in expected.values())
     for name, tensor in expected.items():
         difference = (found[name] - tensor).abs().max()

@@ -1,4 +1,4 @@
-"""A gradient that can only come too late is not sent: the servers say so while its worker still computes."""
+"""Servers tell a worker that its gradient will be late, so that it is not sent."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,11 +8,11 @@ from tests.support.inprocess import Served, Trainee
 from tests.support.runs import eventually
 
 WIDTH = 800
-# each update is made of the gradient that comes first
+# Each update uses the first gradient to arrive.
 BACKUP = {"strategy": "BackupWorkers", "workers": 2, "shards": 2}
 
 
-def test_a_gradient_that_comes_too_late_does_not_travel() -> None:
+def test_late_gradient_is_not_sent() -> None:
     first = Served(**BACKUP)
     servers = [first, Served(ordinal=1, addresses=first.address, **BACKUP)]
     addresses = ",".join(each.address for each in servers)
@@ -43,13 +43,13 @@ def test_a_gradient_that_comes_too_late_does_not_travel() -> None:
     assert torch.equal(found["0.weight"], expected["0.weight"])
 
 
-def test_who_is_behind_is_not_held_up_by_one_that_evaluates() -> None:
-    """The latter is silent for longer than anybody waits for another, and has the only other gradient."""
-    asked = {"strategy": "BackupWorkers", "workers": 3, "gradients": {"timeoutSeconds": 1}}
-    server = Served(**asked)
+def test_evaluating_worker_does_not_block_lagging_worker() -> None:
+    """The evaluating worker owes the only other gradient, and is silent for longer than the timeout."""
+    settings = {"strategy": "BackupWorkers", "workers": 3, "gradients": {"timeoutSeconds": 1}}
+    server = Served(**settings)
     with ThreadPoolExecutor(3) as pool:
-        behind, evaluates, over = pool.map(lambda rank: Trainee(server.address, ordinal=rank, **asked), range(3))
-    over.session.leave()
+        behind, evaluates, finished = pool.map(lambda rank: Trainee(server.address, ordinal=rank, **settings), range(3))
+    finished.session.leave()
     behind.steps(range(3))
     assert behind.session.last is not None
     assert (behind.session.last.accepted, behind.session.last.version) == (True, 3)

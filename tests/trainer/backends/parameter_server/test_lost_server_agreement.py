@@ -1,4 +1,4 @@
-"""Up to which version shards can be brought once a server is lost: whatever had been told when, nothing seen is lost."""
+"""After a server is lost, the others agree on a version that includes every update that a worker has seen."""
 
 import os
 import random
@@ -20,7 +20,7 @@ SWEEP = int(os.environ.get("PACELINE_SWEEP", "2000"))
 
 
 class Shard:
-    """One server's shard and the copy that the next one holds, as the rules of decision 0013 have them."""
+    """A model of one server's shard and its replica on the next server."""
 
     def __init__(self) -> None:
         self.version = self.prepared = self.copied = 0
@@ -30,41 +30,41 @@ class Shard:
         return Reached(self.version, max(self.version, self.prepared))
 
 
-def step(shards: list[Shard], ordered: list[int], known: list[int], chance: random.Random) -> None:
-    """Something that one server does next, if it may: prepare what was ordered, give it on, or carry it out."""
-    number = chance.randrange(len(shards))
-    it = shards[number]
-    match chance.randrange(5):
-        case 0 if number == 0 and it.version == ordered[0] and all(s.version == it.version for s in shards):
+def step(shards: list[Shard], ordered: list[int], known: list[int], rng: random.Random) -> None:
+    """Make one random, permitted transition: order, prepare, replicate or apply an update."""
+    number = rng.randrange(len(shards))
+    shard = shards[number]
+    match rng.randrange(5):
+        case 0 if number == 0 and shard.version == ordered[0] and all(s.version == shard.version for s in shards):
             ordered[0] += 1  # a round is complete: every worker has seen the version before
         case 1:
             ordered[number] = ordered[0]
-        case 2 if it.prepared < ordered[number]:
-            it.prepared += 1
-        case 3 if it.copied < it.prepared:
-            it.copied += 1
+        case 2 if shard.prepared < ordered[number]:
+            shard.prepared += 1
+        case 3 if shard.copied < shard.prepared:
+            shard.copied += 1
         case 4:
             if number == 0 and all(s.copied == ordered[0] for s in shards):
                 known[0] = ordered[0]
             known[number] = known[0]
-            if it.version < known[number]:
-                it.version += 1
+            if shard.version < known[number]:
+                shard.version += 1
 
 
-def test_whenever_a_server_is_lost_the_others_agree_on_the_newest_version_or_the_one_under_way() -> None:
+def test_server_loss_costs_at_most_pending_update() -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(SWEEP):
-        count = chance.randrange(2, 6)
+        count = rng.randrange(2, 6)
         shards, ordered, known = [Shard() for _ in range(count)], [0] * count, [0] * count
-        for _ in range(chance.randrange(300)):
-            step(shards, ordered, known, chance)
-        lost = chance.randrange(count)
+        for _ in range(rng.randrange(300)):
+            step(shards, ordered, known, rng)
+        lost = rng.randrange(count)
         copy = Reached(max(0, shards[lost].copied - 1), shards[lost].copied)
-        left = [{0: it.reached} for number, it in enumerate(shards) if number != lost]
+        left = [{0: shard.reached} for number, shard in enumerate(shards) if number != lost]
         found = agreed([*left, {0: copy}])[0]
-        assert found >= max(it.version for it in shards), "also the lost one may have answered workers"
+        assert found >= max(shard.version for shard in shards), "also the lost one may have answered workers"
         assert found >= ordered[0] - 1, "only the update under way may be lost"
 
 
@@ -75,22 +75,22 @@ def test_whenever_a_server_is_lost_the_others_agree_on_the_newest_version_or_the
         ([{0: Reached(5, 5)}, {}], "the training had not started on all"),
     ],
 )
-def test_what_cannot_be_is_said(shards: list[dict[int, Reached]], message: str) -> None:
+def test_inconsistent_shard_versions_are_refused(shards: list[dict[int, Reached]], message: str) -> None:
     with pytest.raises(PeerLost, match=message):
         agreed(shards)
 
 
-def test_each_model_has_versions_of_its_own_and_they_come_over_the_wire() -> None:
+def test_versions_are_agreed_per_model() -> None:
     shards = [{0: Reached(5, 6), 1: Reached(3, 3)}, {0: Reached(5, 5), 1: Reached(3, 4)}]
     assert agreed([from_wire(to_wire(one)) for one in shards]) == {0: 5, 1: 3}
 
 
-def test_nothing_is_lost_where_nothing_was_made_since_the_beginning() -> None:
+def test_newest_step_sums_versions_of_all_models() -> None:
     assert newest([{0: Reached(5, 6)}, {0: Reached(5, 5), 1: Reached(2, 2)}, {}]) == 8
     assert newest([{}]) == 0
 
 
-def test_workers_repeat_whole_rounds_of_their_optimizers() -> None:
+def test_replay_requires_whole_optimizer_rounds() -> None:
     check_whole_rounds([7, 7], [[5, 5], [7, 7]])
     with pytest.raises(PeerLost, match="between two optimizers' updates"):
         check_whole_rounds([7, 6], [[5, 5]])

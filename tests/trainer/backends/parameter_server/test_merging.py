@@ -1,4 +1,4 @@
-"""What the outer momentum makes of the workers' change."""
+"""The outer optimizer's momentum gain and clipping."""
 
 import pytest
 import torch
@@ -13,8 +13,7 @@ PLAIN = LocalRounds(10, 1.0, 0.0, nesterov=False, by_samples=True, grace=None, u
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_the_gain_is_how_far_an_update_goes_along_the_change(nesterov: bool) -> None:
-    """Of three updates with torch's SGD, the first without a momentum from before."""
+def test_momentum_gain_matches_sgd_displacement(nesterov: bool) -> None:
     local = LocalRounds(10, 0.7, 0.9, nesterov, by_samples=True, grace=None, updates=None)
     weights = torch.nn.Parameter(torch.zeros(50, dtype=torch.float64))
     outer = torch.optim.SGD([weights], lr=0.7, momentum=0.9, nesterov=nesterov)
@@ -30,7 +29,7 @@ def test_the_gain_is_how_far_an_update_goes_along_the_change(nesterov: bool) -> 
         assert gain(local, correlation) == pytest.approx(float(moved))
 
 
-def test_buffers_that_are_merged_are_not_in_the_norm_of_the_change() -> None:
+def test_merged_buffers_are_excluded_from_clipping() -> None:
     model = torch.nn.BatchNorm1d(3)
     signature = describe(model, outer_optimizer(PLAIN, list(model.parameters()), [model.running_var]))
     shard = Shard(signature, 0, 1, 1 << 20)

@@ -1,4 +1,4 @@
-"""Mixed precision, norms and several optimizers on a parameter server: what one process does."""
+"""Mixed precision, clipping and several optimizers on parameter servers match a single process."""
 
 import logging
 from pathlib import Path
@@ -35,7 +35,7 @@ def amp(
     unscale: bool,
     bad: bool,
 ) -> None:
-    """One step with GradScaler on the mean of the batches' losses; a `bad` one overflows."""
+    """Make one GradScaler step on the mean loss of the batches, which overflows if `bad` is set."""
     optimizer.zero_grad()
     losses = [model(x).square().mean() for x in batches]
     loss = sum(losses) / len(losses)
@@ -49,9 +49,7 @@ def amp(
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("unscale", [False, True])
 @pytest.mark.parametrize("fused", [False, True])
-def test_a_grad_scaler_gives_one_process_weights_and_scale(
-    tmp_path: Path, fused: bool, unscale: bool, overlap: bool
-) -> None:
+def test_grad_scaler_matches_single_process(tmp_path: Path, fused: bool, unscale: bool, overlap: bool) -> None:
     def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
         return torch.optim.Adam(model.parameters(), lr=0.01, fused=fused)
 
@@ -77,7 +75,7 @@ def test_a_grad_scaler_gives_one_process_weights_and_scale(
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_max_norm_clips_the_mean(tmp_path: Path, shards: int) -> None:
+def test_max_norm_clips_mean_gradient(tmp_path: Path, shards: int) -> None:
     def script(worker: Worker) -> dict[str, torch.Tensor]:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -101,7 +99,7 @@ def test_max_norm_clips_the_mean(tmp_path: Path, shards: int) -> None:
         torch.testing.assert_close(found[name], tensor, rtol=1e-5, atol=1e-6)
 
 
-def test_local_clipping_says_once_what_it_means(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_local_clipping_warns_once_per_worker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -119,7 +117,7 @@ def test_local_clipping_says_once_what_it_means(tmp_path: Path, caplog: pytest.L
 
 
 @pytest.mark.parametrize("clips", [False, True])
-def test_of_accumulated_passes_only_clipping_is_said(
+def test_gradient_accumulation_warns_only_with_clipping(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, clips: bool
 ) -> None:
     def script(worker: Worker) -> None:
@@ -140,7 +138,7 @@ def test_of_accumulated_passes_only_clipping_is_said(
 
 
 @pytest.mark.parametrize(("dtype", "value", "workers"), [(torch.float16, 20_000.0, 4), (torch.bfloat16, 1.0, 512)])
-def test_means_of_half_precision_are_summed_in_float32(dtype: torch.dtype, value: float, workers: int) -> None:
+def test_half_precision_gradients_are_summed_in_float32(dtype: torch.dtype, value: float, workers: int) -> None:
     info = TensorInfo("p", (8,), str(dtype).removeprefix("torch."))
     shard = Shard(Signature("SGD", ({"lr": 1.0},), (info,), (0,), (), (), (), {}), 0, 1, 1 << 20)
     for worker in range(workers):
@@ -150,29 +148,29 @@ def test_means_of_half_precision_are_summed_in_float32(dtype: torch.dtype, value
 
 
 def gan(distribute: Any) -> tuple[nn.Module, nn.Module]:
-    """A generator and a discriminator with an optimizer each, by turns."""
+    """Train a generator and a discriminator in turns, each with its own optimizer."""
     generator = seeded(lambda: nn.Sequential(nn.Linear(4, 40), nn.ReLU(), nn.Linear(40, 20)))
     critic = seeded(lambda: nn.Sequential(nn.Linear(20, 30), nn.ReLU(), nn.BatchNorm1d(30), nn.Linear(30, 1)))
-    makes = torch.optim.Adam(generator.parameters(), lr=0.01)
-    judges = torch.optim.SGD(critic.parameters(), lr=0.05, momentum=0.9)
-    distribute(generator, makes)
-    distribute(critic, judges)
-    schedule = torch.optim.lr_scheduler.StepLR(judges, 3, 0.5)
+    generator_optimizer = torch.optim.Adam(generator.parameters(), lr=0.01)
+    critic_optimizer = torch.optim.SGD(critic.parameters(), lr=0.05, momentum=0.9)
+    distribute(generator, generator_optimizer)
+    distribute(critic, critic_optimizer)
+    schedule = torch.optim.lr_scheduler.StepLR(critic_optimizer, 3, 0.5)
     for step in range(STEPS):
         real, noise = batch(step, 0), batch(step, 7)[:, :4]
-        judges.zero_grad()
+        critic_optimizer.zero_grad()
         (critic(generator(noise).detach()).mean() - critic(real).mean()).backward()
-        judges.step()
+        critic_optimizer.step()
         if step % 2:
-            makes.zero_grad()
+            generator_optimizer.zero_grad()
             (-critic(generator(noise)).mean()).backward()
-            makes.step()
+            generator_optimizer.step()
         schedule.step()
     return generator, critic
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
-def test_two_models_with_an_optimizer_each(tmp_path: Path, strategy: str) -> None:
+def test_gan_training_matches_single_process(tmp_path: Path, strategy: str) -> None:
     def script(worker: Worker) -> list[dict[str, torch.Tensor]]:
         return [m.state_dict() for m in gan(worker.distribute)]
 
@@ -185,7 +183,7 @@ def test_two_models_with_an_optimizer_each(tmp_path: Path, strategy: str) -> Non
                 assert torch.equal(found[name], tensor), name
 
 
-def test_two_optimizers_on_one_model(tmp_path: Path) -> None:
+def test_two_optimizers_match_single_process(tmp_path: Path) -> None:
     def train(distribute: Any) -> nn.Module:
         model = network()
         slow, fast = torch.optim.SGD(model[0].parameters(), lr=0.01), torch.optim.Adam(model[2].parameters(), lr=0.05)
@@ -208,7 +206,7 @@ def test_two_optimizers_on_one_model(tmp_path: Path) -> None:
             assert torch.equal(weights[name], tensor), name
 
 
-def test_a_parameter_of_two_optimizers_is_refused(tmp_path: Path) -> None:
+def test_parameter_in_two_optimizers_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = network()
         worker.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -219,7 +217,7 @@ def test_a_parameter_of_two_optimizers_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [own_optimizer.Lion, own_optimizer.Counting])
-def test_an_optimizer_of_ones_own_runs_when_its_name_is_allowed(tmp_path: Path, kind: Any) -> None:
+def test_custom_optimizer_runs_only_when_allowlisted(tmp_path: Path, kind: Any) -> None:
     def train(distribute: Any) -> nn.Module:
         model = network()
         optimizer = kind(model.parameters(), lr=0.01)
@@ -241,7 +239,7 @@ def test_an_optimizer_of_ones_own_runs_when_its_name_is_allowed(tmp_path: Path, 
         together(script, tmp_path, 1)
 
 
-def test_what_is_no_optimizer_is_not_built() -> None:
+def test_invalid_optimizer_names_are_refused() -> None:
     with pytest.raises(UsageError, match=r"is not a torch\.optim\.Optimizer"):
         optimizers.build("os:stat_result", [{"params": []}], ["os:stat_result"])
     with pytest.raises(UsageError, match="cannot import optimizer nowhere:Lion"):
@@ -251,8 +249,7 @@ def test_what_is_no_optimizer_is_not_built() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "LocalSteps"])
-def test_frozen_weights_in_eight_bits_are_everyones(tmp_path: Path, strategy: str) -> None:
-    """Only their bytes travel."""
+def test_frozen_float8_weights_are_broadcast(tmp_path: Path, strategy: str) -> None:
 
     def script(worker: Worker) -> nn.Module:
         model = network()
@@ -273,7 +270,7 @@ def test_frozen_weights_in_eight_bits_are_everyones(tmp_path: Path, strategy: st
 
 
 @pytest.mark.parametrize(("found_inf", "expected"), [(0.0, 2.0), (1.0, None)])
-def test_the_norm_of_a_grad_scalers_gradients_is_told_unscaled(found_inf: float, expected: float | None) -> None:
+def test_grad_scaler_norm_is_reported_unscaled(found_inf: float, expected: float | None) -> None:
     records = StepRecords.__new__(StepRecords)
     records._metrics, records._norm_at, records._norm = SimpleNamespace(level=metrics.DETAILED), 0.0, None
     parameter = nn.Parameter(torch.zeros(1))

@@ -1,4 +1,4 @@
-"""One worker on one server behaves as torch alone: dtypes, accumulation, clipping, buffers, closures, hooks, GPUs."""
+"""One worker with one server matches plain torch for dtypes, accumulation, clipping, closures and hooks."""
 
 from collections.abc import Callable
 
@@ -85,7 +85,7 @@ def distributed(model: nn.Module, optimizer: torch.optim.Optimizer, use: Step) -
 @pytest.mark.parametrize(
     "kind", [torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop]
 )
-def test_a_step_is_torchs_step(use: Step, kind: type[torch.optim.Optimizer]) -> None:
+def test_step_matches_plain_torch(use: Step, kind: type[torch.optim.Optimizer]) -> None:
     ours, theirs = network(torch.float32), network(torch.float32)
     distributed(ours, kind(ours.parameters(), lr=0.01), use)
     optimizer = kind(theirs.parameters(), lr=0.01)
@@ -98,7 +98,7 @@ def test_a_step_is_torchs_step(use: Step, kind: type[torch.optim.Optimizer]) -> 
 @pytest.mark.parametrize(
     ("dtype", "channels_last"), [(torch.bfloat16, False), (torch.float64, False), (torch.float32, True)]
 )
-def test_other_dtypes_and_layouts(dtype: torch.dtype, channels_last: bool) -> None:
+def test_other_dtypes_and_layouts_match_plain_torch(dtype: torch.dtype, channels_last: bool) -> None:
     ours, theirs = network(dtype, channels_last), network(dtype, channels_last)
     distributed(ours, torch.optim.SGD(ours.parameters(), lr=0.01, momentum=0.9), plain)
     optimizer = torch.optim.SGD(theirs.parameters(), lr=0.01, momentum=0.9)
@@ -108,7 +108,7 @@ def test_other_dtypes_and_layouts(dtype: torch.dtype, channels_last: bool) -> No
         assert torch.equal(ours.state_dict()[name], tensor), name
 
 
-def test_the_optimizer_stays_what_it_is() -> None:
+def test_optimizer_keeps_type_hooks_and_scheduler() -> None:
     model = network(torch.float32)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2)
@@ -140,7 +140,7 @@ def test_sparse_gradients_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
-def test_a_model_on_a_gpu(run: Run, strategy: str) -> None:
+def test_model_trains_on_gpu(run: Run, strategy: str) -> None:
     script = """
     import torch, paceline
     model = torch.nn.Linear(64, 64).cuda()
@@ -156,8 +156,8 @@ def test_a_model_on_a_gpu(run: Run, strategy: str) -> None:
 
 
 @pytest.mark.parametrize("frozen", [False, True])
-def test_frozen_parameters_that_travel_are_told(caplog: pytest.LogCaptureFixture, frozen: bool) -> None:
-    """As where LoRA's few parameters are trained, and the optimizer was given all."""
+def test_frozen_parameters_in_optimizer_cause_warning(caplog: pytest.LogCaptureFixture, frozen: bool) -> None:
+    """This happens when a LoRA script passes all parameters to the optimizer."""
     model = nn.Sequential(nn.Linear(1000, 1000), nn.Linear(1000, 10))
     model[0].requires_grad_(not frozen)
     distributed(model, torch.optim.AdamW(model.parameters()), lambda *_: None)

@@ -1,4 +1,4 @@
-"""A server uses the CPUs that it may, with the same result, and says before the first step if its memory is too small."""
+"""A server's use of CPUs, and its memory check before the first step."""
 
 import math
 import os
@@ -46,7 +46,7 @@ V1_LIMITS = {
         (V1 | V1_LIMITS | {"sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n"}, {}, 16, 2000),
     ],
 )
-def test_limits_come_from_the_cgroup(
+def test_thread_and_memory_limits_come_from_cgroup(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     files: dict[str, str],
@@ -61,9 +61,7 @@ def test_limits_come_from_the_cgroup(
     assert (resources.threads(variables, tmp_path), resources.memory_limit(tmp_path)) == (threads, limit)
 
 
-def test_a_gpu_that_is_missing_gets_a_warning(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_missing_server_gpu_causes_warning(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     assert resources.device({"PACELINE_SERVER_GPU": "1"}, 77) == resources.CPU
     assert "ps-77 updates on the CPU" in caplog.text
@@ -84,7 +82,7 @@ def adam(trained_gib: int, frozen_gib: int) -> Signature:
         (math.inf, 40, "", "the machine's memory is 128.0 GiB"),
     ],
 )
-def test_the_need_is_compared_with_the_limit(
+def test_insufficient_memory_warns_or_refuses(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     limit: float,
@@ -104,13 +102,13 @@ def test_the_need_is_compared_with_the_limit(
     assert bool(caplog.text) == bool(warning)
 
 
-def test_a_device_holds_the_state_and_the_host_the_workers_buffers() -> None:
+def test_memory_estimate_splits_device_and_host() -> None:
     spec = launch(Role.SERVER, workers=8).spec
     assert memory_budget.host_need(spec, [adam(1, 0)], on_device=True).sharded == 9 * GIB
     assert memory_budget.device_need(spec, [adam(1, 0)]).sharded == 4 * GIB
 
 
-def test_the_worker_learns_that_the_model_does_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_memory_error_reaches_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resources, "memory_limit", lambda: 1000)
     served = Served()
     try:
@@ -121,7 +119,7 @@ def test_the_worker_learns_that_the_model_does_not_fit(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("clipping", [{}, {"maxNorm": 0.1}])
-def test_the_weights_do_not_depend_on_the_threads(monkeypatch: pytest.MonkeyPatch, clipping: dict[str, float]) -> None:
+def test_weights_do_not_depend_on_thread_count(monkeypatch: pytest.MonkeyPatch, clipping: dict[str, float]) -> None:
     def trained(threads: int) -> dict[str, torch.Tensor]:
         monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
         gradients = {"bucketMib": 0.25, **clipping}
@@ -136,7 +134,7 @@ def test_the_weights_do_not_depend_on_the_threads(monkeypatch: pytest.MonkeyPatc
     assert equal(trained(3), trained(1))
 
 
-def test_buckets_are_processed_together_and_finished_in_order() -> None:
+def test_buckets_run_concurrently_and_finish_in_order() -> None:
     together = threading.Barrier(3, timeout=30)
     done = []
 
@@ -150,7 +148,7 @@ def test_buckets_are_processed_together_and_finished_in_order() -> None:
     assert done == [0, 1]
 
 
-def test_a_worker_that_finishes_frees_its_buffer_on_every_shard() -> None:
+def test_finished_worker_frees_buffers_on_every_shard() -> None:
     shape = {"strategy": "Asynchronous", "workers": 2, "shards": 2}
     first = Served(**shape)
     servers = [first, Served(ordinal=1, addresses=first.address, **shape)]

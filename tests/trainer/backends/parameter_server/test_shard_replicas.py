@@ -1,4 +1,4 @@
-"""The copy of each shard that the next server holds: bit for bit the shard, whatever makes its updates."""
+"""Each shard's replica on the next server stays identical to the shard."""
 
 import itertools
 import os
@@ -48,19 +48,26 @@ OPTIMIZERS: dict[str, Optimizer] = {
 
 
 class Servers:
-    """Servers of which each knows the address of all, in threads of this process, and one worker."""
+    """A group of replicated servers in threads of this process, with one worker."""
 
     def __init__(self, output: Path, shards: int, **more: Any) -> None:
-        asked = {"shards": shards, "checkpoint": CHECKPOINT, "replication": 1, **more}
+        settings = {"shards": shards, "checkpoint": CHECKPOINT, "replication": 1, **more}
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(shards)]
-        addresses = ",".join(f"127.0.0.1:{it.getsockname()[1]}" for it in sockets)
+        addresses = ",".join(f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets)
         self.served = [
-            Served(output, addresses=addresses, ordinal=k, listen=f"fd:{os.dup(it.fileno())}", replaced=True, **asked)
-            for k, it in enumerate(sockets)
+            Served(
+                output,
+                addresses=addresses,
+                ordinal=k,
+                listen=f"fd:{os.dup(listener.fileno())}",
+                replaced=True,
+                **settings,
+            )
+            for k, listener in enumerate(sockets)
         ]
-        for it in sockets:
-            it.close()
-        worker = launch(Role.WORKER, addresses, **asked)
+        for listener in sockets:
+            listener.close()
+        worker = launch(Role.WORKER, addresses, **settings)
         self.session = new_session(worker)
 
     def replication(self, ordinal: int) -> Replication:
@@ -69,11 +76,11 @@ class Servers:
         return found
 
     def replicas(self, ordinal: int) -> dict[int, ShardReplica]:
-        """Of this server's shards."""
+        """Return the replicas of this server's shards."""
         return self.replication((ordinal + 1) % len(self.served))._holder.replicas
 
     def check_replicas_match(self) -> None:
-        """Each copy is its shard, once it has carried out what it holds."""
+        """Check that each replica equals its shard after applying its pending update."""
         for ordinal, served in enumerate(self.served):
             for pair, executor in served.service.connections.executors.items():
                 copy, steps = self.replicas(ordinal)[pair], self.session.exchanges[pair].number
@@ -96,14 +103,14 @@ class Servers:
 
 @pytest.fixture
 def serving(tmp_path: Path) -> Iterator[Callable[..., Servers]]:
-    made = list[Servers]()
+    groups = list[Servers]()
 
     def start(shards: int, **more: Any) -> Servers:
-        made.append(Servers(tmp_path, shards, **more))
-        return made[-1]
+        groups.append(Servers(tmp_path, shards, **more))
+        return groups[-1]
 
     yield start
-    for served in (served for servers in made for served in servers.served):
+    for served in (served for servers in groups for served in servers.served):
         served.stop()
 
 
@@ -111,7 +118,7 @@ CHANGES = [nothing, loads, writes_through_data, replaces_data, empties_a_row, op
 
 
 @pytest.mark.parametrize(("after", "optimizer"), [*itertools.product(CHANGES, OPTIMIZERS), (zeroes_momentum, "Adam")])
-def test_a_copy_follows_whatever_a_script_changes(serving: Serving, after: Any, optimizer: str) -> None:
+def test_replica_follows_changes_between_steps(serving: Serving, after: Any, optimizer: str) -> None:
     servers = serving(3)
     model = network()
     trained = OPTIMIZERS[optimizer](model)
@@ -122,7 +129,7 @@ def test_a_copy_follows_whatever_a_script_changes(serving: Serving, after: Any, 
 
 
 class Sparse(nn.Module):
-    """With a part that gets a gradient now and then, half precision, a frozen parameter and buffers."""
+    """A model with a rarely used layer, a half-precision parameter, a frozen parameter and buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -136,9 +143,7 @@ class Sparse(nn.Module):
 
 
 @pytest.mark.parametrize("limit", [None, 0.1])
-def test_a_copy_follows_where_gradients_are_missing_not_finite_or_limited(
-    serving: Serving, limit: float | None
-) -> None:
+def test_replica_handles_missing_nonfinite_and_clipped_gradients(serving: Serving, limit: float | None) -> None:
     servers = serving(2, gradients={"maxNorm": limit, "connections": 2})
     torch.manual_seed(5)
     model = Sparse()
@@ -155,7 +160,7 @@ def test_a_copy_follows_where_gradients_are_missing_not_finite_or_limited(
     servers.close()
 
 
-def test_a_copy_follows_each_of_two_optimizers(serving: Serving) -> None:
+def test_replica_follows_two_optimizers(serving: Serving) -> None:
     servers = serving(2)
     pairs = [(network(), 3), (network(), 2)]
     optimizers = [torch.optim.Adam(model.parameters(), lr=0.01) for model, _ in pairs]
@@ -167,15 +172,15 @@ def test_a_copy_follows_each_of_two_optimizers(serving: Serving) -> None:
     servers.close()
 
 
-def test_connections_between_servers_that_break_cost_nothing(serving: Serving) -> None:
+def test_replication_survives_broken_connections(serving: Serving) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance, servers = random.Random(seed), serving(3)
+    rng, servers = random.Random(seed), serving(3)
     model = network()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 
     def cuts(*_: Any) -> None:
-        connections = servers.replication(chance.randrange(3))._sender._connections
+        connections = servers.replication(rng.randrange(3))._sender._connections
         channel = connections[0]._channel
         if channel is not None:
             channel.end()
@@ -201,25 +206,25 @@ BAD = [
 
 
 @pytest.mark.parametrize("number", range(len(BAD)))
-def test_what_is_no_update_ends_its_connection_and_changes_nothing(serving: Serving, number: int) -> None:
+def test_invalid_replica_message_only_closes_connection(serving: Serving, number: int) -> None:
     servers = serving(3)
     model = network()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     servers.session.add(model, optimizer)
     train(model, optimizer, nothing, 0)
-    training, asked = bytes.fromhex(ID), {"role": "server", "channel": "replica"}
-    for opener, answers in ((0, True), (2, False)):  # 2 keeps its copy on 0
+    training, introduction = bytes.fromhex(ID), {"role": "server", "channel": "replica"}
+    for opener, answers in ((0, True), (2, False)):  # Server 2's replica is on server 0.
         channel = endpoint.connect(servers.served[1].address, training, "ps-1", None, 5.0, 5.0)
         hello = Header(FrameKind.HELLO, training, worker=opener)
         if answers:
-            channel.introduce(hello, asked)
+            channel.introduce(hello, introduction)
             channel.send_json(Header(FrameKind.REPLICA, training, worker=opener), BAD[number])
             with pytest.raises(EOFError):
                 channel.header()
             channel.close()
         else:
             with pytest.raises(PeerLost):
-                channel.introduce(hello, asked)
+                channel.introduce(hello, introduction)
     servers.check_replicas_match()
     train(model, optimizer, nothing, 0)
     servers.check_replicas_match()
@@ -228,9 +233,7 @@ def test_what_is_no_update_ends_its_connection_and_changes_nothing(serving: Serv
 
 @pytest.mark.parametrize(("server", "worker"), [(0, 1), (0, -1), (0, 1 << 31), (1, 0)])
 @pytest.mark.parametrize("what", ["place", "left"])
-def test_states_of_workers_are_told_by_shard_0_alone_and_of_those_that_there_are(
-    serving: Serving, what: str, server: int, worker: int
-) -> None:
+def test_replica_rejects_worker_state_with_wrong_ids(serving: Serving, what: str, server: int, worker: int) -> None:
     servers, training = serving(3), bytes.fromhex(ID)
     channel = endpoint.connect(servers.served[server + 1].address, training, "a server", None, 5.0, 5.0)
     head = Header(FrameKind.HELLO, training, worker=server)
@@ -242,8 +245,8 @@ def test_states_of_workers_are_told_by_shard_0_alone_and_of_those_that_there_are
     channel.close()
 
 
-def test_no_update_is_seen_before_every_copy_has_it(serving: Serving) -> None:
-    """Where one server's copy cannot be given an update, no server carries it out, and no worker goes on."""
+def test_update_waits_for_every_replica(serving: Serving) -> None:
+    """If one replica cannot receive an update, no server applies it and the worker waits."""
     servers = serving(3)
     model = network()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)

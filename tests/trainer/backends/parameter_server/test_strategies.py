@@ -1,4 +1,4 @@
-"""Every strategy does what its knobs promise, with a slow worker: a new one is tested here as soon as it is in the table."""
+"""Every registered strategy behaves as its knobs specify in real runs."""
 
 import csv
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.support.trainer.local_steps import shared
 from tests.support.trainer.runs import script
 
 WORKERS, STEPS, SLOW = 4, 80, 2
-KILLED_STEPS = 200  # of each worker: 4 s at least
+KILLED_STEPS = 200  # Per worker, which takes at least 4 s.
 pytestmark = pytest.mark.slow  # up to three runs, one after the other
 
 
@@ -29,12 +29,12 @@ def ended(outcome: Outcome) -> Outcome:
 
 @pytest.mark.sweep_except("Asynchronous")
 @pytest.mark.exclusive
-def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mode) -> None:
+def test_each_strategy_names_and_handles_slow_worker(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(STEPS, 0.02), "--slow", f"worker-{SLOW}=10x", strategy=mode.name, workers=WORKERS))
     result, workers = outcome.result, outcome.result["workers"]
     assert result["strategy"] == mode.name
-    said = {w["worker"] for w in workers if w["verdicts"]}
-    assert said == {SLOW}, "the slow worker, and no other, is named in the table"
+    named = {w["worker"] for w in workers if w["verdicts"]}
+    assert named == {SLOW}, "the slow worker, and no other, is named in the table"
     verdict = result["verdict"]
     assert (verdict["worker"] if verdict else None) == (SLOW if mode.knobs.waits_for_all else None)
     assert ("made the others wait:" in outcome.output) == mode.knobs.waits_for_all
@@ -44,31 +44,31 @@ def test_a_slow_worker_is_named_and_treated_as_the_knobs_say(run: Run, mode: Mod
         assert late[SLOW] > sum(late) / 2
     else:
         assert late == [0] * WORKERS
-    made = [w["step"] + (w["rejected"] if mode.knobs.repeats else 0) for w in workers]
-    assert made == [STEPS] * WORKERS
+    steps_done = [w["step"] + (w["rejected"] if mode.knobs.repeats else 0) for w in workers]
+    assert steps_done == [STEPS] * WORKERS
     lost = result["goodput"]["lost"]
-    spares_some = mode.knobs.waits_for_some and mode.knobs.rejects_late  # the others wait for each other alone
+    spares_some = mode.knobs.waits_for_some and mode.knobs.rejects_late  # The others wait only for each other.
     waits = not spares_some and (mode.knobs.waits_for_all or mode.knobs.waits_for_some)
     assert (lost.get("straggler", 0.0) > (3.0 if spares_some else 1.0)) == waits
     assert (lost.get("rework", 0.0) > 0.0) == mode.knobs.rejects_late
 
 
 @pytest.mark.sweep_except("Synchronous")
-def test_the_order_of_updates_is_what_the_knobs_say(run: Run, mode: Mode) -> None:
-    asked = {"strategy": mode.name, "workers": WORKERS, "servers": 1 if mode.ring else 2}
-    first = ended(run(script(40, 0.002), "--slow", f"worker-{SLOW}=20ms", **asked))
+def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> None:
+    settings = {"strategy": mode.name, "workers": WORKERS, "servers": 1 if mode.ring else 2}
+    first = ended(run(script(40, 0.002), "--slow", f"worker-{SLOW}=20ms", **settings))
     replay = ["--replay", str(first.folder)] if mode.knobs.order_matters else []
-    again = ended(run(script(40, 0.002), *replay, **asked))
+    again = ended(run(script(40, 0.002), *replay, **settings))
     assert first.result["weights_sha256"] == again.result["weights_sha256"]
     if not mode.knobs.order_matters:
-        refused = run(script(40, 0.002), "--replay", str(first.folder), **asked)
+        refused = run(script(40, 0.002), "--replay", str(first.folder), **settings)
         assert refused.code == 2
         assert "need it; the others give the same weights each time" in refused.output
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
 @pytest.mark.sweep_except("Asynchronous", "BackupWorkers", "Ringmaster")
-def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> None:
+def test_each_update_uses_configured_quorum(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(40, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")
     wanted = mode.knobs.quorum or modes.WORKERS
@@ -77,10 +77,15 @@ def test_an_update_takes_the_quorum_that_the_knobs_say(run: Run, mode: Mode) -> 
 
 
 @pytest.mark.sweep_except("Asynchronous")
-def test_a_killed_worker_is_replaced_alone_and_no_step_is_lost(run: Run, mode: Mode) -> None:
-    asked = {"strategy": mode.name, "workers": 3, "servers": 1 if mode.ring else 2, "checkpoint": {"everySteps": 1000}}
-    outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **asked))
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [("worker-1", True)]
+def test_killed_worker_is_replaced_without_losing_steps(run: Run, mode: Mode) -> None:
+    settings = {
+        "strategy": mode.name,
+        "workers": 3,
+        "servers": 1 if mode.ring else 2,
+        "checkpoint": {"everySteps": 1000},
+    }
+    outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **settings))
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
     with (outcome.folder / "steps.csv").open() as file:
         counted = [(row["worker"], row["step"]) for row in csv.DictReader(file) if row["accepted"] == "True"]
     assert len(counted) == len(set(counted))

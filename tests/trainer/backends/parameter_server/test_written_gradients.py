@@ -1,4 +1,4 @@
-"""What a script does to gradients, states and settings between backward() and step() counts, however it does that."""
+"""Changes to gradients and optimizer settings between backward() and step() reach the servers."""
 
 import warnings
 from collections.abc import Callable
@@ -11,11 +11,11 @@ import torch
 from paceline_core.errors import UsageError
 from tests.support.together import Worker, together
 
-ODD = 101  # one element that nothing samples
+ODD = 101  # An element that change detection does not sample.
 
 
 def masks(weight: torch.Tensor) -> None:
-    """As for weights that were pruned."""
+    """Zero the gradient, as pruning does."""
     assert weight.grad is not None
     weight.grad.data = weight.grad.data * 0
 
@@ -26,7 +26,7 @@ def clamps(weight: torch.Tensor) -> None:
 
 
 def turns(weight: torch.Tensor) -> None:
-    """Two signs, which leave many a checksum as it was."""
+    """Flip two signs, which a weak checksum would miss."""
     assert weight.grad is not None
     weight.grad.data[100, ODD : ODD + 2] *= -1
 
@@ -34,7 +34,7 @@ def turns(weight: torch.Tensor) -> None:
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("change", [masks, clamps, turns])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_gradients_that_are_written_through_data_are_sent_so(
+def test_gradient_writes_through_data_reach_servers(
     tmp_path: Path, change: Callable[[torch.Tensor], None], overlap: bool, dtype: torch.dtype
 ) -> None:
     def train(distribute: Callable[..., object]) -> torch.Tensor:
@@ -54,10 +54,15 @@ def test_gradients_that_are_written_through_data_are_sent_so(
     assert all(torch.equal(each, expected) for each in found)
 
 
-@pytest.mark.parametrize(("strategy", "workers", "is_said"), [
-    ("Synchronous", 2, True), ("Synchronous", 1, False), ("Asynchronous", 2, False),
-])  # fmt: skip
-def test_what_clipping_means_is_said_where_a_mean_is_taken(
+@pytest.mark.parametrize(
+    ("strategy", "workers", "is_said"),
+    [
+        ("Synchronous", 2, True),
+        ("Synchronous", 1, False),
+        ("Asynchronous", 2, False),
+    ],
+)
+def test_clipping_warns_only_when_gradients_are_averaged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, strategy: str, workers: int, is_said: bool
 ) -> None:
     def script(worker: Worker) -> None:
@@ -72,7 +77,7 @@ def test_what_clipping_means_is_said_where_a_mean_is_taken(
     assert ("before averaging" in caplog.text) is is_said
 
 
-def test_a_learning_rate_may_be_numpys_and_a_state_may_be_looked_at(tmp_path: Path) -> None:
+def test_numpy_learning_rate_and_state_reads_work(tmp_path: Path) -> None:
     def train(distribute: Callable[..., object]) -> torch.Tensor:
         model = torch.nn.Linear(4, 1, bias=False)
         torch.nn.init.ones_(model.weight)
@@ -90,7 +95,7 @@ def test_a_learning_rate_may_be_numpys_and_a_state_may_be_looked_at(tmp_path: Pa
     torch.testing.assert_close(found[0], train(lambda *_: None))
 
 
-def test_a_parameter_that_is_given_twice_is_refused(tmp_path: Path) -> None:
+def test_duplicate_optimizer_parameter_is_refused(tmp_path: Path) -> None:
     def script(worker: Worker) -> None:
         model = torch.nn.Linear(4, 1, bias=False)
         with warnings.catch_warnings(action="ignore"):  # torch's own
