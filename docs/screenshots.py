@@ -4,7 +4,6 @@ Run it with `make screenshots-pages` on an idle machine: other load changes whic
 """
 
 import json
-import re
 import subprocess
 import sys
 import tempfile
@@ -14,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import yaml
-from playwright.sync_api import Browser, Page, ViewportSize, expect, sync_playwright
+from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 
 from tests.observability.browser import BROWSER
 
@@ -70,7 +69,9 @@ def capture_live_page(browser: Browser, address: str) -> None:
     updates = page.locator(".tiles div", has=page.get_by_text("updates", exact=True)).locator("dd")
     while int(updates.inner_text().replace(",", "")) < LIVE_UPDATES:
         time.sleep(0.5)
-    expect(page.locator(".headline")).to_contain_text(re.compile("worker-2 makes the others wait"))
+    headline = " ".join(page.locator(".headline").inner_text().split())
+    if "worker-2 makes the others wait" not in headline:
+        raise SystemExit(f"the live page says {headline!r} instead of naming worker-2: try again on an idle machine")
     last_section = page.locator("section").nth(1).bounding_box()  # The README shows the loss and the waiting times.
     assert last_section is not None
     height = last_section["y"] + last_section["height"] + 12
