@@ -1,4 +1,4 @@
-"""A small API server over real HTTP, with as much of Kubernetes as the operator talks to."""
+"""A small fake Kubernetes API server, over real HTTP, with the endpoints that the operator uses."""
 
 import asyncio
 import itertools
@@ -33,7 +33,7 @@ Object = dict[str, Any]
 
 
 class Api:
-    """What is stored, and what was asked."""
+    """The fake API server's objects, recorded requests and injected faults."""
 
     def __init__(self) -> None:
         self.trainings: dict[Key, Object] = {}
@@ -60,7 +60,7 @@ class Api:
         self._numbers = itertools.count(1)
 
     def create(self, key: Key = KEY, **more: Any) -> Object:
-        """A training; one of that name is gone."""
+        """Create a training, replacing any with the same name."""
         number = str(next(self._numbers))
         metadata = {"name": key.name, "namespace": key.namespace, "uid": f"uid-{number}", "generation": 1}
         training = {"apiVersion": "paceline.dev/v1alpha1", "kind": labels.KIND, "spec": a_spec(**more)}
@@ -68,12 +68,12 @@ class Api:
         return self.trainings[key]
 
     def change(self, path: str, value: Any, key: Key = KEY) -> None:
-        """A user edits a field of the specification."""
+        """Edit a field of the spec, as a user would."""
         *folders, last = path.split(".")
-        place = self.trainings[key]["spec"]
+        node = self.trainings[key]["spec"]
         for name in folders:
-            place = place.setdefault(name, {})
-        place[last] = value
+            node = node.setdefault(name, {})
+        node[last] = value
         self.trainings[key]["metadata"]["generation"] += 1
         self.touch(self.trainings[key])
 
@@ -81,32 +81,32 @@ class Api:
         return dict(self.trainings[key].get("status", {}))
 
     def age(self, seconds: float, key: Key = KEY) -> None:
-        """Everything that the status tells of happened so much earlier."""
+        """Move the status timestamps this many seconds into the past."""
         status = self.trainings[key]["status"]
         names = ("startTime", "attemptTime", "until")
-        for place in (status, *status["delays"]):
-            place |= {name: text((observe.seconds(place[name]) or 0.0) - seconds) for name in names if name in place}
+        for entry in (status, *status["delays"]):
+            entry |= {name: text((observe.seconds(entry[name]) or 0.0) - seconds) for name in names if name in entry}
         ledger = status["goodput"]
         ledger["accountedTime"] = exact((observe.seconds(ledger["accountedTime"]) or 0.0) - seconds)
 
     def start(self, *names: str) -> None:
-        """The kubelet starts pods; all of them if none is named."""
+        """Start the named pods, or all pods, as the kubelet would."""
         for name in names or tuple(self.pods):
             self._pod(name, "Running", {"running": {"startedAt": TIME}})
 
     def make(self, *names: str) -> None:
-        """The kubelet makes the containers of pods, and is not ready."""
+        """Put pods into the ContainerCreating state."""
         for name in names:
             self._pod(name, "Pending", {"waiting": {"reason": "ContainerCreating"}})
 
     def end(self, *names: str, code: int = 0, message: str = "") -> None:
-        """The main containers of pods end."""
+        """Terminate the main containers of pods."""
         for name in names:
             state = {"exitCode": code, "message": message, "finishedAt": TIME}
             self._pod(name, "Failed" if code else "Succeeded", {"terminated": state})
 
     def collect(self) -> None:
-        """The garbage collector takes what belonged to trainings that are gone."""
+        """Garbage-collect the objects of deleted trainings."""
         uids = {t["metadata"]["uid"] for t in self.trainings.values()}
         for kind in (self.pods, *self.others.values()):
             for name, item in list(kind.items()):
@@ -170,33 +170,36 @@ class Api:
         return self._other(request.method, self.others.setdefault(kind, {}), more, body, "dryRun" in request.query)
 
     def _list(self, items: Iterable[Object], partial: bool = False) -> web.Response:
-        """Of metadata alone an empty list is null."""
-        found = list(items) or (None if partial else [])
-        return web.json_response({"metadata": {"resourceVersion": str(next(self._numbers))}, "items": found})
+        """Return a list response. An empty metadata-only list has null items."""
+        listed = list(items) or (None if partial else [])
+        return web.json_response({"metadata": {"resourceVersion": str(next(self._numbers))}, "items": listed})
 
     def _training(self, method: str, key: Key, body: Any) -> web.Response:
-        found = self.trainings.get(key)
-        if method == "POST" and found is None:
-            found = self.trainings[key] = body
-        if found is None:
+        training = self.trainings.get(key)
+        if method == "POST" and training is None:
+            training = self.trainings[key] = body
+        if training is None:
             return failure(404, "NotFound", "there is none")
-        if method == "POST" and found is not body:
+        if method == "POST" and training is not body:
             return failure(409, "AlreadyExists", "it is there")
         if method == "PUT":
-            if body["metadata"]["resourceVersion"] != found["metadata"]["resourceVersion"]:
+            if body["metadata"]["resourceVersion"] != training["metadata"]["resourceVersion"]:
                 return failure(409, "Conflict", "it has changed")
             self.writes += 1
-            found["status"] = body["status"]
-            self.touch(found)
+            training["status"] = body["status"]
+            self.touch(training)
         if method == "DELETE":
             del self.trainings[key]
-        return web.json_response(found)
+        return web.json_response(training)
 
     def _pods(self, request: web.Request, name: str, body: Any) -> web.Response:
         if request.method == "GET":
             key, _, wanted = request.query.get("fieldSelector", request.query.get("labelSelector", "")).partition("=")
-            pods = [p for _, p in sorted(self.pods.items()) if (p["metadata"] | p["metadata"].get("labels", {}))
-                    .get(key.removeprefix("metadata.")) == wanted]  # fmt: skip
+            pods = [
+                p
+                for _, p in sorted(self.pods.items())
+                if (p["metadata"] | p["metadata"].get("labels", {})).get(key.removeprefix("metadata.")) == wanted
+            ]
             return self._list(pods)
         if request.method == "DELETE" and name in self.kept:
             return failure(403, "Forbidden", f'admission webhook "backup" denied the request: {name} is kept')
@@ -236,12 +239,12 @@ class Api:
 
 
 def failure(code: int, reason: str, message: str) -> web.Response:
-    """A Status object."""
+    """Return a Kubernetes Status error response."""
     return web.json_response({"kind": "Status", "code": code, "reason": reason, "message": message}, status=code)
 
 
 class Operator:
-    """One life of an operator: a new one remembers nothing."""
+    """One operator process. A new instance starts with empty caches."""
 
     def __init__(self, api: client.ApiClient, settings: Settings | None = None) -> None:
         self.metrics, self.series = Metrics(), TrainingSeries()
@@ -259,13 +262,13 @@ class Operator:
         return self.poller._known.get(KEY)
 
     async def reconcile(self, times: int = 4, key: Key = KEY) -> None:
-        """Reconcile, as often as it takes for one thing to lead to the next; no watch tells what happens meanwhile."""
+        """Reconcile several times, bypassing the cache because there is no watch."""
         for _ in range(times):
             self.cache.read_again(key)
             await self.metrics.measured("training", self.reconciler.reconcile)(key)
 
     async def ask(self, enough: Callable[[], bool]) -> None:
-        """Ask server 0 again and again, until it is enough."""
+        """Poll server 0 until `enough()` is true."""
         asking = asyncio.create_task(self.poller.run())
         try:
             async with asyncio.timeout(20):
@@ -277,21 +280,21 @@ class Operator:
             await asyncio.gather(asking, return_exceptions=True)
 
     async def poll_until_step(self, step: int) -> None:
-        """Ask server 0 until it has told of this step, and reconcile."""
+        """Poll server 0 until it reports this step, then reconcile."""
         await self.ask(lambda: self.progress is not None and self.progress.step == step)
         await self.reconcile(1)
 
 
 @asynccontextmanager
 async def serving(api: Api) -> AsyncIterator[client.ApiClient]:
-    """The API server, and server 0 of every training, on one port."""
-    async with serving_at(api.handle) as found:
-        yield found
+    """Serve the fake API server and every training's server 0 on one port."""
+    async with serving_at(api.handle) as api_client:
+        yield api_client
 
 
 @asynccontextmanager
 async def serving_at(handle: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> AsyncIterator[client.ApiClient]:
-    """Whoever answers, on one port."""
+    """Serve `handle` on one port and yield a client for it."""
     app = web.Application(client_max_size=1 << 26)
     app.router.add_route("*", "/{path:.*}", handle)
     runner = web.AppRunner(app, shutdown_timeout=1.0)
@@ -302,8 +305,8 @@ async def serving_at(handle: Callable[[web.Request], Awaitable[web.StreamRespons
         await web.TCPSite(runner, "::1", port).start()
     own, status_poller.METRICS_PORT = status_poller.METRICS_PORT, port
     try:
-        async with client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")) as found:
-            yield found
+        async with client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")) as api_client:
+            yield api_client
     finally:
         status_poller.METRICS_PORT = own
         await runner.cleanup()
@@ -314,8 +317,8 @@ def run(test: Callable[[Api, client.ApiClient], Awaitable[None]]) -> None:
 
     async def main() -> None:
         api = Api()
-        async with serving(api) as found:
-            await test(api, found)
+        async with serving(api) as api_client:
+            await test(api, api_client)
 
     asyncio.run(main())
 
@@ -328,14 +331,14 @@ def answer(step: int, **more: Any) -> dict[str, Any]:
 
 
 def words(step: int = 40) -> str:
-    told = answer(step)
+    response = answer(step)
     return json.dumps(
-        {"summary": {"step": step, "loss": 0.1, "reported": {}, "verdict": None, "goodput": told["goodput"]}}
+        {"summary": {"step": step, "loss": 0.1, "reported": {}, "verdict": None, "goodput": response["goodput"]}}
     )
 
 
 async def running(api: Api, operator: Operator, step: int = 10) -> None:
-    """A training whose pods were made 10 s ago, and whose workers have made some steps."""
+    """Advance a training until its pods are 10 s old and its workers have reached `step`."""
     await operator.reconcile()
     api.age(10)
     api.start()

@@ -47,7 +47,7 @@ def value(metrics: Metrics, name: str, **labels: str) -> float | None:
 
 
 class Scene:
-    """A training in some state: pods are changed by replica name, time passes, decisions are taken."""
+    """A training state for tests: change pods by replica name, advance time and run decisions."""
 
     def __init__(self, raw: dict[str, Any] | None = None, **state: Any) -> None:
         self.spec = TrainingSpec.model_validate(raw or a_spec())
@@ -94,7 +94,19 @@ class Scene:
     def observed(self) -> Observed:
         pods = list(self.pods.values())
         return Observed(
-            self.spec, "team", 1, self.state, pods, self.now, DecisionSettings(), replaceable=self.replaceable,
-            servers_end=self.servers_end, reported_at=self.reported_at, done=self.done, lost=self.lost,
-            joined=self.joined, hung=self.hung, slowest=self.slowest,
-        )  # fmt: skip
+            self.spec,
+            "team",
+            1,
+            self.state,
+            pods,
+            self.now,
+            DecisionSettings(),
+            replaceable=self.replaceable,
+            servers_end=self.servers_end,
+            reported_at=self.reported_at,
+            done=self.done,
+            lost=self.lost,
+            joined=self.joined,
+            hung=self.hung,
+            slowest=self.slowest,
+        )

@@ -7,6 +7,6 @@ from paceline_operator.decisions import persisted_state
 
 @pytest.fixture
 def delayed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Already the first failure delays what begins anew, so that what is told meanwhile can be seen."""
+    """Apply the restart backoff from the first failure, so that tests can see the status during the delay."""
     monkeypatch.setattr(persisted_state, "UNDELAYED_FAILURES", 0)
     monkeypatch.setattr(persisted_state, "UNDELAYED_DISRUPTIONS", 0)

@@ -1,4 +1,4 @@
-"""An API server that is gone, busy or confused for a while ends nothing."""
+"""The operator survives an API server that is briefly unreachable, overloaded or returning garbage."""
 
 import asyncio
 import itertools
@@ -44,12 +44,12 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Candidate:
-    """An operator that leads, or waits to."""
+    """An operator that takes part in leader election."""
 
-    def __init__(self, found: client.ApiClient, identity: str = "one") -> None:
+    def __init__(self, api_client: client.ApiClient, identity: str = "one") -> None:
         self.works, self.leadership = asyncio.Event(), Leadership()
         self.task = asyncio.create_task(
-            leader_election.run_as_leader(found, Settings(identity=identity), self.leadership, self._work)
+            leader_election.run_as_leader(api_client, Settings(identity=identity), self.leadership, self._work)
         )
 
     async def _work(self) -> None:
@@ -67,9 +67,9 @@ def leases(api: Api, method: str) -> int:
 
 
 @pytest.mark.parametrize("how", ["drops", "broken", "hangs"])
-def test_a_leader_goes_on_when_the_api_server_is_away_for_less_than_the_lease(quick: None, how: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        leading = Candidate(found)
+def test_leader_survives_short_api_server_outage(quick: None, how: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        leading = Candidate(api_client)
         await leading.works.wait()
         before = api.requests
         setattr(api, how, True)
@@ -83,11 +83,11 @@ def test_a_leader_goes_on_when_the_api_server_is_away_for_less_than_the_lease(qu
     run(test)
 
 
-def test_a_leader_ends_before_another_may_begin(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnected_leader_stops_before_lease_expires(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_election, "RENEW_SECONDS", 2)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        leading = Candidate(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        leading = Candidate(api_client)
         await leading.works.wait()
         api.drops = True
         begun = asyncio.get_running_loop().time()
@@ -98,10 +98,10 @@ def test_a_leader_ends_before_another_may_begin(quick: None, monkeypatch: pytest
     run(test)
 
 
-def test_an_operator_that_waits_for_the_lease_waits_for_the_api_server_too(quick: None) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_leader_election_waits_for_api_server(quick: None) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.drops = True
-        leading = Candidate(found)
+        leading = Candidate(api_client)
         await until(lambda: api.requests > 0)
         assert not leading.works.is_set()
         api.drops = False
@@ -112,9 +112,9 @@ def test_an_operator_that_waits_for_the_lease_waits_for_the_api_server_too(quick
     run(test)
 
 
-def test_a_busy_api_server_is_asked_again_when_it_says_and_nobody_is_told() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_throttled_requests_are_retried_without_warnings() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await operator.reconcile(2)
         api.busy = 3
@@ -125,11 +125,11 @@ def test_a_busy_api_server_is_asked_again_when_it_says_and_nobody_is_told() -> N
     run(test)
 
 
-def test_a_leader_that_is_stopped_in_order_lets_the_next_begin_at_once(quick: None) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        leading = Candidate(found)
+def test_graceful_shutdown_releases_the_lease(quick: None) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        leading = Candidate(api_client)
         await leading.works.wait()
-        waiting = Candidate(found, "another")
+        waiting = Candidate(api_client, "another")
         before = leases(api, "GET")
         await until(lambda: leases(api, "GET") > before + 2)
         assert not waiting.works.is_set()
@@ -142,13 +142,13 @@ def test_a_leader_that_is_stopped_in_order_lets_the_next_begin_at_once(quick: No
     run(test)
 
 
-def test_a_lease_does_not_end_because_a_clock_is_set(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wall_clock_jump_does_not_expire_the_lease(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_election, "PERIOD_SECONDS", 10)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        leading = Candidate(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        leading = Candidate(api_client)
         await leading.works.wait()
-        waiting, before, wall = Candidate(found, "another"), leases(api, "GET"), time.time
+        waiting, before, wall = Candidate(api_client, "another"), leases(api, "GET"), time.time
         await until(lambda: leases(api, "GET") > before + 2)
         monkeypatch.setattr(time, "time", lambda: wall() + 3600)
         await until(lambda: leases(api, "GET") > before + 4)
@@ -159,11 +159,11 @@ def test_a_lease_does_not_end_because_a_clock_is_set(quick: None, monkeypatch: p
     run(test)
 
 
-def test_a_leader_that_stood_still_for_too_long_writes_nothing(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        leading = Candidate(found)
+def test_leader_with_expired_lease_cannot_write(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        leading = Candidate(api_client)
         await leading.works.wait()
-        cluster = Cluster(found, Metrics(), leading.leadership.holds)
+        cluster = Cluster(api_client, Metrics(), leading.leadership.holds)
         training = api.create()
         training = await cluster.write_status(training, {"step": 1})
         late = clock.elapsed() + leader_election.LEASE_SECONDS
@@ -176,7 +176,7 @@ def test_a_leader_that_stood_still_for_too_long_writes_nothing(quick: None, monk
     run(test)
 
 
-def test_the_lease_outlives_the_leaders_last_try() -> None:
+def test_lease_outlasts_the_last_renewal_attempt() -> None:
     assert (
         leader_election.PERIOD_SECONDS + leader_election.RENEW_SECONDS + leader_election.TRY_SECONDS
         <= leader_election.LEASE_SECONDS
@@ -184,9 +184,9 @@ def test_the_lease_outlives_the_leaders_last_try() -> None:
 
 
 @pytest.mark.parametrize("how", ["drops", "broken", "garbled"])
-def test_the_regular_list_of_all_trainings_goes_on(how: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator, queue = Operator(found), WorkQueue[Key]()
+def test_resync_survives_api_server_errors(how: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator, queue = Operator(api_client), WorkQueue[Key]()
         api.create()
         setattr(api, how, True)
         settings = Settings(resync_seconds=0.01)
@@ -206,7 +206,7 @@ def test_the_regular_list_of_all_trainings_goes_on(how: str) -> None:
 
 
 class Watched(ThreadingHTTPServer):
-    """An API server with one training, which kopf watches; in a thread, for kopf cancels what it finds in its own."""
+    """An API server for kopf to watch. It runs in a thread because kopf cancels the tasks of its own loop."""
 
     daemon_threads = True
 
@@ -309,7 +309,7 @@ def watched(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 @pytest.mark.parametrize(
     "watched", [(0, 0), (30, 0), (0, 1), (0, 3, True)], indirect=True, ids=["well", "busy", "confused", "silent"]
 )
-def test_the_watches_go_on(watched: Watched) -> None:
+def test_watches_survive_api_server_errors(watched: Watched) -> None:
     seen: list[Key] = []
 
     async def work(key: Key) -> float | None:
@@ -338,14 +338,14 @@ def test_the_watches_go_on(watched: Watched) -> None:
     assert (watched.failures, watched.errors) == (0, 0)
 
 
-def test_there_is_always_another_try() -> None:
+def test_backoff_is_capped_and_never_gives_up() -> None:
     pauses = list(itertools.islice(handlers.Backoff(), 1000))
     assert pauses == list(itertools.islice(handlers.Backoff(), 1000)), "each call begins anew"
     assert (pauses[0], max(pauses)) == (1, handlers.LONGEST_PAUSE_SECONDS)
 
 
-def test_work_that_is_cancelled_is_done_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """kopf cancels all tasks of the loop that are younger than it is when it ends."""
+def test_cancelled_work_item_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On exit, kopf cancels every task of the loop that started after it."""
     monkeypatch.setattr(workqueue, "PAUSE_SECONDS", 0.0)
     tasks: list[asyncio.Task[Any]] = []
 

@@ -41,7 +41,7 @@ def replace_worker(scene: Scene, how: dict, ordinal: int = 1) -> None:
     ("strategy", "reporter"),
     [("AllReduce", "worker-1"), ("AllReduce", "coordinator-0"), ("Synchronous", "worker-0"), ("LocalSteps", "ps-0")],
 )
-def test_a_replacement_that_falls_back_to_a_full_restart_counts_once(strategy: str, reporter: str) -> None:
+def test_replacement_then_full_restart_counts_once(strategy: str, reporter: str) -> None:
     scene = training(strategy, limit=1)
     replace_worker(scene, KILLED)
     fail(scene, reporter, LOST_A_PEER)
@@ -49,7 +49,7 @@ def test_a_replacement_that_falls_back_to_a_full_restart_counts_once(strategy: s
     assert (scene.state.result, scene.state.restarts) == (None, 1)
 
 
-def test_a_full_restart_after_an_eviction_does_not_count() -> None:
+def test_restart_after_eviction_is_not_counted() -> None:
     scene = training("AllReduce", limit=0)
     scene.change("worker-1", disruption=Trouble("Evicted", "the node was drained"), taken=scene.now)
     replace_worker(scene, KILLED)
@@ -59,7 +59,7 @@ def test_a_full_restart_after_an_eviction_does_not_count() -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-def test_workers_that_fail_because_of_the_loss_do_not_count(together: bool) -> None:
+def test_failures_caused_by_a_lost_peer_are_not_counted(together: bool) -> None:
     scene = training("Asynchronous")
     if together:
         scene.fail("worker-0", **LOST_A_PEER).fail("worker-2", **LOST_A_PEER)
@@ -70,14 +70,14 @@ def test_workers_that_fail_because_of_the_loss_do_not_count(together: bool) -> N
 
 
 @pytest.mark.parametrize("how", [KILLED, RAISED, {"code": ABORTED}], ids=["killed", "raised", "aborted"])
-def test_a_second_crash_counts(how: dict) -> None:
+def test_second_crash_counts_against_backoff_limit(how: dict) -> None:
     scene = training("AllReduce")
     replace_worker(scene, KILLED)
     fail(scene, "worker-0", how)
     assert scene.state.restarts == 2
 
 
-def test_a_timeout_long_after_the_loss_counts() -> None:
+def test_late_peer_timeout_counts_against_backoff_limit() -> None:
     scene = training("AllReduce")
     replace_worker(scene, KILLED)
     scene.now += scene.spec.run_policy.start_timeout_seconds + scene.spec.gradients.timeout_seconds
@@ -85,7 +85,7 @@ def test_a_timeout_long_after_the_loss_counts() -> None:
     assert scene.state.restarts == 2
 
 
-def test_a_timeout_in_the_next_attempt_counts() -> None:
+def test_peer_timeout_in_next_attempt_is_counted() -> None:
     scene = training("AllReduce")
     replace_worker(scene, KILLED)
     fail(scene, "worker-1", LOST_A_PEER)
@@ -94,7 +94,7 @@ def test_a_timeout_in_the_next_attempt_counts() -> None:
     assert scene.state.restarts == 2
 
 
-def test_a_replacement_that_keeps_failing_reaches_the_limit() -> None:
+def test_failing_replacement_reaches_backoff_limit() -> None:
     scene = training("Asynchronous", limit=2)
     replace_worker(scene, KILLED)
     replace_worker(scene, LOST_A_PEER)

@@ -63,7 +63,7 @@ def failed(kind: str) -> dict[str, Any]:
         ({"phase": "Failed", "end": End(1, details=VICTIM), "noticed": 1.0}, None),
     ],
 )
-def test_failures_that_a_node_can_cause_make_new_pods_avoid_it(change: dict[str, Any], needed: int | None) -> None:
+def test_node_is_avoided_after_node_related_failures(change: dict[str, Any], needed: int | None) -> None:
     scene = a_training()
     for count in (1, 2, 3):
         recreate(scene, "bad", **change)
@@ -76,13 +76,13 @@ def test_failures_that_a_node_can_cause_make_new_pods_avoid_it(change: dict[str,
         ] * (count == needed)
 
 
-def test_failures_on_several_nodes_at_once_blame_none() -> None:
+def test_simultaneous_failures_blame_no_node() -> None:
     scene = a_training().fail("worker-0").fail("worker-1")
     settle(scene)
     assert (scene.state.restarts, scene.state.nodes) == (2, ())
 
 
-def test_a_hang_counts_once_for_each_pod_against_the_hung_workers_node() -> None:
+def test_hang_counts_once_per_pod_against_its_node() -> None:
     scene = a_training("AllReduce")
     scene.hung = frozenset({1})
     for avoided in ((), ("bad",)):
@@ -95,7 +95,7 @@ def test_a_hang_counts_once_for_each_pod_against_the_hung_workers_node() -> None
 
 
 @pytest.mark.parametrize(("cap", "avoided"), [(0, ()), (2, ("n18", "n19"))])
-def test_the_list_of_nodes_is_bounded(cap: int, avoided: tuple[str, ...]) -> None:
+def test_avoided_node_list_is_bounded(cap: int, avoided: tuple[str, ...]) -> None:
     scene = a_training(maxAvoidedNodes=cap)
     for number in (*range(20), *range(12, 20), *range(20, 40)):
         recreate(scene, f"n{number}", **CRASH)
@@ -105,12 +105,12 @@ def test_the_list_of_nodes_is_bounded(cap: int, avoided: tuple[str, ...]) -> Non
     assert PersistedState.from_status(scene.state.to_status()).nodes == scene.state.nodes
 
 
-def test_an_edited_node_name_never_reaches_a_pod() -> None:
+def test_invalid_node_name_in_status_is_dropped() -> None:
     entry = {"name": "Not a name", "strikes": 2, "avoided": True, "uid": "", "message": ""}
     assert PersistedState.from_status({"nodes": [entry]}).nodes == ()
 
 
-def test_by_default_a_straggler_stays_but_its_node_is_avoided() -> None:
+def test_straggler_is_kept_by_default_but_node_avoided() -> None:
     scene = a_training()
     assert report(scene, 1) + report(scene, 1, after=599) == []
     assert bad_nodes.avoided(scene.observed) == ()
@@ -120,7 +120,7 @@ def test_by_default_a_straggler_stays_but_its_node_is_avoided() -> None:
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.parametrize(("processes", "rank"), [(1, 1), (4, 6)])
-def test_a_lasting_straggler_is_replaced(strategy: str, processes: int, rank: int) -> None:
+def test_persistent_straggler_is_replaced(strategy: str, processes: int, rank: int) -> None:
     scene = a_training(strategy, {"afterSeconds": 60}, processes)
     assert report(scene, rank) + report(scene, rank, after=59) == []
     scene.state = PersistedState.from_status(scene.state.to_status())  # The operator restarts.
@@ -129,7 +129,7 @@ def test_a_lasting_straggler_is_replaced(strategy: str, processes: int, rank: in
     assert (scene.state.restarts, scene.state.restarts_by_reason) == (0, {"worker": {"straggler": 1}})
 
 
-def test_a_straggler_that_cannot_be_replaced_alone_restarts_the_training() -> None:
+def test_irreplaceable_straggler_restarts_the_training() -> None:
     scene = a_training("Synchronous", {"afterSeconds": 60})
     scene.replaceable = frozenset()
     report(scene, 1)
@@ -138,12 +138,12 @@ def test_a_straggler_that_cannot_be_replaced_alone_restarts_the_training() -> No
 
 
 @pytest.mark.parametrize("between", [None, 2])
-def test_an_interruption_restarts_the_time(between: int | None) -> None:
+def test_straggler_timer_resets_when_slowest_worker_changes(between: int | None) -> None:
     scene = a_training(stragglers={"afterSeconds": 60})
     assert report(scene, 1) + report(scene, between, after=40) + report(scene, 1, after=40) == []
 
 
-def test_an_old_report_replaces_nobody() -> None:
+def test_stale_straggler_report_replaces_no_worker() -> None:
     scene = a_training(stragglers={"afterSeconds": 60})
     report(scene, 1)
     scene.now += 1000
@@ -158,12 +158,12 @@ def test_an_old_report_replaces_nobody() -> None:
         ("worker-2", {"phase": "Succeeded"}),
     ],
 )
-def test_a_straggler_stays_without_another_node_or_a_whole_training(name: str, change: dict[str, Any]) -> None:
+def test_straggler_is_kept_without_spare_node_or_all_pods(name: str, change: dict[str, Any]) -> None:
     scene = a_training(stragglers={"afterSeconds": 60}).change(name, **change)
     assert report(scene, 1) + report(scene, 1, after=60) == []
 
 
-def test_slowness_that_follows_the_worker_is_replaced_only_up_to_the_limit() -> None:
+def test_straggler_replacements_stop_at_the_limit() -> None:
     scene = a_training(stragglers={"afterSeconds": 60, "limit": 2})
     for number, deleted in enumerate((["worker-1"], ["worker-1"], [])):
         recreate(scene, f"n{number}")
@@ -188,7 +188,7 @@ def test_avoided_nodes_are_added_to_the_templates_affinity() -> None:
     assert pod["spec"]["affinity"] == {"nodeAffinity": {preferred: [own, added]}, "podAffinity": {}}
 
 
-def test_the_operators_fields_do_not_reach_an_older_trainer() -> None:
+def test_operator_only_fields_are_not_sent_to_the_trainer() -> None:
     raw = a_spec(checkpoint=CHECKPOINT, runPolicy={"maxAvoidedNodes": 1, "protectFromAutoscalers": False})
     raw["workers"]["replaceStragglers"] = {"afterSeconds": 60}
     subjects = (a_subject(raw), a_subject(a_spec(checkpoint=CHECKPOINT)))

@@ -1,4 +1,4 @@
-"""What a start, a lost pod and many lost pods cost the API server; and that no namespace takes all workers."""
+"""The operator's load on the API server is bounded, and one namespace cannot starve the work queue."""
 
 import asyncio
 import itertools
@@ -20,14 +20,14 @@ from tests.operator.api import KEY, Api, Operator, answer, finished, run, runnin
 
 
 def watched(api: Api, operator: Operator, *names: str) -> None:
-    """The watch tells of these pods."""
+    """Deliver watch events for these pods."""
     for name in names:
         operator.cache.record_pod(KEY, api.pods[name])
 
 
-def test_an_operator_that_begins_asks_nothing_about_a_finished_training() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        before, operator = Operator(found), Operator(found)
+def test_finished_training_needs_no_api_calls_at_startup() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        before, operator = Operator(api_client), Operator(api_client)
         api.create()
         await running(api, before)
         await finished(api, before)
@@ -42,16 +42,16 @@ def test_an_operator_that_begins_asks_nothing_about_a_finished_training() -> Non
     run(test)
 
 
-def test_pods_that_are_newer_than_the_cached_training_are_not_deleted() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        behind = Operator(found)
+def test_stale_cache_does_not_delete_newer_pods() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        behind = Operator(api_client)
         api.create()
         await behind.reconcile()
         known = behind.cache.training(KEY)
         assert known is not None
         known["status"]["formed"] = False
         api.end("digits-ps-0", code=1)
-        await Operator(found).reconcile(6)
+        await Operator(api_client).reconcile(6)
         assert {pod["metadata"]["labels"][labels.ATTEMPT] for pod in api.pods.values()} == {"1"}
         watched(api, behind, *api.pods)
         api.calls.clear()
@@ -61,9 +61,9 @@ def test_pods_that_are_newer_than_the_cached_training_are_not_deleted() -> None:
     run(test)
 
 
-def test_a_lost_worker_is_replaced_without_a_call_for_service_or_policy() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_worker_replacement_skips_service_and_policy_calls() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         api.end("digits-worker-1", code=137)
@@ -75,24 +75,26 @@ def test_a_lost_worker_is_replaced_without_a_call_for_service_or_policy() -> Non
     run(test)
 
 
-def test_no_worker_is_replaced_for_a_server_whose_loss_no_watch_told() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_server_failure_missed_by_watch_restarts_training() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         api.end(*api.pods, code=137)
         watched(api, operator, "digits-worker-0", "digits-worker-1")
         await operator.reconciler.reconcile(KEY)
-        assert [(it["scope"], it["replica"]) for it in api.status()["failures"]] == [("training", "ps-0")]
+        assert [(failure["scope"], failure["replica"]) for failure in api.status()["failures"]] == [
+            ("training", "ps-0")
+        ]
 
     run(test)
 
 
-def test_failures_that_come_in_a_burst_share_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_burst_of_failures_shares_a_status_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_bursts, "LONGEST_SECONDS", 600.0)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=40, strategy="Asynchronous", runPolicy={"backoffLimit": 100})
         await running(api, operator)
         writes = api.writes
@@ -109,16 +111,16 @@ def test_failures_that_come_in_a_burst_share_a_write(monkeypatch: pytest.MonkeyP
     run(test)
 
 
-def test_failures_that_do_not_stop_coming_are_not_waited_for() -> None:
+def test_wait_for_a_failure_burst_is_bounded() -> None:
     bursts = FailureBursts(itertools.count(step=failure_bursts.LONGEST_SECONDS / 2).__next__)
     assert [bursts.should_wait(KEY, lost) for lost in (10, 20, 30)] == [True, True, False]
 
 
-def test_a_large_training_has_no_write_for_each_pod_that_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_training_skips_status_write_per_started_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_writer, "COUNT_SECONDS", 600.0)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=status_writer.MANY_WORKERS)
         await operator.reconcile()
         writes = api.writes
@@ -133,7 +135,7 @@ def test_a_large_training_has_no_write_for_each_pod_that_starts(monkeypatch: pyt
     run(test)
 
 
-def test_a_namespace_whose_work_hangs_leaves_workers_to_others() -> None:
+def test_stuck_namespace_does_not_starve_others() -> None:
     async def main() -> None:
         begun, served = Counter[str](), asyncio.Event()
 
@@ -157,15 +159,15 @@ def test_a_namespace_whose_work_hangs_leaves_workers_to_others() -> None:
 
 
 @pytest.mark.parametrize(("step", "writes"), [(10, 0), (11, 1)], ids=["idle", "it has made a step"])
-def test_time_alone_is_written_more_seldom_than_progress(
+def test_idle_status_is_written_less_often_than_progress(
     step: int, writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", math.inf)
     monkeypatch.setattr(status_writer, "IDLE_WRITES_A_SECOND", 0.001)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator, step=10)
         before, known = api.writes, operator.progress
@@ -177,11 +179,11 @@ def test_time_alone_is_written_more_seldom_than_progress(
     run(test)
 
 
-def test_no_pods_are_listed_for_a_training_that_ends_well_and_is_deleted() -> None:
-    """Such a list costs the API server as much as there are pods in the namespace."""
+def test_success_and_deletion_do_not_list_pods() -> None:
+    """The cost of listing pods grows with the number of pods in the namespace."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.calls.clear()
@@ -199,13 +201,13 @@ def test_no_pods_are_listed_for_a_training_that_ends_well_and_is_deleted() -> No
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_message_does_not_depend_on_which_pod_was_heard_of_first(order: int) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_status_message_is_independent_of_event_order(order: int) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         for pod in api.pods.values():
             pod["status"] = {"conditions": [{"type": "PodScheduled", "status": "False", "message": "no room"}]}
-        operator = Operator(found)
+        operator = Operator(api_client)
         watched(api, operator, *sorted(api.pods)[::order])
         await operator.reconcile()
         assert api.status()["message"].startswith("ps-0, worker-0, worker-1: no room")
@@ -213,20 +215,20 @@ def test_a_message_does_not_depend_on_which_pod_was_heard_of_first(order: int) -
     run(test)
 
 
-def test_a_new_training_is_not_polled_after_all_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It came too late for one round, and would wait for nearly two."""
-    asked, server = asyncio.Queue[str](), observe.Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
+def test_new_training_is_polled_first_in_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a training that just missed one polling round would wait for almost two."""
+    polled, server = asyncio.Queue[str](), observe.Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
 
     async def ask(poller: StatusPoller, _session: object, key: Key, _asked: object) -> None:
         poller.follow(Key("team", "new"), server, 1)  # while the first round goes on
-        asked.put_nowait(key.name)
+        polled.put_nowait(key.name)
 
     async def main() -> list[str]:
         poller = StatusPoller(0.01, lambda _: None)
         for name in "abc":
             poller.follow(Key("team", name), server, 1)
         polling = asyncio.create_task(poller.run())
-        names = [await asked.get() for _ in range(4)]
+        names = [await polled.get() for _ in range(4)]
         polling.cancel()
         return names
 

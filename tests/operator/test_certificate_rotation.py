@@ -1,4 +1,4 @@
-"""When the certificates of a training are renewed, in which steps, and what is in the Secret after each."""
+"""The schedule and steps of certificate rotation, and the Secret's contents after each step."""
 
 import base64
 import time
@@ -41,38 +41,46 @@ SPREAD = 600.0
         (RENEWED, 151, False, RotationStep.RENEW, 151),
     ],
 )
-def test_what_is_due(trusted: Trusted, day: float, may_sign: bool, step: RotationStep, until: float) -> None:
-    found, at = next_step(trusted, day * DAY, SPREAD, may_sign)
-    assert found is step
+def test_next_rotation_step_and_its_due_time(
+    trusted: Trusted, day: float, may_sign: bool, step: RotationStep, until: float
+) -> None:
+    next_action, at = next_step(trusted, day * DAY, SPREAD, may_sign)
+    assert next_action is step
     assert at == pytest.approx(max(until, 0) * DAY)
 
 
 @pytest.mark.parametrize(("seconds", "spread"), [(900, 120), (3600, 300), (LIFE, 600)])
-def test_the_kubelets_have_time_and_an_end_is_never_reached(seconds: float, spread: float) -> None:
+def test_propagation_delay_fits_in_certificate_lifetime(seconds: float, spread: float) -> None:
     spec = a_subject({**a_spec(), "security": {"certificateSeconds": seconds}}).spec
     assert credentials.spread(spec) == pytest.approx(spread)
     assert seconds * 2 / 3 + 2 * credentials.spread(spec) <= seconds
 
 
-@pytest.mark.parametrize(("security", "wrong"), [({}, 0), ({"certificateSeconds": 899}, 1), ({"transport": "Insecure", "certificateSeconds": 30}, 0)])  # fmt: skip
-def test_a_life_too_short_for_kubelets_is_refused(security: Object, wrong: int) -> None:
-    found = pods.problems(a_subject({**a_spec(), "security": security}))
-    assert len(found) == wrong
-    assert all(it == "spec.security.certificateSeconds: is 899, but must be at least 900 in a cluster" for it in found)
+@pytest.mark.parametrize(
+    ("security", "wrong"),
+    [({}, 0), ({"certificateSeconds": 899}, 1), ({"transport": "Insecure", "certificateSeconds": 30}, 0)],
+)
+def test_short_certificate_lifetime_is_rejected(security: Object, wrong: int) -> None:
+    problems = pods.problems(a_subject({**a_spec(), "security": security}))
+    assert len(problems) == wrong
+    assert all(
+        problem == "spec.security.certificateSeconds: is 899, but must be at least 900 in a cluster"
+        for problem in problems
+    )
 
 
 class Scene:
-    """A training that runs, and the operator's rotation at times of one's own."""
+    """A running training whose certificate rotation runs at times that the test chooses."""
 
-    def __init__(self, api: Api, found: client.ApiClient) -> None:
+    def __init__(self, api: Api, api_client: client.ApiClient) -> None:
         self.api, self.began = api, time.time()
         self.training = api.create()
         self.subject = Subject.of(self.training)
-        self.cluster = Operator(found).cluster
+        self.cluster = Operator(api_client).cluster
         self.prepare_restart()
 
     def prepare_restart(self) -> None:
-        """The operator does."""
+        """Simulate an operator restart."""
         self.rotation = CertificateRotation(self.cluster)
 
     @property
@@ -84,15 +92,15 @@ class Scene:
         return x509.load_pem_x509_certificates(credentials.public(self.subject.spec, self.secret)[0])
 
     def signer(self, name: str) -> int:
-        """Which of the authorities has signed a replica's certificate."""
+        """Return the index of the CA that signed a replica's certificate."""
         certificate = x509.load_pem_x509_certificate(base64.b64decode(self.secret["data"][f"{name}.cert.pem"]))
-        names = [it.subject for it in self.authorities]
+        names = [ca.subject for ca in self.authorities]
         assert len(set(names)) == len(names), "issuers are found by their names"
         certificate.verify_directly_issued_by(self.authorities[names.index(certificate.issuer)])
         return names.index(certificate.issuer)
 
     async def at(self, day: float) -> tuple[int, int]:
-        """How many authorities there are, and which of them has signed."""
+        """Run the rotation on this day, and return the number of CAs and the index of the signing CA."""
         before = dict(self.secret["data"])
         await self.rotation.update(self.training, self.subject, self.began + day * DAY)
         signers = {self.signer(name) for name in ("ps-0", "worker-0", "worker-1")}
@@ -103,13 +111,29 @@ class Scene:
         return [reason for _, reason, _ in self.api.events if "Certificates" in reason]
 
 
-def test_a_year_of_a_training() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene = Scene(api, found)
-        await running(api, Operator(found))
+def test_certificates_rotate_over_300_days() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene = Scene(api, api_client)
+        await running(api, Operator(api_client))
         days = [0, 30, 59, 60.1, 60.1001, 60.2, 61, 90.2, 120.05, 120.2, 200, 200.1, 200.2, 300, 300.1]
         seen = [await scene.at(day) for day in days]
-        assert seen == [(1, 0), (1, 0), (1, 0), (2, 0), (2, 0), (2, 1), (2, 1), (1, 0), (1, 0), (2, 0), (1, 0), (2, 0), (2, 1), (1, 0), (1, 0)]  # fmt: skip
+        assert seen == [
+            (1, 0),
+            (1, 0),
+            (1, 0),
+            (2, 0),
+            (2, 0),
+            (2, 1),
+            (2, 1),
+            (1, 0),
+            (1, 0),
+            (2, 0),
+            (1, 0),
+            (2, 0),
+            (2, 1),
+            (1, 0),
+            (1, 0),
+        ]
         assert scene.authorities[0].not_valid_after_utc.timestamp() > scene.began + 300 * DAY
         assert len(scene.secret["metadata"]["ownerReferences"]) == 1
         assert set(scene.told()) == {"CertificatesRenewed"}
@@ -117,10 +141,10 @@ def test_a_year_of_a_training() -> None:
     run(test)
 
 
-def test_an_operator_that_begins_anew_in_between_announces_another() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene = Scene(api, found)
-        await running(api, Operator(found))
+def test_operator_restart_mid_rotation_announces_new_ca() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene = Scene(api, api_client)
+        await running(api, Operator(api_client))
         first = scene.authorities[0]
         assert await scene.at(60.1) == (2, 0)
         announced = scene.authorities[1]
@@ -133,10 +157,10 @@ def test_an_operator_that_begins_anew_in_between_announces_another() -> None:
     run(test)
 
 
-def test_what_could_not_be_written_is_written_later_and_told_once() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene = Scene(api, found)
-        await running(api, Operator(found))
+def test_failed_secret_update_is_retried_and_warns_once() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene = Scene(api, api_client)
+        await running(api, Operator(api_client))
         assert await scene.at(60.1) == (2, 0)
         api.broken = True
         assert await scene.at(60.2) == (2, 0)
@@ -153,10 +177,10 @@ def test_what_could_not_be_written_is_written_later_and_told_once() -> None:
     run(test)
 
 
-def test_a_secret_of_others_is_left_alone() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene = Scene(api, found)
-        await running(api, Operator(found))
+def test_rotation_leaves_unowned_secret_unchanged() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene = Scene(api, api_client)
+        await running(api, Operator(api_client))
         scene.secret["metadata"]["ownerReferences"] = []
         before = dict(scene.secret["data"])
         await scene.at(61)
@@ -167,12 +191,12 @@ def test_a_secret_of_others_is_left_alone() -> None:
 
 
 @pytest.mark.usefixtures("delayed")
-@pytest.mark.parametrize("begins_anew", [True, False])  # the operator does
-def test_pods_that_come_after_a_long_suspension_find_certificates_that_have_not_ended(
-    begins_anew: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("restarts_operator", [True, False])  # the operator does
+def test_certificates_are_renewed_after_long_suspension(
+    restarts_operator: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene, operator = Scene(api, found), Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene, operator = Scene(api, api_client), Operator(api_client)
         await running(api, operator)
         api.change("runPolicy.suspend", True)
         await operator.reconcile()
@@ -180,7 +204,7 @@ def test_pods_that_come_after_a_long_suspension_find_certificates_that_have_not_
         api.change("runPolicy.suspend", False)
         clock = time.time
         monkeypatch.setattr(time, "time", lambda: clock() + 100 * DAY)
-        operator = Operator(found) if begins_anew else operator
+        operator = Operator(api_client) if restarts_operator else operator
         api.calls.clear()
         await operator.reconcile()
         assert len(api.pods) == 3
@@ -193,10 +217,10 @@ def test_pods_that_come_after_a_long_suspension_find_certificates_that_have_not_
     run(test)
 
 
-def test_a_secret_that_was_taken_away_and_is_refused_is_told() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        scene = Scene(api, found)
-        await running(api, Operator(found))
+def test_failure_to_recreate_deleted_secret_emits_event() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        scene = Scene(api, api_client)
+        await running(api, Operator(api_client))
         await scene.at(0)
         api.others["secrets"].clear()
         api.refusals["secrets"] = (403, "Forbidden", "exceeded quota: secrets")
@@ -206,10 +230,10 @@ def test_a_secret_that_was_taken_away_and_is_refused_is_told() -> None:
     run(test)
 
 
-def test_nothing_is_asked_until_something_is_due() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_secret_is_not_accessed_until_rotation_is_due() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        operator = Operator(found)
+        operator = Operator(api_client)
         await running(api, operator)
         api.calls.clear()
         await operator.reconcile(5)

@@ -55,31 +55,33 @@ def servers_with(volume: dict[str, Any]) -> dict[str, Any]:
         pytest.param([report(50, 0), report(50, 1), report(150, 1)], "False", 1, id="older trainer recovers"),
     ],
 )
-def test_failed_saves(reports: list[dict[str, Any] | None], failing: str, events: int) -> None:
-    found, posted = follow(*reports)
-    assert (condition(found, FAILING)["status"], len(posted)) == (failing, events)
+def test_failed_saves_set_condition_and_emit_one_event(
+    reports: list[dict[str, Any] | None], failing: str, events: int
+) -> None:
+    last_status, posted = follow(*reports)
+    assert (condition(last_status, FAILING)["status"], len(posted)) == (failing, events)
 
 
 @pytest.mark.parametrize("error", ["x\x1b" * 50_000, ["not", "a", "text"]], ids=["long", "list"])
-def test_the_error_from_a_pod_is_not_trusted(error: object) -> None:
+def test_checkpoint_error_from_pod_is_sanitized(error: object) -> None:
     message = condition(follow(report(None, 1, error=error))[0], FAILING)["message"]
     assert message.isprintable()
     assert len(message) < 1000
 
 
-def test_a_training_without_checkpoints_has_no_such_condition() -> None:
+def test_no_checkpoint_condition_without_checkpoints() -> None:
     assert FAILING not in [each["type"] for each in status_of(Scene().running())["conditions"]]
 
 
-def test_the_condition_stays_when_a_running_training_becomes_invalid() -> None:
+def test_checkpoint_condition_survives_invalid_spec() -> None:
     before, _ = follow(report(None, 1, error=FULL))
     after = status.refused(1, NOW, before, "InvalidSpec", ["wrong"], "Running")
     assert condition(after, FAILING) == condition(before, FAILING)
 
 
-def test_a_failed_save_reaches_the_api_server() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_failed_save_appears_in_status_and_events() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(checkpoint=SAVES, parameterServer=servers_with(CLAIM))
         await running(api, operator)
         api.answer = answer(60, checkpoint=report(None, 1, error=FULL))
@@ -98,10 +100,10 @@ def test_a_failed_save_reaches_the_api_server() -> None:
     [{"hostPath": {"path": "/data"}}, {"ephemeral": {"volumeClaimTemplate": {}}}, {"configMap": {"name": "settings"}}],
     ids=lambda volume: next(iter(volume)),
 )
-def test_a_doubtful_volume_gets_one_warning_and_still_runs(volume: dict[str, Any]) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_unsafe_checkpoint_volume_warns_once_and_runs(volume: dict[str, Any]) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create(checkpoint=SAVES, parameterServer=servers_with(volume))
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         assert api.status()["phase"] == "Running"
         (message,) = [text for *event, text in api.events if event == ["Warning", "CheckpointVolumeUnsafe"]]
         assert next(iter(volume)) in message

@@ -1,4 +1,4 @@
-"""Clocks that differ: those of nodes, and of the machines on which the operator has run."""
+"""Decisions are correct despite clock skew between nodes and between operator instances."""
 
 import math
 from typing import Any
@@ -25,7 +25,7 @@ def incarnation(api: Api, name: str) -> int:
     return int(api.pods[name]["metadata"]["annotations"][INCARNATION])
 
 
-def test_a_worker_that_was_told_to_end_has_not_ended_before_by_a_clock_that_is_behind() -> None:
+def test_terminating_worker_on_slow_clock_is_replaced() -> None:
     scene = Scene(a_spec(strategy="Asynchronous")).running()
     scene.change("worker-1", terminating=scene.now + 30, taken=scene.now)
     settle(scene)
@@ -38,22 +38,22 @@ def test_a_worker_that_was_told_to_end_has_not_ended_before_by_a_clock_that_is_b
 
 
 @pytest.mark.usefixtures("delayed")
-def test_after_an_operator_whose_clock_was_ahead_a_worker_is_replaced_soon_and_by_a_newer_one() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator, name = Operator(found), "digits-worker-1"
+def test_incarnations_increase_despite_operator_clock_skew() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator, name = Operator(api_client), "digits-worker-1"
         api.create(strategy="Asynchronous")
         await running(api, operator)
-        made = [incarnation(api, name)]
+        incarnations = [incarnation(api, name)]
         for ahead in (0.0, HOUR, HOUR):
             api.end(name, code=137)
             await operator.reconcile()
             assert name not in api.pods
             api.age(5 - ahead)
-            operator = Operator(found)
+            operator = Operator(api_client)
             await operator.reconcile()
-            made.append(incarnation(api, name))
+            incarnations.append(incarnation(api, name))
             api.start(name)
-        assert made == sorted(set(made))
+        assert incarnations == sorted(set(incarnations))
 
     run(test)
 
@@ -61,40 +61,44 @@ def test_after_an_operator_whose_clock_was_ahead_a_worker_is_replaced_soon_and_b
 def a_pod(
     name: str, finished: float | None = None, deleted: float | None = None, version: int = 1, code: int = 1
 ) -> Object:
-    """As the API server tells of worker-0 or worker-1; `finished` by its node's clock."""
+    """Return a worker pod as the API server reports it. `finished` is on its node's clock."""
     state: Object = (
         {"running": {}} if finished is None else {"terminated": {"exitCode": code, "finishedAt": text(finished)}}
     )
     phase = "Running" if finished is None else "Failed" if code else "Succeeded"
     return {
         "metadata": {
-            "name": f"digits-{name}", "uid": name, "resourceVersion": str(version), "creationTimestamp": text(NOW),
-            "labels": labels.of_pod("digits", Role.WORKER, int(name[-1]), 0), "ownerReferences": [{"uid": UID}],
+            "name": f"digits-{name}",
+            "uid": name,
+            "resourceVersion": str(version),
+            "creationTimestamp": text(NOW),
+            "labels": labels.of_pod("digits", Role.WORKER, int(name[-1]), 0),
+            "ownerReferences": [{"uid": UID}],
             **({} if deleted is None else {"deletionTimestamp": text(deleted + 30), "deletionGracePeriodSeconds": 30}),
         },
         "status": {"phase": phase, "containerStatuses": [{"name": "trainer", "state": state}]},
-    }  # fmt: skip
+    }
 
 
 SKEWS = [-HOUR, -5, 0, 5, HOUR]
 
 
 @pytest.mark.parametrize("skew", SKEWS)
-def test_who_was_seen_to_fail_first_is_why_whatever_their_nodes_clocks_say(skew: float) -> None:
+def test_root_cause_is_first_observed_failure_despite_skew(skew: float) -> None:
     now = NOW
     cache = TrainingCache(wall_clock=lambda: now)
     for version, (name, off) in enumerate((("worker-1", skew), ("worker-0", 0.0)), 2):
         cache.record_pod(KEY, a_pod(name))
         now += 3
         cache.record_pod(KEY, a_pod(name, finished=now + off, version=version))
-    found = observe.pods(cache.pods(KEY), UID)
-    assert all(pod.finished is not None and pod.finished <= now for pod in found), "nobody waits for an hour"
-    first, _ = pod_failures.root_cause([(pod, cause) for pod in found if (cause := pod_failures.cause(pod))])
+    pods = observe.pods(cache.pods(KEY), UID)
+    assert all(pod.finished is not None and pod.finished <= now for pod in pods), "nobody waits for an hour"
+    first, _ = pod_failures.root_cause([(pod, cause) for pod in pods if (cause := pod_failures.cause(pod))])
     assert first.replica == "worker-1"
 
 
 @pytest.mark.parametrize("skew", SKEWS)
-def test_one_that_ends_in_order_when_it_was_deleted_has_not_succeeded(skew: float) -> None:
+def test_pod_exiting_cleanly_after_deletion_has_not_succeeded(skew: float) -> None:
     cache = TrainingCache(wall_clock=lambda: NOW)
     cache.record_pod(KEY, a_pod("worker-0"))
     cache.record_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
@@ -103,7 +107,7 @@ def test_one_that_ends_in_order_when_it_was_deleted_has_not_succeeded(skew: floa
 
 
 @pytest.mark.parametrize("skew", SKEWS)
-def test_one_that_was_deleted_after_its_end_has_succeeded(skew: float) -> None:
+def test_pod_deleted_after_clean_exit_has_succeeded(skew: float) -> None:
     cache = TrainingCache(wall_clock=lambda: NOW)
     cache.record_pod(KEY, a_pod("worker-0"))
     cache.record_pod(KEY, a_pod("worker-0", NOW + skew, version=2, code=0))
@@ -111,8 +115,8 @@ def test_one_that_was_deleted_after_its_end_has_succeeded(skew: float) -> None:
     assert observe.pods(cache.pods(KEY), UID)[0].succeeded
 
 
-def test_what_a_node_ends_that_shuts_down_is_not_the_trainings_fault() -> None:
-    """Its kubelet tells first that the containers have ended, and then why."""
+def test_node_shutdown_is_not_counted_as_a_failure() -> None:
+    """The kubelet first reports that the containers exited, and only then the reason."""
     cache = TrainingCache(wall_clock=lambda: NOW + 1)
     cache.record_pod(KEY, a_pod("worker-0"))
     ending = a_pod("worker-0", NOW, version=2, code=143)
@@ -127,16 +131,16 @@ def test_what_a_node_ends_that_shuts_down_is_not_the_trainings_fault() -> None:
     assert (cause.reason, cause.counted) == ("NodeShutdown", False)
 
 
-def test_after_a_restart_of_the_operator_the_nodes_clocks_say_who_failed_first() -> None:
+def test_restarted_operator_orders_failures_by_node_clocks() -> None:
     cache = TrainingCache(wall_clock=lambda: NOW + 100)
     for name, at in (("worker-0", 50), ("worker-1", 10)):
         cache.record_pod(KEY, a_pod(name, NOW + at))
-    found = observe.pods(cache.pods(KEY), UID)
-    first, _ = pod_failures.root_cause([(pod, cause) for pod in found if (cause := pod_failures.cause(pod))])
+    pods = observe.pods(cache.pods(KEY), UID)
+    first, _ = pod_failures.root_cause([(pod, cause) for pod in pods if (cause := pod_failures.cause(pod))])
     assert first.replica == "worker-1"
 
 
-def test_an_operator_whose_clock_is_ahead_leaves_pods_their_time_of_grace() -> None:
+def test_grace_period_is_kept_when_operator_clock_is_ahead() -> None:
     cache = TrainingCache(wall_clock=lambda: NOW + 120)
     cache.record_pod(KEY, a_pod("worker-0"))
     cache.record_pod(KEY, a_pod("worker-0", deleted=NOW, version=2))
@@ -144,7 +148,7 @@ def test_an_operator_whose_clock_is_ahead_leaves_pods_their_time_of_grace() -> N
 
 
 @pytest.mark.parametrize("step", [86400.0, -86400.0])
-def test_the_operators_clock_follows_one_that_is_set_without_a_jump(step: float) -> None:
+def test_operator_clock_slews_after_wall_clock_jump(step: float) -> None:
     times = {"wall": NOW, "steady": 0.0}
     now = SlewedClock(lambda: times["wall"], lambda: times["steady"])
     times.update(wall=NOW + 60 + step, steady=60.0)

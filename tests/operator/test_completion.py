@@ -1,4 +1,4 @@
-"""Completion of a training: decided right whenever the operator reconciles, whatever still runs, and tidied up."""
+"""How the operator decides that a training has finished, and which pods it then cleans up."""
 
 from dataclasses import replace
 from typing import Any
@@ -20,15 +20,15 @@ VOLUME = {"name": "weights", "mountPath": "/var/run/paceline/output/"}
 SAVES = {"template": {"spec": {"containers": [{"name": "server", "volumeMounts": [VOLUME]}]}}}
 
 
-def an_end(joined: bool = True, spec: dict[str, Any] | None = None) -> Scene:
-    """All scripts have ended just now; the server has not."""
+def finishing_scene(joined: bool = True, spec: dict[str, Any] | None = None) -> Scene:
+    """Return a scene in which all workers have just exited and the server still runs."""
     scene = Scene(spec).running()
     scene.state = replace(scene.state, joined=joined)
     return scene.succeed("worker-0", "worker-1")
 
 
-def test_all_end_well() -> None:
-    scene = an_end()
+def test_training_succeeds_after_workers_and_server_exit() -> None:
+    scene = finishing_scene()
     assert settle(scene).requeue_after is not None
     assert scene.state.result is None, "the server writes its termination message first"
     scene.succeed("ps-0")
@@ -53,8 +53,8 @@ DONE = "all workers have finished their scripts"
         ("no mapping", DONE),
     ],
 )
-def test_a_training_that_succeeded_with_what_is_not_finite_says_so(summary: Any, message: str) -> None:
-    scene = an_end().succeed("ps-0")
+def test_success_message_reports_non_finite_values(summary: Any, message: str) -> None:
+    scene = finishing_scene().succeed("ps-0")
     scene.change("ps-0", end=End(0, details={"summary": summary}))
     settle(scene)
     assert (scene.state.result, scene.state.message) == ("Succeeded", message)
@@ -70,10 +70,10 @@ def test_a_training_that_succeeded_with_what_is_not_finite_says_so(summary: Any,
         (True, 3601, "Failed", "ServersNotEnded"),
     ],
 )
-def test_servers_may_take_longer_to_write_weights_than_to_notice_that_nobody_comes(
+def test_server_exit_timeout_is_longer_if_workers_joined(
     joined: bool, seconds: float, result: str | None, reason: str
 ) -> None:
-    scene = an_end(joined)
+    scene = finishing_scene(joined)
     scene.replaceable = frozenset()  # server 0 was asked
     settle(scene)
     scene.now += seconds
@@ -85,9 +85,9 @@ def test_servers_may_take_longer_to_write_weights_than_to_notice_that_nobody_com
     assert scene.state.result == (result or "Succeeded")
 
 
-def test_servers_that_nobody_could_ask_may_have_weights_to_write() -> None:
-    """As behind a network policy or a service mesh, or while the operator was away."""
-    scene = an_end(joined=False)
+def test_unreachable_servers_get_the_long_exit_timeout() -> None:
+    """A network policy, a service mesh or operator downtime can keep the operator from polling."""
+    scene = finishing_scene(joined=False)
     scene.now += 3599
     settle(scene)
     assert scene.state.result is None
@@ -96,29 +96,29 @@ def test_servers_that_nobody_could_ask_may_have_weights_to_write() -> None:
     assert (scene.state.result, scene.state.reason) == ("Failed", "ServersNotEnded")
 
 
-def test_a_training_whose_scripts_have_ended_is_not_suspended_any_more() -> None:
-    scene = an_end(spec=a_spec(runPolicy={"suspend": True}))
+def test_suspend_is_ignored_after_workers_finish() -> None:
+    scene = finishing_scene(spec=a_spec(runPolicy={"suspend": True}))
     assert settle(scene).delete == (), "begun anew, all of it would be made again"
     scene.succeed("ps-0")
     settle(scene)
     assert scene.state.result == "Succeeded"
 
 
-def test_what_is_waited_for_is_said_when_it_takes_long() -> None:
+def test_slow_server_exit_is_shown_in_status() -> None:
     for spec, words in ((a_spec(), "exit"), (a_spec(), "write the weights and exit")):
         if "write" in words:
             spec["parameterServer"] |= SAVES
-        scene = an_end(spec=spec)
+        scene = finishing_scene(spec=spec)
         settle(scene)
         assert status_of(scene)["reason"] != "ServersEnding", "this is how every training ends"
         scene.now += 10
-        found = status_of(scene)
-        assert (found["phase"], found["reason"]) == ("Running", "ServersEnding")
-        assert found["message"] == f"all scripts have finished; waiting for ps-0 to {words}"
-        assert condition(found, "Progressing")["status"] == "True"
+        new_status = status_of(scene)
+        assert (new_status["phase"], new_status["reason"]) == ("Running", "ServersEnding")
+        assert new_status["message"] == f"all scripts have finished; waiting for ps-0 to {words}"
+        assert condition(new_status, "Progressing")["status"] == "True"
 
 
-def test_that_all_have_joined_is_persisted_once_the_training_has_said_so() -> None:
+def test_joined_flag_is_persisted_for_the_attempt() -> None:
     scene = Scene().running()
     joined = replace(scene.observed, joined=True)
     assert decide(joined).state.joined
@@ -129,8 +129,8 @@ def test_that_all_have_joined_is_persisted_once_the_training_has_said_so() -> No
     assert not scene.state.next_attempt(scene.now, 2).joined
 
 
-def test_a_server_that_fails_in_saving_is_a_failure() -> None:
-    scene = an_end().fail("ps-0", details=FULL)
+def test_server_failure_while_saving_fails_the_attempt() -> None:
+    scene = finishing_scene().fail("ps-0", details=FULL)
     settle(scene)
     assert scene.state.result is None
     assert scene.state.broken is not None
@@ -139,13 +139,13 @@ def test_a_server_that_fails_in_saving_is_a_failure() -> None:
     scene.pods.clear()
     scene.now += 10
     assert len(settle(scene).create) == 3, "everything begins anew"
-    last = an_end(spec=a_spec(runPolicy={"backoffLimit": 0})).fail("ps-0", details=FULL)
+    last = finishing_scene(spec=a_spec(runPolicy={"backoffLimit": 0})).fail("ps-0", details=FULL)
     settle(last)
     assert (last.state.result, last.state.reason) == ("Failed", "ScriptFailed")
 
 
-def test_of_several_servers_the_one_that_failed_first_is_named() -> None:
-    scene = an_end(spec=a_spec(servers=2)).fail("ps-1", details=VICTIM | {"message": "ps-0 was lost"})
+def test_first_failed_server_is_the_root_cause() -> None:
+    scene = finishing_scene(spec=a_spec(servers=2)).fail("ps-1", details=VICTIM | {"message": "ps-0 was lost"})
     assert settle(scene).requeue_after == 1.0
     scene.fail("ps-0", details=FULL)
     settle(scene)
@@ -154,12 +154,10 @@ def test_of_several_servers_the_one_that_failed_first_is_named() -> None:
 
 
 @pytest.mark.parametrize(("saves", "result"), [(False, "Succeeded"), (True, None)])
-def test_a_server_that_is_taken_away_at_the_end_matters_if_it_had_weights_to_write(
-    saves: bool, result: str | None
-) -> None:
+def test_late_server_eviction_restarts_only_if_saving(saves: bool, result: str | None) -> None:
     spec = a_spec()
     spec["parameterServer"] |= SAVES if saves else {}
-    scene = an_end(spec=spec)
+    scene = finishing_scene(spec=spec)
     scene.change("ps-0", disruption=Trouble("Evicted", "a drain"), terminating=scene.now + 30, taken=scene.now)
     settle(scene)
     assert scene.state.result is None, "it may still end in its time of grace"
@@ -172,26 +170,24 @@ def test_a_server_that_is_taken_away_at_the_end_matters_if_it_had_weights_to_wri
 
 @pytest.mark.parametrize("gone", [True, False])
 @pytest.mark.parametrize("saves", [True, False])
-def test_a_server_that_hangs_on_a_lost_node_or_is_gone_matters_if_it_had_weights_to_write(
-    saves: bool, gone: bool
-) -> None:
+def test_late_server_deletion_restarts_only_if_saving(saves: bool, gone: bool) -> None:
     spec = a_spec()
     spec["parameterServer"] |= SAVES if saves else {}
-    scene = an_end(spec=spec)
+    scene = finishing_scene(spec=spec)
     scene.change("ps-0", terminating=scene.now + 30, taken=scene.now)
     scene.now += 31
     if gone:
         del scene.pods["ps-0"]
     settle(scene)
     assert scene.state.result == (None if saves else "Succeeded")
-    assert [(it.scope, it.reason, it.counted) for it in scene.state.failures] == (
+    assert [(failure.scope, failure.reason, failure.counted) for failure in scene.state.failures] == (
         [(TRAINING, "PodDeleted", False)] if saves else []
     )
 
 
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.parametrize("how", ["gone", "deleted"])
-def test_the_pod_of_an_ended_worker_may_go(strategy: str, how: str) -> None:
+def test_deleting_a_finished_worker_pod_is_not_a_failure(strategy: str, how: str) -> None:
     scene = Scene(a_spec(strategy=strategy)).running().succeed("worker-0")
     settle(scene)
     assert scene.state.ended == {0}
@@ -202,15 +198,15 @@ def test_the_pod_of_an_ended_worker_may_go(strategy: str, how: str) -> None:
         scene.change("worker-0", terminating=scene.now, taken=scene.now)
     decision = settle(scene)
     assert (scene.state.failures, decision.create, scene.state.result) == ((), (), None)
-    found = status_of(scene)
-    assert (found["workers"]["succeeded"], found["workers"]["summary"]) == (1, "2/2")
+    new_status = status_of(scene)
+    assert (new_status["workers"]["succeeded"], new_status["workers"]["summary"]) == (1, "2/2")
     scene.succeed("worker-1", "coordinator-0" if strategy == "AllReduce" else "ps-0")
     settle(scene)
     assert scene.state.result == "Succeeded"
 
 
-def test_a_training_whose_workers_pods_are_all_gone_has_still_ended() -> None:
-    scene = an_end()
+def test_training_succeeds_after_finished_pods_are_deleted() -> None:
+    scene = finishing_scene()
     settle(scene)
     for name in ("worker-0", "worker-1"):
         del scene.pods[name]
@@ -220,7 +216,7 @@ def test_a_training_whose_workers_pods_are_all_gone_has_still_ended() -> None:
     assert status_of(scene)["workers"]["summary"] == "2/2"
 
 
-def test_the_next_attempt_begins_with_no_ended_worker() -> None:
+def test_restart_clears_finished_workers() -> None:
     scene = Scene().running().succeed("worker-0")
     settle(scene)
     scene.fail("worker-1")
@@ -231,7 +227,7 @@ def test_the_next_attempt_begins_with_no_ended_worker() -> None:
     assert (scene.state.attempt, scene.state.ended, scene.state.ended_time) == (1, frozenset(), None)
 
 
-def test_what_has_ended_is_persisted_in_few_letters() -> None:
+def test_finished_workers_are_persisted_as_ranges() -> None:
     assert ranges([]) == ""
     assert ranges([7, 0, 1, 2, 9, 10]) == "0-2,7,9-10"
     assert ranges(range(10_000)) == "0-9999"
@@ -245,7 +241,7 @@ SIDECAR = {"lingers": True, "ready": False}
 
 
 @pytest.mark.parametrize("policy", ["None", "Running", "All"])
-def test_a_sidecar_that_runs_on_does_not_hold_up_the_end(policy: str) -> None:
+def test_running_sidecar_does_not_block_completion(policy: str) -> None:
     scene = Scene(a_spec(runPolicy={"cleanPodPolicy": policy})).running()
     for name in ("worker-0", "worker-1"):
         scene.succeed(name).change(name, **SIDECAR)
@@ -256,7 +252,7 @@ def test_a_sidecar_that_runs_on_does_not_hold_up_the_end(policy: str) -> None:
     assert names(decision) == {"None": [], "Running": everything, "All": everything}[policy]
 
 
-def test_a_failure_is_noticed_beside_a_sidecar() -> None:
+def test_failure_is_detected_while_sidecar_runs() -> None:
     scene = Scene().running().fail("worker-0", code=3).change("worker-0", **SIDECAR)
     assert len(names(settle(scene))) == 3
     assert scene.state.restarts == 1
@@ -275,7 +271,7 @@ def test_a_failure_is_noticed_beside_a_sidecar() -> None:
         ("All", "Succeeded", ["ps-0", "worker-0", "worker-1", "worker-2"]),
     ],
 )
-def test_the_policy_says_which_pods_go_at_either_end(policy: str, result: str, removed: list[str]) -> None:
+def test_clean_pod_policy_selects_pods_to_delete(policy: str, result: str, removed: list[str]) -> None:
     scene = Scene(a_spec(workers=3, runPolicy={"cleanPodPolicy": policy, "backoffLimit": 0})).running()
     scene.succeed("worker-0")
     if result == "Failed":
@@ -293,14 +289,14 @@ def test_the_policy_says_which_pods_go_at_either_end(policy: str, result: str, r
     ("policy", "lingers", "shown"),
     [("None", True, True), ("Running", False, True), ("Running", True, False), ("All", False, False)],
 )
-def test_logs_are_pointed_to_only_if_they_stay(policy: str, lingers: bool, shown: bool) -> None:
+def test_logs_hint_is_shown_only_if_pod_is_kept(policy: str, lingers: bool, shown: bool) -> None:
     scene = Scene(a_spec(runPolicy={"cleanPodPolicy": policy, "backoffLimit": 0})).running()
     scene.fail("worker-1", code=3).change("worker-1", lingers=lingers)
     settle(scene)
     assert ("kubectl logs -n team digits-worker-1" in scene.state.message) == shown
 
 
-def test_the_logs_of_an_init_container_are_named() -> None:
+def test_logs_hint_names_the_failed_init_container() -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running()
     scene.change("worker-1", phase="Failed", end=End(3, message="no such bucket", container="fetch"))
     settle(scene)
@@ -309,7 +305,7 @@ def test_the_logs_of_an_init_container_are_named() -> None:
     assert scene.state.message.endswith("kubectl logs -n team digits-worker-1 -c fetch")
 
 
-def test_pods_of_a_new_worker_are_not_mistaken_for_ended_ones() -> None:
+def test_only_the_failed_worker_is_recreated() -> None:
     scene = Scene(a_spec(workers=3, strategy="Asynchronous")).running().succeed("worker-2")
     settle(scene)
     scene.fail("worker-1")

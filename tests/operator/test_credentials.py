@@ -1,4 +1,4 @@
-"""Which certificates a training has, and whose they are."""
+"""Which certificates a training gets, and which processes each one identifies."""
 
 import base64
 from typing import Any
@@ -31,11 +31,11 @@ def named(files: dict[str, bytes]) -> list[str]:
 
 
 @pytest.mark.parametrize(("replicas", "processes"), [(1, 1), (3, 1), (2, 4), (2500, 1), (1001, 8)])
-def test_each_process_is_named_by_the_certificate_of_its_pod(replicas: int, processes: int) -> None:
+def test_pod_certificate_covers_the_pods_ranks(replicas: int, processes: int) -> None:
     subject = with_workers(replicas, processes)
-    made = issued(subject)
+    certificates = issued(subject)
     for pod in {0, 1, replicas // 2, replicas - 1} - {replicas}:
-        certificate = named(made[credentials.name_of(subject.spec, Role.WORKER, pod)])
+        certificate = named(certificates[credentials.name_of(subject.spec, Role.WORKER, pod)])
         for rank in range(pod * processes, (pod + 1) * processes):
             assert paceline_credentials.names(certificate, "worker", rank)
         assert not paceline_credentials.names(certificate, "ps", pod)
@@ -46,7 +46,7 @@ def test_each_process_is_named_by_the_certificate_of_its_pod(replicas: int, proc
             assert not any(paceline_credentials.names(certificate, "worker", other) for other in others)
 
 
-def test_a_secret_holds_the_certificates_of_ten_thousand_pods() -> None:
+def test_certificates_of_10000_pods_fit_in_a_secret() -> None:
     subject = with_workers(10_000, 8)
     data = owned.secret(subject, issued(subject))["data"]
     assert sum(len(base64.b64decode(text)) for text in data.values()) < MIB
@@ -58,11 +58,11 @@ def test_a_secret_holds_the_certificates_of_ten_thousand_pods() -> None:
     "name",
     ["worker-3", "worker-x.paceline", "worker-2-4.paceline.example", "xworker-3.paceline", "worker-4-2.paceline"],
 )
-def test_other_names_name_nobody(name: str) -> None:
+def test_malformed_dns_name_matches_no_worker(name: str) -> None:
     assert not paceline_credentials.names([name], "worker", 3)
 
 
-def test_a_name_names_a_process_or_a_range() -> None:
+def test_dns_name_matches_a_rank_or_a_range() -> None:
     assert paceline_credentials.names(["worker-2-4.paceline"], "worker", 3)
     assert paceline_credentials.names(["ps-1.paceline"], "ps", 1)
     assert not paceline_credentials.names(["ps-1.paceline"], "ps", 11)

@@ -1,4 +1,4 @@
-"""The operator's decisions as tables: what is persisted, created and removed."""
+"""The operator's decisions: which state it persists, and which pods it creates and deletes."""
 
 import gc
 import weakref
@@ -23,7 +23,7 @@ from tests.support.seeds import examples
 NAN = {"kind": "RuntimeError", "message": "loss is nan", "victim": False}
 
 
-def test_at_first_the_time_is_persisted_and_then_all_pods_are_made() -> None:
+def test_start_time_is_persisted_before_pods_are_created() -> None:
     scene = Scene()
     scene.state = PersistedState()
     first = decide(scene.observed)
@@ -32,7 +32,7 @@ def test_at_first_the_time_is_persisted_and_then_all_pods_are_made() -> None:
     assert decide(scene.observed).create == ((Role.SERVER, 0), (Role.WORKER, 0), (Role.WORKER, 1))
 
 
-def test_only_missing_pods_are_made_while_the_attempt_forms() -> None:
+def test_only_missing_pods_are_created_at_startup() -> None:
     scene = Scene()
     scene.add(Role.SERVER, 0)
     scene.add(Role.WORKER, 1)
@@ -41,7 +41,7 @@ def test_only_missing_pods_are_made_while_the_attempt_forms() -> None:
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize("how", ["fails", "is deleted", "is gone"])
-def test_without_one_worker_the_others_begin_anew(strategy: str, how: str) -> None:
+def test_lost_worker_restarts_a_synchronous_training(strategy: str, how: str) -> None:
     scene = Scene(a_spec(strategy=strategy)).running()
     if how == "fails":
         scene.fail("worker-1")
@@ -61,7 +61,7 @@ def test_without_one_worker_the_others_begin_anew(strategy: str, how: str) -> No
     assert scene.state.attempt == 1
 
 
-def test_an_asynchronous_worker_is_replaced_alone_with_growing_delays() -> None:
+def test_asynchronous_worker_is_replaced_with_backoff() -> None:
     scene = Scene(a_spec(workers=3, strategy="Asynchronous", runPolicy={"backoffLimit": 9})).running()
     for count, delay in enumerate((0, 1, 2, 4), start=1):
         scene.fail("worker-1").change("worker-1", uid=f"u{count}")
@@ -76,14 +76,14 @@ def test_an_asynchronous_worker_is_replaced_alone_with_growing_delays() -> None:
     assert (scene.state.attempt, scene.state.restarts) == (0, 4)
 
 
-def test_no_worker_is_replaced_alone_when_the_servers_were_told_to_end() -> None:
+def test_worker_failure_restarts_all_if_servers_terminate() -> None:
     scene = Scene(a_spec(workers=3, strategy="Asynchronous")).running()
     scene.servers_end = True
     scene.fail("worker-1")
     assert set(names(settle(scene))) == {p.replica for p in scene.pods.values()}
 
 
-def test_a_server_of_an_asynchronous_training_takes_everything_with_it() -> None:
+def test_server_failure_restarts_an_asynchronous_training() -> None:
     scene = Scene(a_spec(strategy="Asynchronous")).running()
     scene.fail("ps-0").fail("worker-0", details=VICTIM)
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1"]
@@ -91,7 +91,7 @@ def test_a_server_of_an_asynchronous_training_takes_everything_with_it() -> None
     assert scene.state.broken.replica == "ps-0"
 
 
-def test_victims_wait_for_the_failure_that_made_them_victims() -> None:
+def test_secondary_failure_waits_for_the_root_cause() -> None:
     scene = Scene().running()
     scene.fail("worker-0", details=VICTIM)
     assert decide(scene.observed).requeue_after == 1.0
@@ -102,7 +102,7 @@ def test_victims_wait_for_the_failure_that_made_them_victims() -> None:
     assert scene.state.broken.message.startswith("worker-1 failed: RuntimeError: loss is nan")
 
 
-def test_victims_of_a_pod_that_never_started_name_it() -> None:
+def test_peer_timeout_is_blamed_on_the_unscheduled_pod() -> None:
     scene = Scene(joined=True).running()
     scene.change("worker-1", phase="Pending", trouble=Trouble("Unschedulable", "0/1 nodes are available"))
     scene.fail("worker-0", details=VICTIM)
@@ -112,8 +112,8 @@ def test_victims_of_a_pod_that_never_started_name_it() -> None:
     assert (scene.state.broken.reason, scene.state.broken.counted) == ("Unschedulable", False)
 
 
-def test_victims_of_a_pod_that_was_refused_do_not_count() -> None:
-    """As where a quota has room for some of them only: they wait for the others, end, and begin again."""
+def test_timeout_waiting_for_a_refused_pod_is_not_counted() -> None:
+    """With quota for only some of the pods, the others time out and restart."""
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running()
     scene.state = replace(scene.state, formed=False)
     del scene.pods["worker-1"]
@@ -134,7 +134,7 @@ def test_victims_of_a_pod_that_was_refused_do_not_count() -> None:
         ({"phase": "Running", "terminating": NOW + 90}, "PodDeleted", False),
     ],
 )
-def test_what_the_cluster_does_is_not_counted(change: dict[str, Any], reason: str, counted: bool) -> None:
+def test_cluster_disruptions_do_not_count_as_restarts(change: dict[str, Any], reason: str, counted: bool) -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().change("worker-1", **change)
     settle(scene)
     assert scene.state.broken is not None
@@ -152,7 +152,7 @@ def test_what_the_cluster_does_is_not_counted(change: dict[str, Any], reason: st
         ("AllReduce", "worker-1"),
     ],
 )
-def test_a_pod_that_went_while_the_operator_was_away_is_why_the_others_failed(strategy: str, name: str) -> None:
+def test_pod_deleted_during_operator_downtime_is_root_cause(strategy: str, name: str) -> None:
     scene = Scene(a_spec(strategy=strategy, runPolicy={"backoffLimit": 0})).running()
     del scene.pods[name]
     for other in scene.pods:
@@ -175,9 +175,7 @@ def test_a_pod_that_went_while_the_operator_was_away_is_why_the_others_failed(st
     ],
 )
 @pytest.mark.parametrize("victims", [True, False])
-def test_a_server_that_ended_in_order_when_it_was_told_to_did_not_end_well(
-    change: dict[str, Any], reason: str, victims: bool
-) -> None:
+def test_server_exiting_0_on_eviction_restarts_training(change: dict[str, Any], reason: str, victims: bool) -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().succeed("ps-0").change("ps-0", **change)
     if victims:
         scene.fail("worker-0", details=VICTIM).fail("worker-1", details=VICTIM)
@@ -189,8 +187,8 @@ def test_a_server_that_ended_in_order_when_it_was_told_to_did_not_end_well(
 
 
 @pytest.mark.parametrize(("taken", "ended"), [(NOW + 61, True), (NOW + 60, False), (NOW + 50, False)])
-def test_a_worker_that_ended_before_it_was_taken_away_has_ended_well(taken: float, ended: bool) -> None:
-    """A script may end in order when it is told to."""
+def test_worker_succeeds_only_if_it_exited_before_eviction(taken: float, ended: bool) -> None:
+    """A script may also exit with code 0 on SIGTERM."""
     scene = Scene(a_spec(strategy="Asynchronous")).running().succeed("worker-1")
     scene.change("worker-1", terminating=taken + 30, taken=taken, disruption=Trouble("Evicted", "a drain"))
     decision = settle(scene)
@@ -199,7 +197,7 @@ def test_a_worker_that_ended_before_it_was_taken_away_has_ended_well(taken: floa
     assert decision.create == ()
 
 
-def test_a_script_that_failed_before_its_pod_was_taken_away_has_failed() -> None:
+def test_script_failure_before_pod_deletion_is_counted() -> None:
     scene = Scene().running().fail("worker-1", details=NAN)
     scene.change("worker-1", terminating=scene.now + 40, taken=scene.now + 10)
     settle(scene)
@@ -227,13 +225,13 @@ def test_restarts_are_counted_by_role_and_reason(change: dict[str, Any], kind: s
     assert scene.state.restarts_by_reason == {role: {kind: 1}}
 
 
-def test_a_failure_that_nothing_begins_anew_after_is_no_restart() -> None:
+def test_final_failure_is_not_counted_as_a_restart() -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().fail("worker-1")
     settle(scene)
     assert scene.state.restarts_by_reason == {}
 
 
-def test_after_the_last_restart_the_training_has_failed() -> None:
+def test_training_fails_when_backoff_limit_is_exceeded() -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().fail("worker-1", code=3)
     settle(scene)
     assert (scene.state.result, scene.state.reason) == ("Failed", "ExitCode")
@@ -242,7 +240,7 @@ def test_after_the_last_restart_the_training_has_failed() -> None:
     assert names(decision) == ["ps-0", "worker-0"], "the failed pod stays for its logs"
 
 
-def test_an_error_that_would_come_again_is_not_tried_again() -> None:
+def test_deterministic_error_fails_without_a_restart() -> None:
     details = {"kind": "ModelMismatch", "message": "worker-1 trains another model", "victim": False}
     scene = Scene().running().fail("worker-1", details=details)
     settle(scene)
@@ -253,7 +251,7 @@ def test_an_error_that_would_come_again_is_not_tried_again() -> None:
 @pytest.mark.parametrize(
     ("policy", "removed"), [("None", []), ("Running", ["ps-0"]), ("All", ["ps-0", "worker-0", "worker-1"])]
 )
-def test_at_the_end_the_policy_says_which_pods_go(policy: str, removed: list[str]) -> None:
+def test_clean_pod_policy_applies_after_success(policy: str, removed: list[str]) -> None:
     scene = Scene(a_spec(runPolicy={"cleanPodPolicy": policy})).running()
     scene.succeed("worker-0", "worker-1")
     assert decide(scene.observed).state.result is None, "the server writes its termination message first"
@@ -262,7 +260,7 @@ def test_at_the_end_the_policy_says_which_pods_go(policy: str, removed: list[str
     assert (scene.state.result, names(decision)) == ("Succeeded", removed)
 
 
-def test_deadline_and_time_to_live() -> None:
+def test_deadline_fails_training_and_ttl_deletes_it() -> None:
     scene = Scene(a_spec(runPolicy={"activeDeadlineSeconds": 100, "ttlSecondsAfterFinished": 50})).running()
     assert decide(scene.observed).requeue_after == pytest.approx(40)
     scene.now = NOW + 101
@@ -274,7 +272,7 @@ def test_deadline_and_time_to_live() -> None:
     assert decide(scene.observed).remove
 
 
-def test_suspension_removes_pods_and_resumption_begins_anew() -> None:
+def test_suspend_deletes_pods_and_resume_recreates_them() -> None:
     scene = Scene(a_spec(runPolicy={"suspend": True})).running()
     assert len(settle(scene).delete) == 3
     scene.pods.clear()
@@ -285,7 +283,7 @@ def test_suspension_removes_pods_and_resumption_begins_anew() -> None:
     assert (scene.state.attempt, scene.state.start) == (1, scene.now), "the deadline counts from here"
 
 
-def test_a_training_that_is_resumed_at_once_waits_for_what_its_pods_save_at_their_end() -> None:
+def test_quick_resume_waits_for_terminating_pods() -> None:
     scene = Scene(a_spec(servers=2, runPolicy={"suspend": True})).running()
     settle(scene)
     del scene.pods["ps-1"]
@@ -297,7 +295,7 @@ def test_a_training_that_is_resumed_at_once_waits_for_what_its_pods_save_at_thei
     assert len(settle(scene).create) == 4
 
 
-def test_one_that_was_made_suspended_begins_with_its_first_attempt() -> None:
+def test_training_created_suspended_starts_at_attempt_0() -> None:
     scene = Scene(a_spec(runPolicy={"suspend": True}))
     scene.state = PersistedState()
     settle(scene)
@@ -306,14 +304,14 @@ def test_one_that_was_made_suspended_begins_with_its_first_attempt() -> None:
     assert (scene.state.attempt, scene.state.suspended) == (0, False)
 
 
-def test_a_pod_that_only_a_finalizer_holds_is_not_deleted_again_and_again() -> None:
+def test_pod_held_by_a_finalizer_is_not_force_deleted() -> None:
     scene = Scene(a_spec(runPolicy={"suspend": True})).running()
     settle(scene)
     scene.change("worker-1", terminating=scene.now - 100, finalizers=("example.org/queue",))
     assert decide(scene.observed).kill == ()
 
 
-def test_a_pod_that_does_not_go_is_killed() -> None:
+def test_pod_stuck_terminating_is_force_deleted() -> None:
     scene = Scene().running()
     scene.change("worker-1", terminating=scene.now + 30)
     assert settle(scene).kill == ()
@@ -321,7 +319,7 @@ def test_a_pod_that_does_not_go_is_killed() -> None:
     assert [p.replica for p in decide(scene.observed).kill] == ["worker-1"]
 
 
-def test_pods_of_an_earlier_attempt_go_first() -> None:
+def test_old_attempts_pods_are_deleted_before_new_ones() -> None:
     scene = Scene().running()
     scene.state = replace(scene.state, attempt=1, formed=False)
     decision = decide(scene.observed)
@@ -331,8 +329,8 @@ def test_pods_of_an_earlier_attempt_go_first() -> None:
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.data())
-def test_restarts_of_the_operator_change_nothing(data: st.DataObject) -> None:
-    """The persisted state goes through the status and back at every step, and counts each failure once."""
+def test_failures_count_once_across_operator_restarts(data: st.DataObject) -> None:
+    """The state round-trips through the status at every step."""
     strategy = data.draw(st.sampled_from(sorted(MODES)))
     limit = data.draw(st.integers(0, 3))
     scene = Scene(a_spec(strategy=strategy, runPolicy={"backoffLimit": limit})).running()
@@ -361,8 +359,8 @@ def test_restarts_of_the_operator_change_nothing(data: st.DataObject) -> None:
     assert all(f.replica == "coordinator-0" or MODES[strategy].knobs.replaces_alone for f in alone)
 
 
-def test_what_was_observed_is_no_circle() -> None:
-    """Python's search for garbage would have to find it, with all its pods."""
+def test_observed_state_has_no_reference_cycle() -> None:
+    """A cycle would keep all of its pods alive until the garbage collector runs."""
     observed = Scene().running().observed
     decide(observed)
     seen = weakref.ref(observed)
@@ -375,7 +373,7 @@ def test_what_was_observed_is_no_circle() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["Asynchronous", "BackupWorkers", "StaleSynchronous"])
-def test_who_waited_in_vain_for_one_without_room_does_not_count(strategy: str) -> None:
+def test_timeout_on_unschedulable_worker_is_not_counted(strategy: str) -> None:
     scene = Scene(a_spec(workers=5, strategy=strategy)).running()
     scene.change("worker-4", phase="Pending", ready=False, trouble=Trouble("Unschedulable", "0/4 nodes are available"))
     for n in range(4):
@@ -386,7 +384,7 @@ def test_who_waited_in_vain_for_one_without_room_does_not_count(strategy: str) -
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_a_replacement_for_which_a_quota_has_no_room_does_not_count(strategy: str) -> None:
+def test_replacement_blocked_by_quota_is_not_counted(strategy: str) -> None:
     more = {"checkpoint": {"everySteps": 50, "to": "/checkpoints"}, "runPolicy": {"backoffLimit": 0}}
     scene = Scene(a_spec(workers=3, strategy=strategy, **more), joined=True).running()
     scene.replaceable = frozenset({0, 1, 2})
@@ -402,14 +400,14 @@ def test_a_replacement_for_which_a_quota_has_no_room_does_not_count(strategy: st
 
 
 @pytest.mark.parametrize("policy", [{"activeDeadlineSeconds": 100}, {"suspend": True}])
-def test_a_training_that_ended_while_the_operator_was_away_has_succeeded(policy: dict[str, Any]) -> None:
+def test_finished_training_ignores_deadline_and_suspend(policy: dict[str, Any]) -> None:
     scene = Scene(a_spec(runPolicy=policy)).running().succeed("worker-0", "worker-1", "ps-0")  # after 60 s
     scene.now = NOW + 200
     settle(scene)
     assert scene.state.result == "Succeeded"
 
 
-def test_an_invalid_image_name_counts_whoever_else_waits_for_room() -> None:
+def test_invalid_image_name_outranks_unschedulable_pod() -> None:
     scene = Scene(a_spec(workers=3, runPolicy={"backoffLimit": 0})).running()
     scene.change("worker-1", phase="Pending", trouble=Trouble("Unschedulable", "0/1 nodes are available"))
     scene.change("worker-2", phase="Pending", trouble=Trouble("InvalidImageName", "invalid reference format"))
@@ -419,13 +417,13 @@ def test_an_invalid_image_name_counts_whoever_else_waits_for_room() -> None:
     assert (scene.state.result, scene.state.reason) == ("Failed", "InvalidImageName")
 
 
-def test_a_node_that_was_started_anew_is_not_the_trainings_fault() -> None:
+def test_node_reboot_is_not_counted_as_a_failure() -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().fail("worker-1", code=255, reason="Unknown")
     settle(scene)
     assert (scene.state.result, scene.state.restarts) == (None, 0)
 
 
-def test_what_waits_for_room_is_no_crash() -> None:
+def test_scheduling_gated_restart_has_reason_node() -> None:
     scene = Scene(joined=True).running()
     scene.change("worker-1", phase="Pending", trouble=Trouble("SchedulingGated", "a queue holds it"))
     scene.fail("worker-0", details=VICTIM)
@@ -434,7 +432,7 @@ def test_what_waits_for_room_is_no_crash() -> None:
     assert scene.state.restarts_by_reason == {"worker": {"node": 1}}
 
 
-def test_servers_may_write_the_weights_after_the_deadline() -> None:
+def test_servers_may_write_weights_after_the_deadline() -> None:
     scene = Scene(a_spec(runPolicy={"activeDeadlineSeconds": 100}), joined=True).running()
     scene.succeed("worker-0", "worker-1")
     scene.now = NOW + 101
@@ -445,32 +443,32 @@ def test_servers_may_write_the_weights_after_the_deadline() -> None:
     assert scene.state.result == "Succeeded"
 
 
-def test_a_worker_that_has_failed_for_days_is_still_replaced() -> None:
+def test_restart_delay_is_capped_after_many_failures() -> None:
     scene = Scene(a_spec(strategy="Asynchronous")).running().fail("worker-1", 137).change("worker-1", failures=2000)
     settle(scene)
     assert scene.state.delays["worker-1"].left(scene.now) == LONGEST_DELAY_SECONDS
 
 
 @pytest.mark.parametrize("server_seen_after", [-1.0, 1.0])
-def test_all_evicted_at_once_is_one_restart_whichever_is_seen_first(server_seen_after: float) -> None:
+def test_evicting_all_pods_is_one_restart_in_any_order(server_seen_after: float) -> None:
     scene = Scene(a_spec(strategy="Asynchronous")).running()
     for name in scene.pods:
         seen = NOW + server_seen_after * (name == "ps-0")
         scene.fail(name, 137).change(name, disruption=Trouble("Evicted", "low on memory"), taken=0.0, noticed=seen)
     settle(scene)
-    assert [(it.scope, it.replica) for it in scene.state.failures] == [(TRAINING, "ps-0")]
+    assert [(failure.scope, failure.replica) for failure in scene.state.failures] == [(TRAINING, "ps-0")]
 
 
-def test_evicted_workers_are_not_replaced_one_by_one_when_the_server_is_gone() -> None:
+def test_eviction_with_missing_server_restarts_training() -> None:
     scene = Scene(a_spec(strategy="Asynchronous")).running()
     del scene.pods["ps-0"]
     for name in scene.pods:
         scene.change(name, disruption=Trouble("Evicted", "the node is drained"), taken=0.0)
     settle(scene)
-    assert [(it.scope, it.replica) for it in scene.state.failures] == [(TRAINING, "ps-0")]
+    assert [(failure.scope, failure.replica) for failure in scene.state.failures] == [(TRAINING, "ps-0")]
 
 
-def test_a_server_is_not_awaited_for_ever_after_workers_that_were_done_and_killed() -> None:
+def test_server_exit_times_out_after_done_workers_are_killed() -> None:
     scene = Scene(joined=True).running().fail("worker-0", 137).fail("worker-1", 137)
     scene.state = decide(replace(scene.observed, done=frozenset({0, 1}))).state
     scene.now += SAVING_SECONDS + 1

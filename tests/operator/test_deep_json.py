@@ -1,4 +1,4 @@
-"""JSON of any depth is read, and nothing of it changes but what is too deep."""
+"""JSON of any depth can be decoded, and only the values that are nested too deeply are dropped."""
 
 import json
 from typing import Any
@@ -11,7 +11,7 @@ from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api.deep_json import KEPT_LEVELS, Decoder, cut
 
 TEXTS = st.text('{}[]"\\,:aä\n', max_size=6)
-VALUES = st.recursive(st.none() | st.integers() | TEXTS, lambda it: st.lists(it) | st.dictionaries(TEXTS, it))
+VALUES = st.recursive(st.none() | st.integers() | TEXTS, lambda inner: st.lists(inner) | st.dictionaries(TEXTS, inner))
 DEEP = 100_000
 
 
@@ -21,16 +21,16 @@ def within(value: Any, levels: int) -> Any:
     if not levels:
         return None
     if isinstance(value, list):
-        return [within(it, levels - 1) for it in value]
-    return {key: within(it, levels - 1) for key, it in value.items()}
+        return [within(item, levels - 1) for item in value]
+    return {key: within(item, levels - 1) for key, item in value.items()}
 
 
 @given(value=VALUES, levels=st.integers(0, 4))
-def test_what_is_deeper_is_null(value: Any, levels: int) -> None:
+def test_values_beyond_the_depth_limit_become_null(value: Any, levels: int) -> None:
     assert json.loads(cut(json.dumps(value), levels)) == within(value, levels)
 
 
-def test_what_stands_beside_something_too_deep_is_read() -> None:
+def test_sibling_of_a_too_deep_value_is_decoded() -> None:
     first, second = Decoder().decode(f'[{"[" * DEEP}{"]" * DEEP}, {{"name": "honest"}}]')
     assert json.dumps(first) == "[" * (KEPT_LEVELS - 1) + "null" + "]" * (KEPT_LEVELS - 1)
     assert second == {"name": "honest"}
@@ -39,13 +39,13 @@ def test_what_stands_beside_something_too_deep_is_read() -> None:
 @pytest.mark.parametrize(
     "rest", ["", '"' + "[" * DEEP, "]" * (DEEP + 1)], ids=["open", "open text", "closed too often"]
 )
-def test_what_is_no_json_is_refused_at_any_depth(rest: str) -> None:
+def test_invalid_json_is_rejected_at_any_depth(rest: str) -> None:
     with pytest.raises(json.JSONDecodeError):
         Decoder().decode("[" * DEEP + rest)
 
 
-def test_last_words_that_are_too_deep_are_not_worked_through(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They would be at each change of the pod, for nothing."""
+def test_too_deep_termination_message_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Parsing it again on every pod event would waste CPU."""
     monkeypatch.setattr(json, "_default_decoder", Decoder())
     end = observe._end({"exitCode": 1, "message": f'{{"a": {"[" * 2000}{"]" * 2000}}}'}, {})
     assert end is not None

@@ -1,4 +1,4 @@
-"""The definition, and what `kubectl get` shows."""
+"""The CRD's schema and the columns that `kubectl get` shows."""
 
 import re
 from dataclasses import fields, replace
@@ -23,17 +23,17 @@ def walk(node: dict[str, Any], path: str = "") -> Any:
         yield from walk(node["items"], f"{path}[]")
 
 
-def test_every_field_of_the_definition_is_described() -> None:
+def test_every_crd_field_has_a_description() -> None:
     schema = yaml.safe_load(crd.text())["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     bare = [p for p, n in walk(schema) if not n.get("description") and p != ".metadata" and not p.endswith("[]")]
     assert [path for path in bare if ".template." not in path] == [], "Kubernetes describes those of a pod"
 
 
-def test_what_the_operator_reads_of_a_status_cannot_be_left_out() -> None:
-    """People can edit it."""
+def test_status_fields_the_operator_reads_are_required() -> None:
+    """Users can edit the status."""
     status = status_schema.status()["properties"]
     for name, read in {"failures": Failure, "delays": Delay}.items():
-        assert {*status[name]["items"]["required"]} >= {it.name for it in fields(read)}
+        assert {*status[name]["items"]["required"]} >= {field.name for field in fields(read)}
     account = Ledger(until=NOW).to_status()
     assert {*status["goodput"]["required"]} == {*account} - {"ratio", "summary"}
 
@@ -42,14 +42,14 @@ ROOT = Path(__file__).parents[2]
 
 
 def at(path: str, resource: dict[str, Any]) -> Any:
-    """What a column shows."""
+    """Return the value at a column's JSON path."""
     value: Any = resource
     for name in path.removeprefix(".").split("."):
         value = value.get(name) if isinstance(value, dict) else None
     return value
 
 
-def test_what_kubectl_get_shows() -> None:
+def test_printer_columns_of_a_running_training() -> None:
     scene = Scene(a_spec(checkpoint={"everySteps": 5, "to": "/checkpoints"})).running()
     before = status_of(scene)
     scene.now += 60
@@ -81,13 +81,13 @@ def test_what_kubectl_get_shows() -> None:
     assert all(isinstance(row[c["name"]], kinds[c["type"]]) for c in columns)
 
 
-def test_what_kubectl_get_shows_of_one_that_nobody_has_looked_at() -> None:
+def test_unreconciled_training_shows_only_its_age() -> None:
     columns = crd.crd()["spec"]["versions"][0]["additionalPrinterColumns"]
     new = {"metadata": {"creationTimestamp": "2026-11-24T10:00:00Z"}}
     assert [c["name"] for c in columns if at(c["jsonPath"], new) is not None] == ["Age"]
 
 
-def test_the_columns_are_those_of_the_guide() -> None:
+def test_printer_columns_match_the_docs() -> None:
     columns = crd.crd()["spec"]["versions"][0]["additionalPrinterColumns"]
     shown = ["NAME", *(c["name"].upper() for c in columns if not c["priority"])]
     page = (ROOT / "docs/kubernetes.md").read_text()

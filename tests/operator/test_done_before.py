@@ -1,4 +1,4 @@
-"""A worker that is taken away or killed after its script has come to its end has lost nothing."""
+"""A worker that is deleted or killed after its script has finished does not count as a failure."""
 
 from dataclasses import replace
 from typing import Any
@@ -18,8 +18,8 @@ SAVES = {"everySteps": 50, "to": "/checkpoints"}
 DELETED: dict[str, Any] = {"terminating": 5_000_000_000.0, "taken": 0.0}
 
 
-def at_its_end(finished: set[int], **spec: Any) -> Scene:
-    """All have joined, and these workers have told that they are done."""
+def scene_with_done_workers(finished: set[int], **spec: Any) -> Scene:
+    """Return a scene in which all workers have joined and these have reported that they are done."""
     scene = Scene(a_spec(workers=2, strategy="Synchronous", **spec)).running()
     scene.state, scene.done = replace(scene.state, joined=True), frozenset(finished)
     scene.replaceable = frozenset({0, 1} - finished)
@@ -42,8 +42,8 @@ def gone(scene: Scene) -> None:
 
 @pytest.mark.parametrize("spec", [{}, {"checkpoint": SAVES}], ids=["plain", "saves"])
 @pytest.mark.parametrize("taken", [deleted, killed, gone])
-def test_what_happens_after_its_end_is_no_failure(taken: Any, spec: dict[str, Any]) -> None:
-    scene = at_its_end({1}, **spec)
+def test_losing_a_done_worker_is_not_a_failure(taken: Any, spec: dict[str, Any]) -> None:
+    scene = scene_with_done_workers({1}, **spec)
     taken(scene)
     decision = settle(scene)
     assert (decision.create, names(decision)) == ((), [])
@@ -54,13 +54,13 @@ def test_what_happens_after_its_end_is_no_failure(taken: Any, spec: dict[str, An
     assert scene.state.result == "Succeeded"
 
 
-def test_who_is_done_may_still_tell_its_end() -> None:
-    scene = at_its_end({0, 1})
+def test_done_workers_are_awaited_until_they_exit() -> None:
+    scene = scene_with_done_workers({0, 1})
     assert settle(scene).requeue_after is None
     assert (scene.state.ended, scene.state.result) == (frozenset(), None)
 
 
-def test_all_processes_of_a_pod_are_done_or_none() -> None:
+def test_pod_is_done_only_if_all_its_processes_are() -> None:
     raw = a_spec(workers=2, strategy="Synchronous", checkpoint=SAVES)
     raw["workers"]["processesPerReplica"] = 2
     for finished, failures in (({2}, 1), ({2, 3}, 0)):
@@ -70,8 +70,8 @@ def test_all_processes_of_a_pod_are_done_or_none() -> None:
         assert len(scene.state.failures) == failures
 
 
-def test_another_that_was_made_in_its_place_before_that_was_told_is_not_waited_for() -> None:
-    scene = at_its_end(set(), checkpoint=SAVES)
+def test_needless_replacement_does_not_block_success() -> None:
+    scene = scene_with_done_workers(set(), checkpoint=SAVES)
     scene.change("worker-1", **DELETED)
     settle(scene)
     del scene.pods["worker-1"]
@@ -88,8 +88,8 @@ def test_another_that_was_made_in_its_place_before_that_was_told_is_not_waited_f
 
 
 @pytest.mark.parametrize("ended", [True, False])
-def test_a_training_of_which_all_is_taken_away_at_its_end_has_come_to_its_end(ended: bool) -> None:
-    scene = at_its_end({0, 1} if ended else {0}, checkpoint=SAVES)
+def test_deleting_all_pods_succeeds_only_if_all_were_done(ended: bool) -> None:
+    scene = scene_with_done_workers({0, 1} if ended else {0}, checkpoint=SAVES)
     for name in scene.pods:
         scene.change(name, **DELETED)
     settle(scene)
@@ -100,21 +100,27 @@ def test_a_training_of_which_all_is_taken_away_at_its_end_has_come_to_its_end(en
     assert (scene.state.result == "Succeeded") == ended
 
 
-def test_who_ends_itself_as_failed_after_that_has_failed() -> None:
-    scene = at_its_end({1}).fail("worker-1", code=3)
+def test_done_worker_exiting_nonzero_is_a_failure() -> None:
+    scene = scene_with_done_workers({1}).fail("worker-1", code=3)
     settle(scene)
     assert [f.reason for f in scene.state.failures] == ["ExitCode"]
 
 
-def test_who_fails_because_the_others_have_ended_without_it_has_not() -> None:
-    scene = at_its_end({1}).fail("worker-1", details={"kind": "PeerLost", "message": "gone", "victim": True})
+def test_done_worker_losing_its_peers_is_not_a_failure() -> None:
+    scene = scene_with_done_workers({1}).fail(
+        "worker-1", details={"kind": "PeerLost", "message": "gone", "victim": True}
+    )
     scene.succeed("worker-0", "ps-0")
     settle(scene)
     assert (scene.state.failures, scene.state.result) == ((), "Succeeded")
 
 
-def test_one_whose_node_vanished_then_is_not_waited_for_for_ever() -> None:
-    scene = at_its_end({0, 1}).succeed("worker-0", "ps-0").change("worker-1", terminating=5_000_000_000.0, taken=0.0)
+def test_done_worker_on_lost_node_is_force_deleted() -> None:
+    scene = (
+        scene_with_done_workers({0, 1})
+        .succeed("worker-0", "ps-0")
+        .change("worker-1", terminating=5_000_000_000.0, taken=0.0)
+    )
     assert settle(scene).requeue_after is not None
     assert scene.state.result is None
     scene.now = 5_000_000_000.0 + 61
@@ -124,14 +130,14 @@ def test_one_whose_node_vanished_then_is_not_waited_for_for_ever() -> None:
 
 
 @pytest.mark.parametrize(("done", "phase"), [(True, "Running"), (False, "Failed")])
-def test_a_new_operator_asks_the_training_before_it_applies_a_deadline(done: bool, phase: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_new_operator_polls_before_applying_the_deadline(done: bool, phase: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create(runPolicy={"activeDeadlineSeconds": 500})
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         api.end("digits-worker-0", "digits-worker-1", code=137)
-        api.answer["workers"] = [{**it, "done": done} for it in api.answer["workers"]]
+        api.answer["workers"] = [{**worker, "done": done} for worker in api.answer["workers"]]
         api.age(1000)
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert api.status()["phase"] == phase
 
     run(test)

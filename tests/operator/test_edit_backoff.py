@@ -1,4 +1,4 @@
-"""Whoever keeps editing a training gets few repairs; nothing else is taken for an edit."""
+"""Repairs of repeated manual edits are rate-limited, and legitimate changes do not count as edits."""
 
 from collections.abc import Callable
 
@@ -27,7 +27,7 @@ def label(name: str) -> Edit:
 
 
 def unlabelled(api: Api, _: int) -> None:
-    """To the operator's lists and watches the pod is gone."""
+    """Remove the training label, which hides the pod from the operator's lists and watches."""
     api.pods[WORKER]["metadata"]["labels"].pop(labels.TRAINING, None)
     api.touch(api.pods[WORKER])
 
@@ -38,23 +38,24 @@ def annotation(api: Api, turn: int) -> None:
 
 
 async def repaired(api: Api, operator: Operator, edit: Edit, seconds: range) -> list[int]:
-    """Edit in each of these seconds; gives those in which a pod was deleted."""
-    found = []
+    """Edit at each of these seconds, and return the seconds at which a pod was deleted."""
+    repair_times = []
     for second in seconds:
         operator.seconds, before = second, api.calls.count(("DELETE", "pods"))
         edit(api, 100 + second)
         await operator.reconcile(3)
-        found += [second] * (api.calls.count(("DELETE", "pods")) > before)
-    return found
+        repair_times += [second] * (api.calls.count(("DELETE", "pods")) > before)
+    return repair_times
 
 
 @pytest.mark.parametrize(
-    "edit", [status, label(labels.ATTEMPT), label(labels.ORDINAL), label(labels.ROLE)],
+    "edit",
+    [status, label(labels.ATTEMPT), label(labels.ORDINAL), label(labels.ROLE)],
     ids=["status", "attempt", "ordinal", "role"],
-)  # fmt: skip
-def test_the_first_edit_is_repaired_at_once_and_others_later_and_later(edit: Edit) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+)
+def test_repeated_edits_are_repaired_with_backoff(edit: Edit) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         assert await repaired(api, operator, edit, range(0, 200, 5)) == [0, 5, 15, 35, 75, 135, 195]
@@ -64,9 +65,9 @@ def test_the_first_edit_is_repaired_at_once_and_others_later_and_later(edit: Edi
     run(test)
 
 
-def test_so_it_is_with_a_pod_that_the_operator_sees_no_more() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_repeated_label_removal_is_repaired_with_backoff() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         for _ in range(10):
@@ -77,13 +78,13 @@ def test_so_it_is_with_a_pod_that_the_operator_sees_no_more() -> None:
     run(test)
 
 
-def test_and_with_a_pod_that_is_made_to_look_like_one_that_has_failed() -> None:
+def test_repeated_incarnation_edit_is_repaired_with_backoff() -> None:
     def earlier(api: Api, _: int) -> None:
         api.pods[WORKER]["metadata"]["annotations"][labels.INCARNATION] = "0"
         api.touch(api.pods[WORKER])
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         api.end(WORKER, code=1)
@@ -94,9 +95,9 @@ def test_and_with_a_pod_that_is_made_to_look_like_one_that_has_failed() -> None:
 
 
 @pytest.mark.parametrize("incarnation", [10**17, 10**18 - 1, 10**18, 2**63 - 1])
-def test_no_incarnation_in_a_status_has_pods_made_without_end(incarnation: int) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_huge_incarnation_causes_no_pod_recreation_loop(incarnation: int) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         delay = {"scope": "worker-0-1", "count": 1, "until": TIME, "incarnation": incarnation}
@@ -108,9 +109,9 @@ def test_no_incarnation_in_a_status_has_pods_made_without_end(incarnation: int) 
     run(test)
 
 
-def test_who_waits_is_told_once_and_is_come_back_to() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_edit_backoff_warns_once_and_requeues() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         await repaired(api, operator, status, range(4))
@@ -125,9 +126,9 @@ def test_who_waits_is_told_once_and_is_come_back_to() -> None:
     run(test)
 
 
-def test_another_training_of_the_name_does_not_wait() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_recreated_training_does_not_inherit_edit_backoff() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         await repaired(api, operator, status, range(2))
@@ -148,7 +149,7 @@ def failure(api: Api, _: int) -> None:
 
 
 def copy(api: Api, turn: int) -> None:
-    """Of a pod, as `kubectl debug` makes one: it is nobody's."""
+    """Add an unowned copy of a pod, as `kubectl debug` does."""
     metadata = {"name": "copy", "namespace": KEY.namespace, "uid": "copy", "creationTimestamp": TIME}
     given = {labels.TRAINING: KEY.name, labels.ROLE: str(turn)}
     api.pods["copy"] = {**api.pods[WORKER], "metadata": {**metadata, "labels": given}}
@@ -156,9 +157,9 @@ def copy(api: Api, turn: int) -> None:
 
 
 @pytest.mark.parametrize("change", [annotation, copy, label("topology.kubernetes.io/zone"), specification, failure])
-def test_what_others_may_change_is_no_edit(change: Edit) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_legitimate_changes_do_not_count_as_edits(change: Edit) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         for turn in range(10, 14):
@@ -169,9 +170,9 @@ def test_what_others_may_change_is_no_edit(change: Edit) -> None:
     run(test)
 
 
-def test_nor_is_a_status_whose_answer_was_lost() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_timed_out_status_write_does_not_count_as_an_edit() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         write = operator.cluster.write_status

@@ -14,7 +14,7 @@ from tests.operator.builders import a_spec, a_subject, built_pod
 @pytest.mark.parametrize(
     ("version", "api_version"), [*zip(("1.37", "1.36"), SCHEDULERS["Kubernetes"].api_versions, strict=True)]
 )
-def test_kubernetes_own_pod_group_fits_its_openapi_schema(version, api_version):
+def test_native_pod_group_matches_its_openapi_schema(version, api_version):
     scheduler = SCHEDULERS["Kubernetes"]
     group = Group("digits-1", size=3, queue=None, priority_class="high")
     item = {
@@ -29,7 +29,7 @@ def test_kubernetes_own_pod_group_fits_its_openapi_schema(version, api_version):
         kubernetes_validate.validate(each, version, strict=True)
 
 
-def test_a_restart_gets_a_new_group_and_the_end_deletes_it():
+def test_pod_group_is_replaced_on_restart_and_deleted_at_end():
     async def test(api, client):
         api.create(gang={"scheduler": "Volcano"})
         operator = Operator(client)
@@ -48,12 +48,12 @@ def test_a_restart_gets_a_new_group_and_the_end_deletes_it():
 
 
 @pytest.mark.parametrize("finished", [False, True])
-def test_a_replacement_does_not_wait_for_finished_members(finished):
+def test_replacement_does_not_wait_for_finished_gang_members(finished):
     placement = SCHEDULERS["Coscheduling"].placement(Group("digits-1", 3, None, None, has_finished_members=finished))
     assert list(placement.labels.values()) == ([] if finished else ["digits-1"])
 
 
-def test_the_templates_scheduler_name_wins():
+def test_template_scheduler_name_overrides_gang_default():
     spec = a_spec()
     spec["workers"]["template"]["spec"]["schedulerName"] = "default-scheduler"
     placement = SCHEDULERS["Coscheduling"].placement(Group("digits-1", 3, None, None))
@@ -63,10 +63,11 @@ def test_the_templates_scheduler_name_wins():
     )
 
 
-def test_pods_are_not_told_of_the_gang_because_older_trainers_reject_the_field():
+def test_gang_settings_are_not_sent_to_pods():
+    """Older trainers reject the field."""
     assert "gang" not in str(built_pod(a_subject(a_spec(gang={"scheduler": "KAI"})), Role.WORKER, 0, 0, 0))
 
 
-def test_a_queue_is_refused_for_a_scheduler_without_queues():
+def test_queue_is_rejected_for_scheduler_without_queues():
     with pytest.raises(ValueError, match="`queue` applies only to Volcano and KAI"):
         TrainingSpec.model_validate(a_spec(gang={"scheduler": "Coscheduling", "queue": "a"}))

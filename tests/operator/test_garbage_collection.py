@@ -1,4 +1,4 @@
-"""Full collections of garbage look only at what is new, and once an hour at all."""
+"""Full garbage collections scan only new objects, and scan all objects once an hour."""
 
 import gc
 import weakref
@@ -9,8 +9,8 @@ import pytest
 from paceline_operator.garbage_collection import WHOLE_SECONDS, ShortCollections
 
 
-class Circle:
-    """Refers to itself."""
+class Cycle:
+    """An object that refers to itself."""
 
     def __init__(self) -> None:
         self.own = self
@@ -18,7 +18,7 @@ class Circle:
 
 @pytest.fixture
 def clock() -> Iterator[list[float]]:
-    """What `ShortCollections` reads; it works until the test's end."""
+    """Install `ShortCollections` for one test and yield its fake clock."""
     now = [0.0]
     short = ShortCollections(lambda: now[0])
     gc.callbacks.append(short)
@@ -27,15 +27,15 @@ def clock() -> Iterator[list[float]]:
     gc.unfreeze()
 
 
-def test_what_a_collection_has_left_is_not_looked_at_for_an_hour(clock: list[float]) -> None:
-    lasting = Circle()
+def test_survivors_of_a_collection_are_frozen_for_an_hour(clock: list[float]) -> None:
+    lasting = Cycle()
     gc.collect()
     assert gc.get_freeze_count() > 1000
     seen = weakref.ref(lasting)
     del lasting
     gc.collect()
     assert seen() is not None, "it was there before"
-    young = weakref.ref(Circle())
+    young = weakref.ref(Cycle())
     gc.collect()
     assert young() is None
     clock[0] = WHOLE_SECONDS
@@ -45,7 +45,7 @@ def test_what_a_collection_has_left_is_not_looked_at_for_an_hour(clock: list[flo
     assert gc.get_freeze_count() > 1000
 
 
-def test_collections_of_the_young_change_nothing(clock: list[float]) -> None:
+def test_young_generation_collections_freeze_nothing(clock: list[float]) -> None:
     gc.collect(0)
     gc.collect(1)
     assert gc.get_freeze_count() == 0

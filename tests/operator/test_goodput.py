@@ -1,4 +1,4 @@
-"""The ledger of productive and lost time: everything adds up to the wall time, whenever answers come."""
+"""The ledger's productive and lost time add up to the wall time, however the polls are timed."""
 
 import json
 from dataclasses import replace
@@ -21,10 +21,10 @@ def spent(step: int, at: float | None, **seconds: float) -> TimeSpent:
 
 
 def after(*observations: Observation) -> Ledger:
-    """The ledger after observations at so many seconds from the start, each by an operator that was started for it."""
+    """Return the ledger after these observations, with a round trip through the status after each."""
     ledger = Ledger(START)
-    for seconds, stage, said in observations:
-        ledger = account(ledger, stage, START + seconds, said)
+    for seconds, stage, report in observations:
+        ledger = account(ledger, stage, START + seconds, report)
         ledger = Ledger.from_status(json.loads(json.dumps(ledger.to_status())))
     return ledger
 
@@ -63,7 +63,11 @@ HISTORIES: dict[str, tuple[tuple[Observation, ...], dict[str, float]]] = {
         {"pending": 4, "startup": 6, "productive": 6, "straggler": 6},
     ),
     "a process that says nothing of its time": (
-        ((4, STARTUP, None), (9, TRAINING, TimeSpent(None, 3, START + 9)), (14, TRAINING, TimeSpent(None, 9, START + 14))),
+        (
+            (4, STARTUP, None),
+            (9, TRAINING, TimeSpent(None, 3, START + 9)),
+            (14, TRAINING, TimeSpent(None, 9, START + 14)),
+        ),
         {"pending": 4, "startup": 5, "productive": 5},
     ),
     "the end": (
@@ -74,14 +78,23 @@ HISTORIES: dict[str, tuple[tuple[Observation, ...], dict[str, float]]] = {
         ((4, STARTUP, None), (17, STOPPED, spent(40, None, productive=8, shutdown=1))),
         {"pending": 4, "startup": 4, "productive": 8, "shutdown": 1},
     ),
-    "the end without termination message": ((*FIRST, (15, STOPPED, None)), {"pending": 4, "startup": 6, "productive": 2, "shutdown": 3}),
+    "the end without termination message": (
+        (*FIRST, (15, STOPPED, None)),
+        {"pending": 4, "startup": 6, "productive": 2, "shutdown": 3},
+    ),
     "finished is finished": (
         (*FIRST, (15, STOPPED, None), (500, STOPPED, spent(99, None, productive=90))),
         {"pending": 4, "startup": 6, "productive": 2, "shutdown": 3},
     ),
     "a failure before anything has trained": (((4, RESTART, None), (9, PENDING, None)), {"pending": 4}),
     "a restart is one until it trains": (
-        (*FIRST, (14, RESTART, None), (20, PENDING, None), (30, STARTUP, None), (45, TRAINING, spent(5, 45, productive=3))),
+        (
+            *FIRST,
+            (14, RESTART, None),
+            (20, PENDING, None),
+            (30, STARTUP, None),
+            (45, TRAINING, spent(5, 45, productive=3)),
+        ),
         {"pending": 4, "startup": 6, "productive": 2, "restart": 30, "rework": 3},
     ),
     "rework ends at the step of the earlier attempt": (
@@ -97,24 +110,30 @@ HISTORIES: dict[str, tuple[tuple[Observation, ...], dict[str, float]]] = {
         {"pending": 4, "startup": 6, "productive": 2, "restart": 2},
     ),
     "a suspension counts as nothing, and its steps are repeated": (
-        (*FIRST, (14, STOPPED, None), (1000, STOPPED, None), (2000, PENDING, None), (2003, STARTUP, None),
-         (2010, TRAINING, spent(10, 2010, productive=3))),
+        (
+            *FIRST,
+            (14, STOPPED, None),
+            (1000, STOPPED, None),
+            (2000, PENDING, None),
+            (2003, STARTUP, None),
+            (2010, TRAINING, spent(10, 2010, productive=3)),
+        ),
         {"pending": 7, "startup": 10, "productive": 2, "shutdown": 2, "rework": 3},
     ),
     "a clock that goes back": (
         ((4, STARTUP, None), (3, PENDING, None), (2, STARTUP, None), (8, RESTART, None)),
         {"pending": 4, "startup": 4},
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", HISTORIES)
-def test_where_the_time_went(name: str) -> None:
+def test_time_is_attributed_to_the_right_reasons(name: str) -> None:
     observations, expected = HISTORIES[name]
     assert parts(after(*observations)) == pytest.approx(expected)
 
 
-def test_time_that_is_not_accounted_yet_can_be_told() -> None:
+def test_unaccounted_time_is_settled_only_before_training() -> None:
     ledger = after((4, STARTUP, None))
     assert parts(settled(ledger, START + 9)) == {"pending": 4, "startup": 5}
     assert parts(settled(ledger, START + 2)) == {"pending": 4}
@@ -122,16 +141,16 @@ def test_time_that_is_not_accounted_yet_can_be_told() -> None:
     assert settled(training, START + 90) == training, "only the training knows"
 
 
-def test_the_share_is_shown() -> None:
-    found = after(*FIRST, (22, TRAINING, spent(90, 22, productive=12))).to_status()
-    assert (found["ratio"], found["summary"], found["productiveSeconds"]) == (0.5455, "55%", 12)
-    assert found["lostSeconds"] == {"pending": 4, "startup": 6}
-    assert found["accountedTime"] == "2025-11-24T16:00:22.000Z"
+def test_status_shows_the_goodput_ratio() -> None:
+    goodput = after(*FIRST, (22, TRAINING, spent(90, 22, productive=12))).to_status()
+    assert (goodput["ratio"], goodput["summary"], goodput["productiveSeconds"]) == (0.5455, "55%", 12)
+    assert goodput["lostSeconds"] == {"pending": 4, "startup": 6}
+    assert goodput["accountedTime"] == "2025-11-24T16:00:22.000Z"
     assert "ratio" not in Ledger(START).to_status()
 
 
 class Process:
-    """Server 0 of one attempt: counts its own time, on a clock that need not be right."""
+    """Server 0 of one attempt, which measures time on a clock that may run fast or slow."""
 
     def __init__(self, speed: float) -> None:
         self.speed, self.spent, self.step = speed, dict[str, float](), 0
@@ -147,13 +166,13 @@ MOVES = st.sampled_from(["wait", "run", "train", "train", "train", "poll", "poll
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.data())
-def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
-    """Any sequence of stages, answers (late, missing, from clocks that go wrong) and restarts of the operator."""
+def test_ledger_adds_up_to_the_wall_time(data: st.DataObject) -> None:
+    """Try random stages, operator restarts, and reports that are late, missing or from a wrong clock."""
     now = START
     ledger, stage, process, stopped, paused_since = Ledger(START), PENDING, Process(1.0), 0.0, 0.0
     for _ in range(data.draw(st.integers(1, 40))):
         move, length = data.draw(MOVES), data.draw(SECONDS)
-        said: TimeSpent | None = None
+        report: TimeSpent | None = None
         now += length
         if stage is STOPPED:
             if move != "resume":
@@ -164,8 +183,8 @@ def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
             process.live(length, data.draw(st.sampled_from([PRODUCTIVE, "straggler", "data", "rework"])))
         elif move == "poll":
             at = now - data.draw(st.floats(0, 10))
-            said = TimeSpent(dict(process.spent) if data.draw(st.booleans()) else None, process.step, at)
-            stage = TRAINING if said.begun and stage is not RESTART else stage
+            report = TimeSpent(dict(process.spent) if data.draw(st.booleans()) else None, process.step, at)
+            stage = TRAINING if report.begun and stage is not RESTART else stage
         elif move == "run" and stage is PENDING:
             stage = STARTUP
         elif move == "fail":
@@ -174,7 +193,7 @@ def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
         elif move == "suspend":
             stage, paused_since = STOPPED, now
         before = ledger
-        ledger = account(ledger, stage, now, said)
+        ledger = account(ledger, stage, now, report)
         if data.draw(st.booleans()):  # the operator is started anew, or forgets what it did not write
             ledger = Ledger.from_status(json.loads(json.dumps(ledger.to_status())))
         assert all(ledger.seconds.get(r, 0.0) >= s - 1e-9 for r, s in before.seconds.items()), (
@@ -190,22 +209,22 @@ def test_everything_adds_up_to_the_wall_time(data: st.DataObject) -> None:
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.tuples(SECONDS, st.sampled_from([PRODUCTIVE, "straggler", "data"]), st.booleans()), min_size=1))
-def test_the_ledger_agrees_with_the_training(stretches: list[tuple[float, str, bool]]) -> None:
-    """Whatever polls are answered, the end is exactly what the training told, and the rest was startup and shutdown."""
+def test_ledger_matches_the_times_the_training_reports(stretches: list[tuple[float, str, bool]]) -> None:
+    """This holds whichever polls are missed."""
     process, ledger, now = Process(1.0), account(Ledger(START), STARTUP, START + 3), START + 10
     for length, reason, answered in stretches:
         process.live(length, reason)
         now += length
-        said = TimeSpent(dict(process.spent), process.step, now) if answered else None
-        ledger = account(ledger, TRAINING if said and said.begun else STARTUP, now, said)
+        report = TimeSpent(dict(process.spent), process.step, now) if answered else None
+        ledger = account(ledger, TRAINING if report and report.begun else STARTUP, now, report)
     ledger = account(ledger, STOPPED, now, TimeSpent(dict(process.spent), process.step, None))
     expected: dict[str, Any] = {**process.spent, "pending": 3.0, "startup": 7.0}
-    found = parts(ledger)
-    for reason in {*expected, *found}:
-        assert found.get(reason, 0.0) == pytest.approx(expected.get(reason, 0.0), abs=0.002 * len(stretches)), reason
+    actual = parts(ledger)
+    for reason in {*expected, *actual}:
+        assert actual.get(reason, 0.0) == pytest.approx(expected.get(reason, 0.0), abs=0.002 * len(stretches)), reason
 
 
-def test_the_ledger_is_not_edited() -> None:
+def test_account_does_not_mutate_the_ledger() -> None:
     ledger = after(*FIRST)
     copy = replace(ledger, seconds=dict(ledger.seconds), reported=dict(ledger.reported))
     account(ledger, RESTART, START + 90, spent(99, 90, productive=70))

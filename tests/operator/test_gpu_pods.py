@@ -1,4 +1,4 @@
-"""Pods with GPUs, root images and the host's network: what they get, what is refused, and what the status says."""
+"""Pods with GPUs, root images or host networking: their settings, validation and status."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def selected(process: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "LocalSteps", "AllReduce"])
-def test_local_rank_and_device_zero_are_each_process_s_own_gpu(strategy: str) -> None:
+def test_local_rank_and_visible_gpu_match_per_process(strategy: str) -> None:
     processes = processes_of(with_gpus(8, strategy=strategy))
     assert (
         [selected(each) for each in processes] == [each["CUDA_VISIBLE_DEVICES"] for each in processes] == [*"01234567"]
@@ -54,7 +54,7 @@ def test_local_rank_and_device_zero_are_each_process_s_own_gpu(strategy: str) ->
     ],
     ids=["time slices", "fewer processes", "Intel"],
 )
-def test_visible_devices(raw: Any, given: dict[str, str], variable: str, seen: list[str]) -> None:
+def test_each_process_gets_its_visible_device(raw: Any, given: dict[str, str], variable: str, seen: list[str]) -> None:
     assert [each[variable] for each in processes_of(raw, **given)] == seen
 
 
@@ -62,7 +62,7 @@ def test_visible_devices(raw: Any, given: dict[str, str], variable: str, seen: l
     ("given", "applies"),
     [({}, True), ({"NVIDIA_VISIBLE_DEVICES": "MIG-a,MIG-b"}, False), ({"CUDA_VISIBLE_DEVICES": "0"}, False)],
 )
-def test_torchrun_s_layout_needs_a_whole_gpu_for_each_process(given: dict[str, str], applies: bool) -> None:
+def test_torchrun_layout_needs_a_whole_gpu_per_process(given: dict[str, str], applies: bool) -> None:
     raw = with_gpus(2, strategy="AllReduce")
     layout = devices.torchrun_layout(processes_of(raw, **given)[1], a_subject(raw).spec.workers, 3)
     expected = {"CUDA_VISIBLE_DEVICES": "0,1", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "1"}
@@ -81,14 +81,14 @@ def test_torchrun_s_layout_needs_a_whole_gpu_for_each_process(given: dict[str, s
         (with_gpus(2, resource="nvidia.com/gpu.shared"), False, True),
     ],
 )
-def test_processes_must_fit_the_gpus(raw: Any, is_refused: bool, shares: bool) -> None:
+def test_more_processes_than_gpus_need_explicit_sharing(raw: Any, is_refused: bool, shares: bool) -> None:
     problems = pods.problems(a_subject(raw))
     assert [problem.partition(":")[0] for problem in problems] == ["spec.workers.processesPerReplica"] * is_refused
     assert ("PACELINE_SHARES_GPU" in processes_of(raw)[0]) == shares
 
 
 @pytest.mark.parametrize(("reported", "events"), [([None], 0), (["x"], 0), ([1, 1, None], 1)])
-def test_training_on_the_cpu_is_one_event_and_a_condition(reported: list[Any], events: int) -> None:
+def test_unused_gpu_sets_a_condition_and_one_event(reported: list[Any], events: int) -> None:
     scene = Scene(with_gpus(1)).running()
     before = status_of(scene)
     posted = []
@@ -102,7 +102,7 @@ def test_training_on_the_cpu_is_one_event_and_a_condition(reported: list[Any], e
         assert posted[0].startswith("worker-1 trains on the CPU")
 
 
-def test_a_training_that_ends_before_the_first_poll_reports_its_unused_gpu() -> None:
+def test_unused_gpu_is_read_from_the_termination_message() -> None:
     summary = {"step": 3, "loss": None, "reported": {}, "verdict": None, "gpu_unused": 0}
     assert TrainingProgress.from_summary(summary, 2).gpu_unused == "worker-0"
 
@@ -115,11 +115,11 @@ def test_a_training_that_ends_before_the_first_poll_reports_its_unused_gpu() -> 
         ('secret "token" not found', False),
     ],
 )
-def test_a_root_image_s_status_names_the_line_to_add(message: str, is_advised: bool) -> None:
+def test_root_image_error_suggests_run_as_user(message: str, is_advised: bool) -> None:
     trouble = Trouble("CreateContainerConfigError", message)
-    found = status_of(Scene().running().change("worker-0", phase="Pending", trouble=trouble))
-    assert message in found["message"]
-    assert ("securityContext: {runAsUser: 1000}" in found["message"]) == is_advised
+    new_status = status_of(Scene().running().change("worker-0", phase="Pending", trouble=trouble))
+    assert message in new_status["message"]
+    assert ("securityContext: {runAsUser: 1000}" in new_status["message"]) == is_advised
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,9 @@ def test_a_root_image_s_status_names_the_line_to_add(message: str, is_advised: b
         ({"hostNetwork": True}, "Insecure", "ClusterFirstWithHostNet", False),
     ],
 )
-def test_workers_on_the_host_s_network(pod: Any, transport: str, dns_policy: str | None, is_open: bool) -> None:
+def test_host_network_sets_dns_policy_and_ingress(
+    pod: Any, transport: str, dns_policy: str | None, is_open: bool
+) -> None:
     raw = a_spec(security={"transport": transport})
     raw["workers"]["template"]["spec"] |= pod
     subject = a_subject(raw)

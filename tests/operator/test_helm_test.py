@@ -27,7 +27,7 @@ def wanted(*secrets: str) -> dict[str, Any]:
 
 @contextmanager
 def ended(api: Api, phase: str) -> Iterator[None]:
-    """An operator that ends each training at once."""
+    """Run a fake operator that finishes each training immediately."""
 
     async def end() -> None:
         while True:
@@ -41,30 +41,30 @@ def ended(api: Api, phase: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("secrets", [(), ("registry", "other")])
-def test_the_training_is_a_right_one_and_has_the_secrets_of_the_chart(secrets: tuple[str, ...]) -> None:
-    found = wanted(*secrets)
-    assert validation.problems(found) == []
-    pod = found["spec"]["workers"]["template"]["spec"]
+def test_helm_test_training_is_valid_and_has_pull_secrets(secrets: tuple[str, ...]) -> None:
+    training = wanted(*secrets)
+    assert validation.problems(training) == []
+    pod = training["spec"]["workers"]["template"]["spec"]
     assert pod.get("imagePullSecrets", []) == [{"name": name} for name in secrets]
     assert pod["containers"][0]["image"] == "example/trainer:1"
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_it_waits_for_either_end_and_cleans_up(phase: str, capsys: pytest.CaptureFixture[str]) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_helm_test_reports_the_result_and_cleans_up(phase: str, capsys: pytest.CaptureFixture[str]) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         with ended(api, phase):
-            assert await helm_test.HelmTest(found, wanted()).run() == phase
+            assert await helm_test.HelmTest(api_client, wanted()).run() == phase
         assert api.trainings == {}
 
     run(test)
     assert f"{phase}: as it went" in capsys.readouterr().out
 
 
-def test_the_training_of_an_interrupted_test_is_replaced(capsys: pytest.CaptureFixture[str]) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_helm_test_replaces_a_leftover_training(capsys: pytest.CaptureFixture[str]) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.trainings[NAME] = {**wanted(), "status": {"phase": "Failed", "message": "of old"}}
         with ended(api, "Succeeded"):
-            assert await helm_test.HelmTest(found, wanted()).run() == "Succeeded"
+            assert await helm_test.HelmTest(api_client, wanted()).run() == "Succeeded"
         assert api.trainings == {}
 
     run(test)

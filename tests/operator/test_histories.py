@@ -1,4 +1,4 @@
-"""Random histories of a training: whatever happens to its pods, in whatever order, its operator decides soundly."""
+"""The operator's decisions stay sound over random sequences of pod events."""
 
 import os
 
@@ -32,12 +32,15 @@ SAVED = {"everySteps": 10, "to": "/checkpoints"}
 
 
 class History(RuleBasedStateMachine):
-    """Users, scripts, nodes and the clock take turns with the operator, which looks when it likes."""
+    """A state machine in which users, scripts, nodes, the clock and the operator act in random order."""
 
     @initialize(
-        mode=st.sampled_from(sorted(MODES)), workers=st.integers(2, 4), saves=st.booleans(), limit=st.integers(0, 3),
+        mode=st.sampled_from(sorted(MODES)),
+        workers=st.integers(2, 4),
+        saves=st.booleans(),
+        limit=st.integers(0, 3),
         skew=st.sampled_from(SKEWS),
-    )  # fmt: skip
+    )
     def create(self, mode: str, workers: int, saves: bool, limit: int, skew: float) -> None:
         more = {"checkpoint": SAVED} if saves else {}
         self.scene = Scene(a_spec(workers, strategy=mode, runPolicy={"backoffLimit": limit}, **more))
@@ -52,7 +55,7 @@ class History(RuleBasedStateMachine):
         self.reconcile()
 
     def reconcile(self) -> Decision:
-        """One reconciliation: the state is written and read again, or the decision carried out."""
+        """Reconcile once: round-trip the state through the status, or carry out the decision."""
         before, decision = self.scene.state, decide(self.scene.observed)
         acts = (*decision.create, *decision.delete, *decision.kill)
         assert decision.state == before or not acts, "first persist, then act"
@@ -74,7 +77,7 @@ class History(RuleBasedStateMachine):
         return decision
 
     def take(self, pod: Pod) -> None:
-        """As the API server does: one that has ended goes at once."""
+        """Delete a pod as the API server does: a finished pod disappears immediately."""
         if pod.phase in ("Succeeded", "Failed"):
             del self.pods[pod.replica]
         elif pod.terminating is None:
@@ -137,12 +140,12 @@ class History(RuleBasedStateMachine):
     @rule(workers=st.integers(2, 4))
     def is_scaled(self, workers: int) -> None:
         if self.scene.state.result is None:
-            asked = self.scene.spec.workers.model_copy(update={"replicas": workers})
-            self.scene.spec = self.scene.spec.model_copy(update={"workers": asked})
+            new_workers = self.scene.spec.workers.model_copy(update={"replicas": workers})
+            self.scene.spec = self.scene.spec.model_copy(update={"workers": new_workers})
 
     @rule(keeps=st.booleans())
     def training_answers(self, keeps: bool) -> None:
-        """At /status: for which workers it keeps the places; the operator that begins anew does not know it."""
+        """Report which workers are replaceable, or nothing, as after an operator restart."""
         processes = range(self.scene.spec.workers.replicas)
         self.scene.replaceable = frozenset(processes) if keeps else None
         self.scene.reported_at = self.scene.now if keeps else None
@@ -157,7 +160,7 @@ class History(RuleBasedStateMachine):
         assert len(str(state.to_status())) < 20_000
 
     def teardown(self) -> None:
-        """When nothing more happens it becomes what is asked for, in a bounded number of looks."""
+        """Check that the training converges in a bounded number of reconciliations once events stop."""
         if not hasattr(self, "scene"):
             return
         for _ in range(LOOKS):
@@ -175,7 +178,7 @@ class History(RuleBasedStateMachine):
         assert not suspended or state.result or not self.pods
 
     def nodes_and_scripts_go_on(self) -> None:
-        """Pods begin and go; servers end after the last worker, and workers fail that have lost one."""
+        """Start and delete pods, end servers after the last worker, and fail workers that lost a server."""
         for pod in list(self.pods.values()):
             if pod.terminating is not None:
                 del self.pods[pod.replica]
@@ -191,16 +194,16 @@ class History(RuleBasedStateMachine):
                 self.end(pod, 0)
 
     def is_whole(self) -> bool:
-        """Whether each replica has its pod, or its script has ended well."""
+        """Return True if every replica has a running pod or has finished successfully."""
         state, there = self.scene.state, {(p.role, p.ordinal) for p in self.pods.values() if p.phase == "Running"}
         done = {(Role.WORKER, n) for n in state.ended}
         return {*pods_of(self.scene.spec)} <= there | done
 
 
 def servers(spec: TrainingSpec) -> list[tuple[Role, int]]:
-    return [it for it in pods_of(spec) if it[0] is not Role.WORKER]
+    return [replica for replica in pods_of(spec) if replica[0] is not Role.WORKER]
 
 
 @pytest.mark.scalable
-def test_random_histories_end_as_they_are_asked_for() -> None:
+def test_random_histories_converge_to_the_desired_state() -> None:
     run_state_machine_as_test(History, settings=settings(max_examples=HISTORIES, stateful_step_count=40, deadline=None))  # type: ignore[no-untyped-call]

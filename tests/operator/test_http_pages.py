@@ -17,26 +17,26 @@ from paceline_operator.watches.watch_health import Health
 from tests.operator.api import Api, Operator, answer, run, running
 
 
-def test_the_operator_serves_on_ipv4_and_ipv6() -> None:
+def test_operator_serves_on_ipv4_and_ipv6() -> None:
     async def main() -> list[int]:
         metrics = Metrics()
         runner = await http_pages.serve(":0", metrics, Health(metrics))
         try:
             async with aiohttp.ClientSession() as session:
-                places = [f"[{a[0]}]:{a[1]}" if ":" in a[0] else f"{a[0]}:{a[1]}" for a in runner.addresses]
-                return [(await session.get(f"http://{place}/healthz")).status for place in places]
+                addresses = [f"[{a[0]}]:{a[1]}" if ":" in a[0] else f"{a[0]}:{a[1]}" for a in runner.addresses]
+                return [(await session.get(f"http://{address}/healthz")).status for address in addresses]
         finally:
             await runner.cleanup()
 
     assert asyncio.run(main()) == [200] * (2 if socket.has_dualstack_ipv6() else 1)
 
 
-def test_a_training_is_asked_at_its_address_of_ipv6() -> None:
+def test_training_is_polled_at_an_ipv6_address() -> None:
     if not socket.has_dualstack_ipv6():
         pytest.skip("machine: no IPv6")
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         server = api.pods["digits-ps-0"]
@@ -48,19 +48,19 @@ def test_a_training_is_asked_at_its_address_of_ipv6() -> None:
     run(test)
 
 
-def test_no_connection_to_a_training_stays_open() -> None:
-    """There may be more trainings than files that a process may open: 1,024 by default."""
+def test_status_polls_keep_no_connection_open() -> None:
+    """There may be more trainings than the limit on open files, which is 1,024 by default."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         assert api.asked
         assert not api.kept_open
 
     run(test)
 
 
-def test_a_long_scrape_holds_up_nothing_else() -> None:
+def test_slow_metrics_scrape_does_not_block_healthz() -> None:
     begun, can_exit = threading.Event(), threading.Event()
 
     class Many(Collector):

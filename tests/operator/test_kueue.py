@@ -100,7 +100,7 @@ CASES = {  # training, request, its Workload's conditions -> reason for holding 
 
 
 @pytest.mark.parametrize(("training", "wanted", "conditions", "reason", "step"), CASES.values(), ids=CASES)
-def test_the_next_step(training, wanted, conditions, reason, step):
+def test_hold_reason_and_next_step_for_each_workload_state(training, wanted, conditions, reason, step):
     workload = None if conditions is None else a_workload(conditions)
     hold = admission.hold(training, wanted, workload)
     assert (hold and hold.reason) == reason
@@ -108,20 +108,20 @@ def test_the_next_step(training, wanted, conditions, reason, step):
     assert (true_conditions(taken) if isinstance(taken, Workload) else taken) == step
 
 
-def test_an_eviction_suspends_the_training_and_counts_no_restart():
+def test_eviction_suspends_without_counting_a_restart():
     training = observed("running")
     decision = decide(replace(training, hold=admission.hold(training, REQUEST, a_workload(PREEMPTED))))
     assert decision.state == replace(training.state, suspended=True)
 
 
-def test_giving_way_clears_the_admission_and_records_the_time_used():
+def test_release_clears_admission_and_records_time_used():
     workload = a_workload(PREEMPTED, admission={"clusterQueue": "all"}, accumulatedPastExecutionTimeSeconds=5)
     status = workload.released(NOW + 60).item["status"]
     assert ("admission" in status, status["accumulatedPastExecutionTimeSeconds"]) == (False, 65)
 
 
 @pytest.mark.parametrize(("minimum", "reason"), [({}, "WaitForRecovery"), ({"minReplicas": 1}, "Started")])
-def test_a_missing_worker_makes_the_pods_unready_unless_the_training_continues(minimum, reason):
+def test_missing_worker_unsets_pods_ready_without_min_replicas(minimum, reason):
     spec = a_spec(checkpoint={"to": "/saved", "everySteps": 1})
     spec["workers"] |= minimum
     scene = Scene(spec, joined=True).running()
@@ -131,7 +131,7 @@ def test_a_missing_worker_makes_the_pods_unready_unless_the_training_continues(m
     assert stored.why("PodsReady").reason == reason
 
 
-def test_pods_take_their_own_flavors_and_the_updates_of_admission_checks():
+def test_pods_get_their_flavors_and_admission_check_updates():
     assignments = [{"name": "ps", "flavors": {"cpu": "plain"}}, {"name": "worker", "flavors": {"cpu": "a", "gpu": "a"}}]
     updates = [{"name": "worker", "annotations": {"provisioned": "1"}}, {"name": "ps", "labels": {"other": "1"}}]
     workload = a_workload(
@@ -149,13 +149,13 @@ def test_pods_take_their_own_flavors_and_the_updates_of_admission_checks():
     assert "other" not in pod["metadata"]["labels"]
 
 
-def test_the_workload_holds_no_environment():
+def test_workload_omits_environment_variables():
     spec = a_spec()
     spec["workers"]["template"]["spec"]["containers"][0]["env"] = [{"name": "TOKEN", "value": "hunter2"}]
     assert "hunter2" not in str(request.workload(a_subject(spec), LABELS, priority=0))
 
 
-def test_a_labelled_training_waits_in_a_cluster_without_kueue():
+def test_queued_training_waits_if_kueue_is_not_installed():
     async def test(api, client):
         api.create()["metadata"]["labels"] = dict(LABELS)
         api.refusals["workloads"] = (404, "NotFound", "404 page not found")
@@ -170,7 +170,7 @@ def test_a_labelled_training_waits_in_a_cluster_without_kueue():
     run(test)
 
 
-def test_a_training_that_started_without_a_queue_keeps_running():
+def test_queue_label_does_not_stop_a_running_training():
     async def test(api, client):
         training = api.create()
         await running(api, Operator(client))

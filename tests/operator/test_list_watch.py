@@ -1,4 +1,4 @@
-"""The watch of pods: whatever the API server does, each pod is told of, and one that is odd harms no other."""
+"""The pod watch delivers every pod despite API server faults and malformed pods."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ def a_pod(name: str, version: int) -> Object:
 
 
 def lists(version: int, *pods: Object, more: str = "") -> Answer:
-    """A list, or a part of one."""
+    """Return a handler that answers with a list, or one page of it."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         assert "watch" not in request.query
@@ -34,8 +34,8 @@ def lists(version: int, *pods: Object, more: str = "") -> Answer:
     return answer
 
 
-def tells(after: int, *lines: Any, breaks: bool = False) -> Answer:
-    """Events after a version; then the watch ends, or its connection breaks."""
+def streams(after: int, *lines: Any, breaks: bool = False) -> Answer:
+    """Return a handler that streams events after a version, then ends or breaks the connection."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         assert (request.query["watch"], request.query["resourceVersion"]) == ("true", str(after))
@@ -69,29 +69,59 @@ A, B = a_pod("a", 1), a_pod("b", 2)
 
 
 @pytest.mark.parametrize(
-    ("answers", "told"),
+    ("answers", "expected"),
     [
-        ([lists(5, A, more="next"), lists(5, B), tells(5, event("DELETED", "a", 6))], ["a 1", "b 2", "DELETED a 6"]),
-        ([lists(5, A), tells(5, event("MODIFIED", "a", 6)), tells(6, event("MODIFIED", "a", 7))],
-         ["a 1", "MODIFIED a 6", "MODIFIED a 7"]),
-        ([lists(5), tells(5, event("BOOKMARK", "", 9)), tells(9, event("ADDED", "b", 10))], ["ADDED b 10"]),
-        ([lists(5), tells(5, event("ADDED", "a", 6), breaks=True), tells(6, event("ADDED", "b", 7))],
-         ["ADDED a 6", "ADDED b 7"]),
-        ([lists(5), tells(5, EXPIRED), lists(8, B), tells(8, event("ADDED", "a", 9))], ["b 2", "ADDED a 9"]),
-        ([lists(5), gone, lists(8, B), tells(8, event("ADDED", "a", 9))], ["b 2", "ADDED a 9"]),
-        ([lists(5, A, more="next"), gone, lists(8, A), tells(8, event("ADDED", "b", 9))], ["a 1", "a 1", "ADDED b 9"]),
-        ([refuses, lists(5), refuses, tells(5, event("ADDED", "a", 6))], ["ADDED a 6"]),
-        ([lists(5), tells(5, "<html>"), tells(5, event("ADDED", "a", 6))], ["ADDED a 6"]),
-        ([lists(5), tells(5, {"type": "ADDED", "object": LARGE}, event("ADDED", "b", 7))], ["ADDED a 6", "ADDED b 7"]),
-        ([lists(5), tells(5, {"type": "ADDED"}), lists(8, B), tells(8, event("ADDED", "a", 9))], ["b 2", "ADDED a 9"]),
-        ([lists(5, a_pod("odd", 1), B), tells(5, event("ADDED", "odd", 6), event("ADDED", "a", 7))], ["b 2", "ADDED a 7"]),
+        ([lists(5, A, more="next"), lists(5, B), streams(5, event("DELETED", "a", 6))], ["a 1", "b 2", "DELETED a 6"]),
+        (
+            [lists(5, A), streams(5, event("MODIFIED", "a", 6)), streams(6, event("MODIFIED", "a", 7))],
+            ["a 1", "MODIFIED a 6", "MODIFIED a 7"],
+        ),
+        ([lists(5), streams(5, event("BOOKMARK", "", 9)), streams(9, event("ADDED", "b", 10))], ["ADDED b 10"]),
+        (
+            [lists(5), streams(5, event("ADDED", "a", 6), breaks=True), streams(6, event("ADDED", "b", 7))],
+            ["ADDED a 6", "ADDED b 7"],
+        ),
+        ([lists(5), streams(5, EXPIRED), lists(8, B), streams(8, event("ADDED", "a", 9))], ["b 2", "ADDED a 9"]),
+        ([lists(5), gone, lists(8, B), streams(8, event("ADDED", "a", 9))], ["b 2", "ADDED a 9"]),
+        (
+            [lists(5, A, more="next"), gone, lists(8, A), streams(8, event("ADDED", "b", 9))],
+            ["a 1", "a 1", "ADDED b 9"],
+        ),
+        ([refuses, lists(5), refuses, streams(5, event("ADDED", "a", 6))], ["ADDED a 6"]),
+        ([lists(5), streams(5, "<html>"), streams(5, event("ADDED", "a", 6))], ["ADDED a 6"]),
+        (
+            [lists(5), streams(5, {"type": "ADDED", "object": LARGE}, event("ADDED", "b", 7))],
+            ["ADDED a 6", "ADDED b 7"],
+        ),
+        (
+            [lists(5), streams(5, {"type": "ADDED"}), lists(8, B), streams(8, event("ADDED", "a", 9))],
+            ["b 2", "ADDED a 9"],
+        ),
+        (
+            [lists(5, a_pod("odd", 1), B), streams(5, event("ADDED", "odd", 6), event("ADDED", "a", 7))],
+            ["b 2", "ADDED a 7"],
+        ),
     ],
-    ids=["a list in parts", "a watch that ends", "a bookmark", "a broken connection", "an old version", "refused as old",
-         "a list that is too old", "errors", "no JSON", "a large pod", "no event", "an odd pod"],
-)  # fmt: skip
-def test_every_pod_is_told_of(answers: Sequence[Answer], told: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    ids=[
+        "a list in parts",
+        "a watch that ends",
+        "a bookmark",
+        "a broken connection",
+        "an old version",
+        "refused as old",
+        "a list that is too old",
+        "errors",
+        "no JSON",
+        "a large pod",
+        "no event",
+        "an odd pod",
+    ],
+)
+def test_watch_delivers_every_pod_despite_faults(
+    answers: Sequence[Answer], expected: Sequence[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
-    waiting, found, over = iter(answers), list[str](), asyncio.Event()
+    waiting, received, over = iter(answers), list[str](), asyncio.Event()
 
     async def handle(request: web.Request) -> web.StreamResponse:
         answer = next(waiting, None)
@@ -105,7 +135,7 @@ def test_every_pod_is_told_of(answers: Sequence[Answer], told: Sequence[str], mo
         name, version = pod["metadata"]["name"], pod["metadata"]["resourceVersion"]
         if name == "odd":
             raise KeyError("status")
-        found.append(f"{kind + ' ' if kind else ''}{name} {version}")
+        received.append(f"{kind + ' ' if kind else ''}{name} {version}")
 
     async def main() -> None:
         async with serving_at(handle) as api:
@@ -116,14 +146,14 @@ def test_every_pod_is_told_of(answers: Sequence[Answer], told: Sequence[str], mo
             await asyncio.gather(watching, return_exceptions=True)
 
     asyncio.run(main())
-    assert found == list(told)
+    assert received == list(expected)
 
 
-def test_it_looks_at_one_namespace() -> None:
-    asked, over = list[str](), asyncio.Event()
+def test_watch_can_be_limited_to_one_namespace() -> None:
+    paths, over = list[str](), asyncio.Event()
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        asked.append(request.path)
+        paths.append(request.path)
         over.set()
         return web.json_response({"metadata": {"resourceVersion": "1"}, "items": None})
 
@@ -135,13 +165,13 @@ def test_it_looks_at_one_namespace() -> None:
             await asyncio.gather(watching, return_exceptions=True)
 
     asyncio.run(main())
-    assert asked[0] == "/api/v1/namespaces/team/pods"
+    assert paths[0] == "/api/v1/namespaces/team/pods"
 
 
 @pytest.mark.parametrize("more", ["", "next"], ids=["after a whole list", "after a part of the first"])
-def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relist_signals_possibly_missed_deletions(more: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
-    answers, missed, told = iter([lists(5, A, more=more), gone, lists(8, B)]), asyncio.Event(), list[str]()
+    answers, missed, received = iter([lists(5, A, more=more), gone, lists(8, B)]), asyncio.Event(), list[str]()
 
     async def handle(request: web.Request) -> web.StreamResponse:
         answer = next(answers, None)
@@ -149,7 +179,7 @@ def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkey
 
     def tell(_: str | None, pod: Object) -> None:
         assert not missed.is_set()
-        told.append(pod["metadata"]["name"])
+        received.append(pod["metadata"]["name"])
 
     async def main() -> None:
         async with serving_at(handle) as api:
@@ -160,13 +190,13 @@ def test_pods_may_have_gone_without_a_word_before_a_later_list(more: str, monkey
             await asyncio.gather(watching, return_exceptions=True)
 
     asyncio.run(main())
-    assert told == ["a", "b"]
+    assert received == ["a", "b"]
 
 
-def test_a_watch_of_a_quiet_cluster_begins_anew_at_once_and_without_a_warning(
+def test_idle_watch_reconnects_without_delay_or_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A pause after each silence would grow, and a pod that fails in it would be seen 15 s late."""
+    """A backoff after each idle timeout would delay the detection of a failed pod by up to 15 s."""
     monkeypatch.setattr(http_client, "SILENT_SECONDS", 0.01)
     monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 600.0)
     watches = asyncio.Queue[None]()
@@ -186,11 +216,11 @@ def test_a_watch_of_a_quiet_cluster_begins_anew_at_once_and_without_a_warning(
             await asyncio.gather(watching, return_exceptions=True)
 
     asyncio.run(main())
-    assert not [it for it in caplog.records if it.name == "paceline.operator"]
+    assert not [record for record in caplog.records if record.name == "paceline.operator"]
 
 
-def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """kopf cancels every task that was begun after it when it ends, also one within a call of ours."""
+def test_cancelled_inner_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On exit, kopf cancels every task that started after it, including one inside our own call."""
     monkeypatch.setattr(list_watch, "FIRST_PAUSE_SECONDS", 0.0)
 
     class Cut(Cluster):
@@ -213,13 +243,15 @@ def test_a_cancelled_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyPatch
         async with asyncio.timeout(30):
             await over.wait()
         watching.cancel()
-        assert [type(it) for it in await asyncio.gather(watching, return_exceptions=True)] == [asyncio.CancelledError]
+        assert [type(result) for result in await asyncio.gather(watching, return_exceptions=True)] == [
+            asyncio.CancelledError
+        ]
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("size", [PAGE_BYTES // 10, PAGE_BYTES + 1], ids=["large", "larger than a page"])
-def test_large_pods_are_listed_a_few_at_a_time_and_small_ones_after_them_many(size: int) -> None:
+def test_list_page_size_adapts_to_pod_size(size: int) -> None:
     pods = [a_pod(str(n), n) | {"spec": {"hostname": "x" * size * (n < 12)}} for n in range(500)]
 
     async def handle(request: web.Request) -> web.StreamResponse:

@@ -9,7 +9,7 @@ from paceline_operator import settings
 from paceline_operator.observability import logs
 
 
-def test_a_record_with_a_traceback_is_one_json_line() -> None:
+def test_record_with_a_traceback_is_one_json_line() -> None:
     error = (ValueError, ValueError("cause"), None)
     record = logging.LogRecord("paceline.operator", logging.ERROR, "", 0, 'team/%s: "a"\nb', ("digits",), error)
     record.created = 0.5
@@ -23,6 +23,6 @@ def test_a_record_with_a_traceback_is_one_json_line() -> None:
     }
 
 
-def test_an_unknown_format_is_refused() -> None:
+def test_unknown_log_format_is_rejected() -> None:
     with pytest.raises(ValueError, match="PACELINE_OPERATOR_LOG_FORMAT is 'xml', and must be text or json"):
         settings.read({"PACELINE_OPERATOR_LOG_FORMAT": "xml"})

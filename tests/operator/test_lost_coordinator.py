@@ -1,4 +1,4 @@
-"""A lost coordinator: its pod alone is made anew, and workers go on."""
+"""A lost coordinator is replaced alone, and the workers keep running."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def ring(**more: object) -> Scene:
         ({"code": 1, "details": SAID | {"kind": "NotFinite"}}, []),
     ],
 )
-def test_one_that_ended_by_an_error_of_its_own_was_not_lost(end: dict[str, object], taken_away: list[str]) -> None:
+def test_coordinator_is_replaced_alone_only_if_killed(end: dict[str, object], taken_away: list[str]) -> None:
     scene = ring().fail("coordinator-0", **end)  # type: ignore[arg-type]
     decision = settle(scene)
     assert (scene.state.result == "Failed") == (not taken_away)
@@ -35,7 +35,7 @@ def test_one_that_ended_by_an_error_of_its_own_was_not_lost(end: dict[str, objec
 
 
 @pytest.mark.parametrize("disruption", [None, Trouble("NodeLost", "its node is gone")])
-def test_one_that_is_taken_away_is_made_anew_and_told_of_the_one_before(disruption: Trouble | None) -> None:
+def test_deleted_coordinator_is_replaced_without_a_restart(disruption: Trouble | None) -> None:
     scene = ring()
     scene.change("coordinator-0", terminating=scene.now + 30, taken=scene.now, disruption=disruption)
     assert names(settle(scene)) == []
@@ -46,7 +46,7 @@ def test_one_that_is_taken_away_is_made_anew_and_told_of_the_one_before(disrupti
     assert (scene.state.attempt, scene.state.restarts) == (0, 0)
 
 
-def test_one_whose_pod_has_gone_unseen_is_made_anew() -> None:
+def test_missing_coordinator_pod_is_recreated() -> None:
     scene = ring()
     del scene.pods["coordinator-0"]
     settle(scene)
@@ -55,13 +55,13 @@ def test_one_whose_pod_has_gone_unseen_is_made_anew() -> None:
     assert scene.observed.coordinator_was_lost
 
 
-def test_without_restarts_the_training_fails() -> None:
+def test_lost_coordinator_fails_training_at_backoff_limit_0() -> None:
     scene = ring(runPolicy={"backoffLimit": 0}).fail("coordinator-0", code=137)
     settle(scene)
     assert scene.state.result == "Failed"
 
 
-def test_a_worker_that_is_lost_with_it_takes_everything_with_it_once_no_place_is_known() -> None:
+def test_losing_coordinator_and_worker_restarts_training() -> None:
     scene = ring(checkpoint={"everySteps": 5, "to": "/checkpoints"}).fail("coordinator-0", code=137)
     assert names(settle(scene)) == ["coordinator-0"]
     del scene.pods["coordinator-0"]
@@ -70,13 +70,13 @@ def test_a_worker_that_is_lost_with_it_takes_everything_with_it_once_no_place_is
     assert names(settle(scene.fail("worker-1", code=137))) == EVERYTHING
 
 
-def test_one_that_is_lost_after_all_scripts_have_ended_costs_nothing() -> None:
+def test_coordinator_lost_after_workers_finish_is_ignored() -> None:
     scene = ring().succeed("worker-0", "worker-1").fail("coordinator-0", code=137)
     settle(scene)
     assert (scene.state.result, scene.state.restarts) == ("Succeeded", 0)
 
 
-def test_one_to_which_nobody_comes_back_because_all_had_ended_is_not_waited_for_long() -> None:
+def test_idle_coordinator_delays_success_only_briefly() -> None:
     scene = ring().succeed("worker-0", "worker-1")
     scene.replaceable = frozenset()  # it has answered, and says that no worker has joined
     settle(scene)
@@ -87,9 +87,9 @@ def test_one_to_which_nobody_comes_back_because_all_had_ended_is_not_waited_for_
 
 
 @pytest.mark.parametrize("in_place", [True, False])
-def test_it_is_told_whether_it_takes_anothers_place(in_place: bool) -> None:
-    made = built_pod(a_subject(a_spec(strategy="AllReduce")), Role.COORDINATOR, 0, 0, int(NOW), in_place=in_place)
-    variables = {it["name"]: it.get("value", "") for it in made["spec"]["containers"][0]["env"]}
+def test_coordinator_pod_gets_the_replacement_flag(in_place: bool) -> None:
+    pod = built_pod(a_subject(a_spec(strategy="AllReduce")), Role.COORDINATOR, 0, 0, int(NOW), in_place=in_place)
+    variables = {variable["name"]: variable.get("value", "") for variable in pod["spec"]["containers"][0]["env"]}
     launch = Launch.from_environment(variables)
     assert launch is not None
     assert launch.in_place == in_place

@@ -1,4 +1,4 @@
-"""Workers that end because a server is lost, where they do not wait for each other: one failure, and not one of each."""
+"""In an asynchronous training, a lost server counts as one failure, not as one for each worker that exits."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def a_training() -> Scene:
 
 
 def pass_time(scene: Scene, seconds: int, answers: bool) -> None:
-    """Decide each second, as long as everything goes on."""
+    """Run a decision every second until pods are deleted."""
     for _ in range(seconds):
         scene.now += 1
         if answers and scene.now % POLL_SECONDS == 0:
@@ -29,7 +29,7 @@ def pass_time(scene: Scene, seconds: int, answers: bool) -> None:
 
 
 @pytest.mark.parametrize("noticed", [True, False])
-def test_a_server_on_a_lost_node_is_one_failure(noticed: bool) -> None:
+def test_server_on_a_lost_node_is_one_failure(noticed: bool) -> None:
     scene = a_training().change("ps-1", unreachable=noticed)
     for worker in range(4):
         scene.fail(f"worker-{worker}", details=LOST)
@@ -43,7 +43,7 @@ def test_a_server_on_a_lost_node_is_one_failure(noticed: bool) -> None:
 
 
 @pytest.mark.parametrize("noticed", [True, False])
-def test_a_lost_server_0_answers_no_more(noticed: bool) -> None:
+def test_unreachable_server_0_is_one_failure(noticed: bool) -> None:
     scene = a_training()
     for worker in range(4):
         scene.fail(f"worker-{worker}", details=VICTIM)
@@ -51,10 +51,10 @@ def test_a_lost_server_0_answers_no_more(noticed: bool) -> None:
     assert scene.state.failures == ()
     scene.change("ps-0", unreachable=noticed)
     pass_time(scene, 60, answers=False)
-    assert [(it.scope, it.counted) for it in scene.state.failures] == [(TRAINING, not noticed)]
+    assert [(failure.scope, failure.counted) for failure in scene.state.failures] == [(TRAINING, not noticed)]
 
 
-def test_a_worker_that_was_cut_off_is_replaced_alone() -> None:
+def test_disconnected_worker_is_replaced_alone() -> None:
     scene = a_training().fail("worker-2", details=VICTIM)
     pass_time(scene, 20, answers=True)
     assert names(decide(scene.observed)) == ["worker-2"]

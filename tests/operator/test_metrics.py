@@ -1,4 +1,4 @@
-"""What the operator exports, from reconciling trainings through a real client."""
+"""The metrics that the operator exports while it reconciles trainings through a real client."""
 
 import json
 import shutil
@@ -29,9 +29,9 @@ def of_trainings(operator: Operator) -> dict[tuple[str, Any], float]:
     return {(s.name, tuple(s.labels.items())): s.value for s in samples}
 
 
-def test_a_training_from_its_first_pods_to_its_end() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_training_metrics_follow_its_lifecycle() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
 
         def of(name: str, **labels: str) -> float | None:
             return value(operator.metrics, TRAINING + name, **OF, **labels)
@@ -67,9 +67,9 @@ def test_a_training_from_its_first_pods_to_its_end() -> None:
     run(test)
 
 
-def test_each_end_is_counted_once_and_outlives_the_training() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_finished_counters_count_once_and_survive_deletion() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         names = (
             "paceline_trainings_finished_total",
             f"{TRAINING}startup_seconds_count",
@@ -90,9 +90,9 @@ def test_each_end_is_counted_once_and_outlives_the_training() -> None:
 
 
 @pytest.mark.usefixtures("delayed")
-def test_a_new_operator_exports_the_same_and_does_not_count_old_ends() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        old, new = Operator(found), Operator(found)
+def test_restarted_operator_exports_the_same_series() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        old, new = Operator(api_client), Operator(api_client)
         api.create()
         await running(api, old)
         api.end("digits-worker-1", code=1)
@@ -114,9 +114,9 @@ def test_a_new_operator_exports_the_same_and_does_not_count_old_ends() -> None:
 
 
 @pytest.mark.parametrize("how", ["deleted", "being deleted", "given away"])
-def test_a_training_that_is_no_longer_here_is_not_exported(how: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_deleted_or_unmanaged_training_is_not_exported(how: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         assert of_trainings(operator) != {}
@@ -133,9 +133,9 @@ def test_a_training_that_is_no_longer_here_is_not_exported(how: str) -> None:
     run(test)
 
 
-def test_a_training_made_anew_under_the_same_name_begins_at_nothing() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_recreated_training_starts_with_fresh_metrics() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         await finished(api, operator)
@@ -149,9 +149,9 @@ def test_a_training_made_anew_under_the_same_name_begins_at_nothing() -> None:
     run(test)
 
 
-def test_what_cannot_run_is_exported_and_counted_too() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_invalid_training_is_exported_and_counted_as_failed() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         api.change("nonsense", 1)
         await operator.reconcile()
@@ -162,9 +162,9 @@ def test_what_cannot_run_is_exported_and_counted_too() -> None:
     run(test)
 
 
-def test_time_passes_in_the_series_and_not_in_the_resource() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_badput_metric_grows_without_status_writes() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await operator.reconcile()
         written = api.writes
@@ -178,8 +178,8 @@ def test_time_passes_in_the_series_and_not_in_the_resource() -> None:
     run(test)
 
 
-def test_a_counter_never_goes_back() -> None:
-    """The workers trained before the operator heard of it: startup was shorter than was exported meanwhile."""
+def test_badput_counter_never_decreases() -> None:
+    """Startup can turn out shorter than was exported, if the workers began training before the first poll."""
     collector = TrainingSeries()
 
     def exported(ledger: Ledger) -> dict[str, float]:
@@ -195,9 +195,9 @@ def test_a_counter_never_goes_back() -> None:
     assert exported(Ledger(now, Stage.TRAINING, {"startup": 20.0}))["startup"] == 20
 
 
-def test_errors_are_counted_where_they_happen() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_api_and_reconcile_errors_are_counted() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
 
         def errors(code: str) -> float | None:
             return value(operator.metrics, "paceline_operator_api_errors_total", code=code)
@@ -238,26 +238,26 @@ def exported(operator: Operator) -> dict[str, Family]:
 
 
 async def everything(api: Api, operator: Operator) -> dict[str, Family]:
-    """The life of an operator in which everything happens that it has a metric for."""
+    """Trigger every event that the operator has a metric for, and return the metric families."""
     operator.metrics.became_leader()
     operator.health.checked()
     for _ in range(2):
         operator.health.pods.seen("a", "1", first=True)
     api.create()
     await running(api, operator)
-    found = exported(operator)
+    families = exported(operator)
     api.end("digits-worker-1", code=1)
     await operator.reconcile()
     operator.metrics.finished({"phase": "Failed", "goodput": api.status()["goodput"]})
     api.broken = True
     with pytest.raises(CallFailed):
         await operator.reconcile(1)
-    return found | exported(operator)
+    return families | exported(operator)
 
 
-def test_everything_declared_is_exported_as_declared() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        families = await everything(api, Operator(found))
+def test_exported_metrics_match_their_declarations() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        families = await everything(api, Operator(api_client))
         for metric in metrics.DECLARED:
             family = families.pop(metric.name.removesuffix("_total"))
             assert (family.type, family.documentation) == (metric.kind, metric.help)
@@ -268,9 +268,9 @@ def test_everything_declared_is_exported_as_declared() -> None:
 
 
 @pytest.mark.cluster
-def test_promtool_takes_what_is_served() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_served_metrics_pass_promtool() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         await everything(api, operator)
         text = await scraped(operator)
         for name in ("paceline_operator_is_leader 1.0", "process_resident_memory_bytes", "python_info", TRAINING):
@@ -286,10 +286,10 @@ def test_promtool_takes_what_is_served() -> None:
     run(test)
 
 
-def test_series_come_from_the_status_alone() -> None:
+def test_series_depend_only_on_the_status() -> None:
     assert list(series("u", {})) == [], "nobody has looked at it yet"
-    found = status_of(Scene().running())
-    first = list(series("u", found))
-    assert first == list(series("u", json.loads(json.dumps(found))))
+    new_status = status_of(Scene().running())
+    first = list(series("u", new_status))
+    assert first == list(series("u", json.loads(json.dumps(new_status))))
     assert len(first) < 50
     assert NOW not in [v for _, _, v in first]

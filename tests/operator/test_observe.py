@@ -1,4 +1,4 @@
-"""Pods, as they are read from what the API server tells."""
+"""Parsing pods and their events from the API server's JSON."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ def waiting(reason: str, message: str = "") -> list[dict[str, Any]]:
 
 
 def sidecar() -> list[dict[str, Any]]:
-    """The main container runs; another, of the name of a server's, has failed."""
+    """Return container statuses in which the main container runs and a sidecar named `server` has failed."""
     return [{"name": "server", "state": {"terminated": {"exitCode": 1}}}, {"name": "trainer", "state": {"running": {}}}]
 
 
@@ -37,7 +37,7 @@ DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeco
 
 
 @pytest.mark.parametrize(
-    ("found", "field", "expected"),
+    ("pod_json", "field", "expected"),
     [
         (pod(phase="Pending"), "trouble", None),
         (
@@ -126,13 +126,13 @@ DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeco
         ),
     ],
 )
-def test_a_pod_is_read_from_its_json(found: dict[str, Any], field: str, expected: Any) -> None:
-    read = observe.pod(found)
+def test_pod_fields_are_parsed_from_json(pod_json: dict[str, Any], field: str, expected: Any) -> None:
+    read = observe.pod(pod_json)
     assert (read.role, read.ordinal, read.attempt) == (Role.WORKER, 3, 1)
     assert getattr(read, field) == expected
 
 
-def test_a_termination_message_that_is_nested_too_deeply_has_no_details() -> None:
+def test_deeply_nested_termination_message_is_tolerated() -> None:
     assert observe.pod(pod(phase="Failed", containerStatuses=ended(exitCode=1, message="[" * 4000))).end is not None
 
 
@@ -170,13 +170,15 @@ LATEST = {"lastTimestamp": None, "eventTime": "2026-11-24T10:01:00.5Z"}
         ([MOUNT | {"lastTimestamp": None, "eventTime": None}], None),
     ],
 )
-def test_the_newest_warning_that_still_matters(events: list[dict[str, Any]], expected: str | None) -> None:
-    found = observe.pod(pod(phase="Pending", conditions=[SCHEDULED], containerStatuses=waiting("ContainerCreating")))
-    trouble = newest_warning(found, events)
+def test_newest_relevant_warning_event_is_chosen(events: list[dict[str, Any]], expected: str | None) -> None:
+    pending_pod = observe.pod(
+        pod(phase="Pending", conditions=[SCHEDULED], containerStatuses=waiting("ContainerCreating"))
+    )
+    trouble = newest_warning(pending_pod, events)
     assert (trouble and trouble.reason) == expected
 
 
-def test_the_main_container_is_that_of_the_role() -> None:
+def test_main_container_depends_on_the_role() -> None:
     server = pod(phase="Running", containerStatuses=sidecar())
     server["metadata"]["labels"] = server["metadata"]["labels"] | {"paceline.dev/role": "ps"}
     assert observe.pod(server).phase == "Failed"

@@ -1,4 +1,4 @@
-"""The objects beside the pods: made once, brought up to date, and never taken from others."""
+"""A training's Service, NetworkPolicy and Secret are kept up to date, and foreign objects are left alone."""
 
 import asyncio
 from collections.abc import Callable
@@ -23,9 +23,9 @@ NAMES = {"Service": ("services", "digits"), "NetworkPolicy": ("networkpolicies",
 
 @pytest.mark.parametrize("kind", NAMES)
 @pytest.mark.parametrize("owner", [None, {"kind": "Deployment", "uid": "other"}], ids=["no owner", "another owner"])
-def test_what_belongs_to_others_is_left_alone_and_told(kind: str, owner: Object | None) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator, (plural, name) = Operator(found), NAMES[kind]
+def test_foreign_object_is_kept_and_reported_as_name_taken(kind: str, owner: Object | None) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator, (plural, name) = Operator(api_client), NAMES[kind]
         theirs = foreign(kind, name, owner)
         api.others[plural] = {name: theirs}
         api.create()
@@ -46,9 +46,9 @@ def test_what_belongs_to_others_is_left_alone_and_told(kind: str, owner: Object 
     run(test)
 
 
-def test_a_pod_of_others_is_left_alone_and_told() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_foreign_pod_is_kept_and_reported_as_name_taken() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         theirs = api.pods["digits-worker-1"] = foreign("Pod", "digits-worker-1")
         api.create()
         await operator.reconcile()
@@ -65,9 +65,9 @@ def test_a_pod_of_others_is_left_alone_and_told() -> None:
     run(test)
 
 
-def test_what_is_left_of_an_earlier_training_goes_first() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_recreated_training_waits_for_old_objects_to_go() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.create()
@@ -89,17 +89,17 @@ def test_what_is_left_of_an_earlier_training_goes_first() -> None:
 
 
 def sources(api: Api) -> list[Object]:
-    """Who reaches the metrics."""
+    """Return the peers that may reach the metrics port."""
     peers: list[Object] = api.others["networkpolicies"]["digits"]["spec"]["ingress"][1]["from"]
     return peers
 
 
-def test_a_new_setting_reaches_trainings_that_run_with_one_call_for_each() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_changed_setting_updates_the_network_policy_once() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         assert MONITORING not in sources(api)
-        new = Operator(found, Settings(metrics_from=(MONITORING,)))
+        new = Operator(api_client, Settings(metrics_from=(MONITORING,)))
         api.calls.clear()
         await new.reconcile()
         assert MONITORING in sources(api)
@@ -110,19 +110,19 @@ def test_a_new_setting_reaches_trainings_that_run_with_one_call_for_each() -> No
         api.calls.clear()
         await new.reconcile()
         assert [c for c in api.calls if c[1] == "networkpolicies"] == [], "compared once"
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert MONITORING not in sources(api)
 
     run(test)
 
 
-def test_a_training_whose_policy_may_not_be_changed_is_looked_after_all_the_same() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_refused_policy_update_is_reported_and_retried() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create(strategy="Asynchronous")
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         words = 'admission webhook "net" denied the request: ask the network team'
         api.refusals["networkpolicies"] = (403, "Forbidden", words)
-        operator = Operator(found, Settings(metrics_from=(MONITORING,)))
+        operator = Operator(api_client, Settings(metrics_from=(MONITORING,)))
         await operator.reconcile()
         assert (api.status()["phase"], api.status()["reason"]) == ("Running", "PodRefused")
         assert "did not change the NetworkPolicy digits (will retry)" in api.status()["message"]
@@ -134,18 +134,18 @@ def test_a_training_whose_policy_may_not_be_changed_is_looked_after_all_the_same
     run(test)
 
 
-def test_what_is_as_it_should_be_is_not_written() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_up_to_date_objects_are_not_rewritten() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         api.calls.clear()
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert {c for c in api.calls if c[1] in ("services", "networkpolicies")} == {
             ("GET", "services"),
             ("GET", "networkpolicies"),
         }
         api.end("digits-worker-1", code=1)
-        operator = Operator(found)
+        operator = Operator(api_client)
         await operator.reconcile()
         api.age(10)
         await operator.reconcile()
@@ -156,15 +156,15 @@ def test_what_is_as_it_should_be_is_not_written() -> None:
     run(test)
 
 
-def test_a_policy_that_somebody_removed_is_made_anew_and_a_foreign_one_left_alone() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_deleted_policy_is_recreated_but_foreign_one_kept() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         del api.others["networkpolicies"]["digits"]
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert sources(api)
         theirs = api.others["networkpolicies"]["digits"] = foreign("NetworkPolicy", "digits")
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert api.others["networkpolicies"]["digits"] is theirs
         assert api.status()["reason"] == "Training", "it runs on"
 
@@ -180,15 +180,15 @@ CHANGES: dict[str, Change] = {
 
 
 def _selector(item: Object) -> Object:
-    found: Object = item["spec"].get("selector") or item["spec"]["podSelector"]
-    return found
+    selector: Object = item["spec"].get("selector") or item["spec"]["podSelector"]
+    return selector
 
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("plural", ["services", "networkpolicies"])
-def test_what_people_take_away_or_change_is_as_it_was_after_the_next_resync(plural: str, change: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_resync_restores_deleted_or_edited_objects(plural: str, change: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         owned, there = operator.reconciler.owned_objects, api.others[plural]
@@ -208,9 +208,9 @@ def test_what_people_take_away_or_change_is_as_it_was_after_the_next_resync(plur
 
 
 @pytest.mark.parametrize("label", [labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT])
-def test_a_pod_whose_label_somebody_took_away_is_replaced(label: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_pod_with_a_removed_label_is_replaced(label: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         before = {name: pod["metadata"]["uid"] for name, pod in api.pods.items()}
@@ -224,9 +224,9 @@ def test_a_pod_whose_label_somebody_took_away_is_replaced(label: str) -> None:
     run(test)
 
 
-def test_a_secret_that_somebody_took_away_is_made_with_the_same_authority() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator, secrets = Operator(found), api.others.setdefault("secrets", {})
+def test_deleted_secret_is_restored_with_the_same_ca() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator, secrets = Operator(api_client), api.others.setdefault("secrets", {})
         api.create(strategy="Asynchronous")
         await running(api, operator)
         ((name, before),) = secrets.items()
@@ -239,16 +239,16 @@ def test_a_secret_that_somebody_took_away_is_made_with_the_same_authority() -> N
 
 
 @pytest.mark.parametrize("remedy", ["put back", "suspended"])
-def test_no_other_authority_comes_among_pods_that_run(remedy: str) -> None:
-    """The Secret went while no operator knew it: a pod with a new one would be refused until backoffLimit is used up."""
+def test_lost_secret_gets_no_new_ca_while_pods_run(remedy: str) -> None:
+    """The running pods would reject a pod from a new CA until backoffLimit was used up."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         secrets = api.others.setdefault("secrets", {})
         api.create(strategy="Asynchronous")
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         name, before = secrets.popitem()
         api.end("digits-worker-1", code=137)
-        operator = Operator(found)
+        operator = Operator(api_client)
         await operator.reconcile()
         assert (api.status()["phase"], api.status()["reason"]) == ("Running", "SecretLost")
         explained({**api.status(), "message": api.status()["message"].replace(name, "digits-tls-0a1b2c3d")})
@@ -266,33 +266,33 @@ def test_no_other_authority_comes_among_pods_that_run(remedy: str) -> None:
     run(test)
 
 
-def test_two_operators_at_once_take_nothing_from_each_other() -> None:
-    """One has lost its lease, and does not know it yet."""
+def test_concurrent_operators_do_not_conflict() -> None:
+    """An operator may have lost its lease without knowing it yet."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create()
-        await asyncio.gather(*(Operator(found).reconcile() for _ in range(3)))
+        await asyncio.gather(*(Operator(api_client).reconcile() for _ in range(3)))
         assert len(api.pods) == 3
         assert api.status()["reason"] == "PodsStarting"
 
     run(test)
 
 
-def test_certificates_are_made_once_and_again_only_where_their_secret_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    made: list[str] = []
+def test_certificates_are_reissued_only_if_secret_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    issued: list[str] = []
     issue = paceline_credentials.issue
-    monkeypatch.setattr(paceline_credentials, "issue", lambda name, *more: made.append(name) or issue(name, *more))
+    monkeypatch.setattr(paceline_credentials, "issue", lambda name, *more: issued.append(name) or issue(name, *more))
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        owned = OwnedObjects(Operator(found).cluster, Settings())
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        owned = OwnedObjects(Operator(api_client).cluster, Settings())
         subject = Subject.of(api.create())
         for _ in range(3):
             await owned.create(subject)
         ((name, secret),) = api.others["secrets"].items()
-        assert made == ["digits"]
+        assert issued == ["digits"]
         del api.others["secrets"][name]
         await owned.create(subject)
-        assert made == ["digits", "digits"]
+        assert issued == ["digits", "digits"]
         assert api.others["secrets"][name]["data"].keys() == secret["data"].keys()
 
     run(test)

@@ -1,4 +1,4 @@
-"""What is read of a pod is all that is looked at, whatever else it holds."""
+"""Partial decoding of a pod keeps every field that the operator uses."""
 
 import json
 
@@ -16,17 +16,22 @@ WHEN = "2026-12-25T10:00:00Z"
 @pytest.mark.parametrize(
     "fields", ["{}", r'{"f:\ud800": {}}', '{"f:x": ' * 10_000 + "{}" + "}" * 10_000], ids=["plain", "no text", "deep"]
 )
-def test_a_pod_is_observed_as_if_it_were_read_whole(fields: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_decoded_pod_matches_the_full_pod(fields: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(json, "_default_decoder", deep_json.Decoder())
     pod = built_pod(a_subject(), Role.WORKER, 1, attempt=2, incarnation=7) | {"status": {"phase": "Running"}}
     pod["metadata"]["annotations"]["paceline.dev/failures"] = "3"
     pod["metadata"]["annotations"]["paceline.dev/avoided-nodes"] = pod["spec"]["nodeName"] = "node-1"
     pod["metadata"] |= {
-        "uid": "1", "resourceVersion": "5", "creationTimestamp": WHEN, "deletionTimestamp": WHEN,
-        "deletionGracePeriodSeconds": 0, "finalizers": ["backup"], "managedFields": "FIELDS",
-    }  # fmt: skip
-    found = partial_objects.one(json.dumps(pod).replace('"FIELDS"', fields).encode())
-    assert observe.pods([found], UID) == [observe.pod(pod)]
-    assert set(REMEMBERED) <= found["metadata"].keys()
-    assert found["spec"] == {"nodeName": "node-1"}
-    assert "managedFields" not in found["metadata"]
+        "uid": "1",
+        "resourceVersion": "5",
+        "creationTimestamp": WHEN,
+        "deletionTimestamp": WHEN,
+        "deletionGracePeriodSeconds": 0,
+        "finalizers": ["backup"],
+        "managedFields": "FIELDS",
+    }
+    partial_pod = partial_objects.one(json.dumps(pod).replace('"FIELDS"', fields).encode())
+    assert observe.pods([partial_pod], UID) == [observe.pod(pod)]
+    assert set(REMEMBERED) <= partial_pod["metadata"].keys()
+    assert partial_pod["spec"] == {"nodeName": "node-1"}
+    assert "managedFields" not in partial_pod["metadata"]

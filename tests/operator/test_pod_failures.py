@@ -1,4 +1,4 @@
-"""Why a pod failed, and whether that counts, from what the API server tells of it."""
+"""The cause of a pod's failure, and whether it counts against backoffLimit."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ REFUSED = "Pod was rejected: Allocate failed due to no healthy devices present"
 
 
 @pytest.mark.parametrize(
-    ("found", "reason", "message", "counted"),
+    ("pod_status", "reason", "message", "counted"),
     [
         (
             {"reason": "UnexpectedAdmissionError", "message": REFUSED},
@@ -51,17 +51,17 @@ REFUSED = "Pod was rejected: Allocate failed due to no healthy devices present"
     ],
     ids=["refused", "refused under pressure", "its own storage", "its node's memory", "its own deadline"],
 )
-def test_what_a_node_does_counts_if_the_pod_is_at_fault(
-    found: dict[str, Any], reason: str, message: str, counted: bool
+def test_kubelet_failure_counts_only_if_pod_is_at_fault(
+    pod_status: dict[str, Any], reason: str, message: str, counted: bool
 ) -> None:
-    cause = pod_failures.cause(observe.pod(pod(phase="Failed", **found)))
+    cause = pod_failures.cause(observe.pod(pod(phase="Failed", **pod_status)))
     assert cause is not None
     assert (cause.reason, cause.message, cause.counted) == (reason, message, counted)
 
 
 @pytest.mark.parametrize(("code", "victim"), [(134, True), (1, False)])
-def test_who_aborts_is_taken_for_anothers_victim(code: int, victim: bool) -> None:
-    """NCCL ends a worker so when another was lost; that one's own reason is then the training's."""
+def test_sigabrt_is_treated_as_a_secondary_failure(code: int, victim: bool) -> None:
+    """NCCL aborts a worker when a peer is lost, so the peer's failure is the root cause."""
     cause = pod_failures.cause(observe.pod(pod(phase="Failed", containerStatuses=ended(exitCode=code))))
     assert cause is not None
     assert (cause.reason, cause.victim) == ("ExitCode", victim)

@@ -1,4 +1,4 @@
-"""Pod templates as people write them: what Kubernetes takes works, and what is wrong is said, once."""
+"""Pod templates that Kubernetes accepts work, and invalid ones get one clear error."""
 
 import asyncio
 from fractions import Fraction
@@ -17,9 +17,9 @@ TEMPLATE = "workers.template"
 CONTAINER = {"name": "trainer", "image": "example/image:1", "command": ["python", "train.py"]}
 
 
-def looked_at(path: str, value: Any) -> tuple[Api, dict[str, Any]]:
-    """What the operator makes of a training with one field changed; `container.x` is a field of the trainer's."""
-    found: list[tuple[Api, dict[str, Any]]] = []
+def reconcile_with(path: str, value: Any) -> tuple[Api, dict[str, Any]]:
+    """Reconcile a training with one field changed. `container.x` is a field of the trainer container."""
+    results: list[tuple[Api, dict[str, Any]]] = []
 
     async def test(api: Api, server: client.ApiClient) -> None:
         api.create()
@@ -28,10 +28,10 @@ def looked_at(path: str, value: Any) -> tuple[Api, dict[str, Any]]:
         else:
             api.change(path, value)
         await Operator(server).reconcile()
-        found.append((api, api.status()))
+        results.append((api, api.status()))
 
     run(test)
-    return found[0]
+    return results[0]
 
 
 @pytest.mark.parametrize(
@@ -60,15 +60,15 @@ def looked_at(path: str, value: Any) -> tuple[Api, dict[str, Any]]:
         ("runPolicy", None),
     ],
 )
-def test_what_kubernetes_takes_works(path: str, value: Any) -> None:
-    api, status = looked_at(path, value)
+def test_templates_that_kubernetes_accepts_create_pods(path: str, value: Any) -> None:
+    api, status = reconcile_with(path, value)
     assert status["reason"] == "PodsStarting"
     assert sorted(api.pods) == ["digits-ps-0", "digits-worker-0", "digits-worker-1"]
     assert "None" not in str([p["spec"] for p in api.pods.values()])
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "said"),
+    ("path", "value", "message"),
     [
         (
             "container.resources",
@@ -90,10 +90,10 @@ def test_what_kubernetes_takes_works(path: str, value: Any) -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_said(path: str, value: Any, said: str) -> None:
-    api, status = looked_at(path, value)
+def test_invalid_template_fails_with_a_clear_message(path: str, value: Any, message: str) -> None:
+    api, status = reconcile_with(path, value)
     assert (status["phase"], status["reason"]) == ("Failed", "InvalidSpec")
-    assert said in status["message"]
+    assert message in status["message"]
     assert api.pods == {}
 
 
@@ -117,11 +117,9 @@ def test_what_is_wrong_is_said(path: str, value: Any, said: str) -> None:
         ),
     ],
 )
-def test_a_pod_that_is_refused_is_asked_for_again_unless_it_is_wrong(
-    refusal: tuple[int, str, str], phase: str, reason: str
-) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_refused_pod_is_retried_unless_invalid(refusal: tuple[int, str, str], phase: str, reason: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         api.refusals["pods"] = refusal
         await operator.reconcile()
@@ -134,15 +132,15 @@ def test_a_pod_that_is_refused_is_asked_for_again_unless_it_is_wrong(
     run(test)
 
 
-def test_of_several_refusals_the_first_pods_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_reports_the_first_pods_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(pod: dict[str, Any]) -> bool:
         name = pod["metadata"]["name"]
         if name == "digits-ps-0":
             await asyncio.sleep(0.05)  # the others are refused before it
         raise ObjectRefused("PodRefused", f"no {name}")
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         monkeypatch.setattr(operator.cluster, "create_pod", refuse)
         await operator.reconcile()
@@ -151,9 +149,9 @@ def test_of_several_refusals_the_first_pods_is_told(monkeypatch: pytest.MonkeyPa
     run(test)
 
 
-def test_a_quota_that_others_use_at_the_same_time_is_no_refusal() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_quota_update_conflict_is_not_a_refusal() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         api.refusals["pods"] = (409, "Conflict", "Operation cannot be fulfilled on resourcequotas")
         await operator.reconcile()
@@ -185,20 +183,20 @@ def test_a_quota_that_others_use_at_the_same_time_is_no_refusal() -> None:
         (1e-05, Fraction(1, 10**5)),
     ],
 )
-def test_quantities(written: Any, means: Any) -> None:
+def test_resource_quantities_are_parsed(written: Any, means: Any) -> None:
     assert quantity.number(written) == means
 
 
 @pytest.mark.parametrize(
     "wrong", ["", "m", "4 cores", " 1", "1 ", "1/2", "0x10", "1mm", "1e", "1e1000", True, None, "٣"]
 )
-def test_what_is_not_a_quantity(wrong: Any) -> None:
+def test_invalid_quantity_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match="is not a quantity"):
         quantity.number(wrong)
 
 
 def worker_template() -> dict[str, Any]:
-    """Everything that a worker may need."""
+    """Return a spec whose worker template sets every commonly used field."""
     raw = a_spec()
     raw["workers"]["template"]["metadata"] = {"labels": {"team": "vision"}}
     pod = raw["workers"]["template"]["spec"]
@@ -224,7 +222,7 @@ def worker_template() -> dict[str, Any]:
     return raw
 
 
-def test_servers_inherit_what_it_takes_to_run_the_image_and_no_hardware() -> None:
+def test_servers_inherit_image_settings_but_not_hardware() -> None:
     pod = built_pod(a_subject(worker_template()), Role.SERVER, 0, 0, 0)
     spec, container = pod["spec"], pod["spec"]["containers"][0]
     assert spec["imagePullSecrets"] == [{"name": "registry"}]
@@ -244,7 +242,7 @@ def test_servers_inherit_what_it_takes_to_run_the_image_and_no_hardware() -> Non
     assert "NCCL_DEBUG" not in [e["name"] for e in container["env"]]
 
 
-def test_servers_with_a_template_of_their_own_inherit_neither_identity_nor_nodes() -> None:
+def test_own_server_template_inherits_no_identity_or_nodes() -> None:
     raw = worker_template()
     raw["parameterServer"]["template"] = {"spec": {"containers": [{"name": "server"}]}}
     spec = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]

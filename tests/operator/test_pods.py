@@ -1,4 +1,4 @@
-"""The pods of a training, and what is beside them: what a pod is told, how it is confined, who reaches it."""
+"""A training's pods: their environment, security context and network policy."""
 
 import json
 import subprocess
@@ -18,7 +18,7 @@ OPERATOR = "paceline-system"
 
 
 @pytest.mark.parametrize("strategy", MODES)
-def test_a_pod_is_told_what_the_launch_contract_asks_for(strategy: str) -> None:
+def test_pod_environment_satisfies_the_launch_contract(strategy: str) -> None:
     subject = a_subject(a_spec(strategy=strategy))
     pod = built_pod(subject, Role.WORKER, 1, attempt=2, incarnation=7)
     launch = Launch.from_environment(environment(pod))
@@ -32,30 +32,31 @@ def test_a_pod_is_told_what_the_launch_contract_asks_for(strategy: str) -> None:
 
 
 @pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
-def test_a_pod_listens_on_ipv4_and_ipv6_and_knows_its_node(role: Role, name: str) -> None:
+def test_pod_listens_dual_stack_and_gets_its_node_name(role: Role, name: str) -> None:
     pod = built_pod(a_subject(), role, 0, 0, 0)
     launch = Launch.from_environment(environment(pod, name))
     assert launch is not None
     assert (launch.listen, launch.metrics) == ("[::]:7070", "[::]:9090")
     named = {e["name"]: e for e in pod["spec"]["containers"][0]["env"]}
     assert named["PACELINE_NODE"] == {
-        "name": "PACELINE_NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}},
-    }  # fmt: skip
+        "name": "PACELINE_NODE",
+        "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}},
+    }
 
 
-@pytest.mark.parametrize(("asked", "grace", "waits"), [(None, 30.0, 27.0), (120, 120.0, 117.0), (5, 5.0, 4.0)])
+@pytest.mark.parametrize(("configured", "grace", "waits"), [(None, 30.0, 27.0), (120, 120.0, 117.0), (5, 5.0, 4.0)])
 @pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
-def test_a_pod_knows_how_long_it_may_take_to_end(
-    role: Role, name: str, asked: int | None, grace: float, waits: float
+def test_pod_gets_its_termination_grace_period(
+    role: Role, name: str, configured: int | None, grace: float, waits: float
 ) -> None:
     raw = a_spec()
-    raw["workers"]["template"]["spec"] |= {} if asked is None else {"terminationGracePeriodSeconds": asked}
+    raw["workers"]["template"]["spec"] |= {} if configured is None else {"terminationGracePeriodSeconds": configured}
     launch = Launch.from_environment(environment(built_pod(a_subject(raw), role, 0, 0, 0), name))
     assert launch is not None
     assert (launch.grace, launch.end_limit) == (grace, waits)
 
 
-def test_builders_do_not_edit_their_input() -> None:
+def test_builders_do_not_mutate_their_input() -> None:
     raw = a_spec()
     before = deepcopy(raw)
     built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)
@@ -74,16 +75,16 @@ def test_pods_pass_pod_security_restricted(role: Role) -> None:
 
 
 @pytest.mark.parametrize("role", [Role.WORKER, Role.SERVER])
-def test_who_asks_for_root_has_a_pod_that_the_kubelet_starts(role: Role) -> None:
+def test_run_as_user_0_omits_run_as_non_root(role: Role) -> None:
     raw = a_spec()
     raw["workers"]["template"]["spec"]["containers"][0]["securityContext"] = {"runAsUser": 0}
     assert "runAsNonRoot" not in built_pod(a_subject(raw), role, 0, 0, 0)["spec"]["securityContext"]
 
 
-@pytest.mark.parametrize("asked", [{"privileged": True}, {"capabilities": {"add": ["CAP_SYS_ADMIN"]}}])
-def test_a_privileged_container_is_one_that_the_api_server_takes(asked: dict[str, Any]) -> None:
+@pytest.mark.parametrize("context", [{"privileged": True}, {"capabilities": {"add": ["CAP_SYS_ADMIN"]}}])
+def test_privileged_container_allows_privilege_escalation(context: dict[str, Any]) -> None:
     raw = a_spec()
-    raw["workers"]["template"]["spec"]["containers"][0]["securityContext"] = asked
+    raw["workers"]["template"]["spec"]["containers"][0]["securityContext"] = context
     container = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
     assert "allowPrivilegeEscalation" not in container["securityContext"]
 
@@ -97,7 +98,7 @@ def test_each_pod_mounts_its_own_credentials_only() -> None:
     assert built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"] == []
 
 
-def test_the_template_is_passed_on_and_the_user_has_the_last_word() -> None:
+def test_template_fields_pass_through_and_override_defaults() -> None:
     raw = a_spec()
     template = raw["workers"]["template"]
     template["metadata"] = {"labels": {"team": "vision"}, "annotations": {"a": "b"}}
@@ -128,12 +129,14 @@ def test_threads_follow_the_cpu_limit(limit: Any, processes: int, threads: str) 
 @pytest.mark.parametrize(
     ("limits", "threads", "gpu"), [({}, None, None), ({"cpu": 4}, "4", None), ({"nvidia.com/gpu": 1}, None, "1")]
 )
-def test_a_server_may_use_what_its_pod_has(limits: dict[str, int], threads: str | None, gpu: str | None) -> None:
+def test_server_gets_threads_and_gpu_from_its_limits(
+    limits: dict[str, int], threads: str | None, gpu: str | None
+) -> None:
     raw = a_spec()
     container = {"name": "server", "resources": {"limits": limits}}
     raw["parameterServer"] = {"template": {"spec": {"containers": [container]}}}
-    found = environment(built_pod(a_subject(raw), Role.SERVER, 0, 0, 0), "server")
-    assert (found.get("OMP_NUM_THREADS"), found.get("PACELINE_SERVER_GPU")) == (threads, gpu)
+    variables = environment(built_pod(a_subject(raw), Role.SERVER, 0, 0, 0), "server")
+    assert (variables.get("OMP_NUM_THREADS"), variables.get("PACELINE_SERVER_GPU")) == (threads, gpu)
 
 
 def test_one_process_for_each_gpu() -> None:
@@ -142,10 +145,10 @@ def test_one_process_for_each_gpu() -> None:
     subject = a_subject(raw)
     assert subject.spec.world_size == 8
     pod = built_pod(subject, Role.WORKER, 1, 0, 0)
-    told = local_environments(environment(pod))
-    assert [e["PACELINE_ORDINAL"] for e in told] == ["4", "5", "6", "7"]
-    assert [e["CUDA_VISIBLE_DEVICES"] for e in told] == ["0", "1", "2", "3"]
-    assert [e["PACELINE_METRICS"].rpartition(":")[2] for e in told] == ["9090", "9091", "9092", "9093"]
+    environments = local_environments(environment(pod))
+    assert [e["PACELINE_ORDINAL"] for e in environments] == ["4", "5", "6", "7"]
+    assert [e["CUDA_VISIBLE_DEVICES"] for e in environments] == ["0", "1", "2", "3"]
+    assert [e["PACELINE_METRICS"].rpartition(":")[2] for e in environments] == ["9090", "9091", "9092", "9093"]
     volumes = {v["name"]: v for v in pod["spec"]["volumes"]}
     assert volumes["paceline-shm"]["emptyDir"] == {"medium": "Memory"}
     policy = owned.network_policy(subject, OPERATOR, [])
@@ -164,7 +167,7 @@ def test_one_process_for_each_gpu() -> None:
         ({"claims": [{"name": "gpu"}]}, 1),
     ],
 )
-def test_gpus_have_many_names(resources: Any, processes: int) -> None:
+def test_gpu_resources_of_all_vendors_are_recognized(resources: Any, processes: int) -> None:
     raw = a_spec(workers=2)
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = resources
     subject = a_subject(raw)
@@ -175,7 +178,7 @@ def test_gpus_have_many_names(resources: Any, processes: int) -> None:
 
 
 @pytest.mark.parametrize("resources", [{}, {"limits": {"cpu": 4, "example.com/gpu-memory": 16, "nvidia.com/ib": 1}}])
-def test_what_is_no_gpu_starts_no_process(resources: Any) -> None:
+def test_non_gpu_resources_add_no_processes(resources: Any) -> None:
     raw = a_spec(workers=2)
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = resources
     subject = a_subject(raw)
@@ -193,12 +196,12 @@ def test_what_is_no_gpu_starts_no_process(resources: Any) -> None:
         ({"CUDA_VISIBLE_DEVICES": ""}, ["0", "1"]),
     ],
 )
-def test_each_process_sees_a_gpu_of_its_own(given: dict[str, str], seen: list[str]) -> None:
+def test_each_process_sees_its_own_gpu(given: dict[str, str], seen: list[str]) -> None:
     raw = a_spec(workers=1)
     raw["workers"]["processesPerReplica"] = 2
     raw["workers"]["template"]["spec"]["containers"][0]["resources"] = {"claims": [{"name": "gpus"}]}
-    told = local_environments(environment(built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)) | given)
-    assert [e["CUDA_VISIBLE_DEVICES"] for e in told] == seen
+    environments = local_environments(environment(built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)) | given)
+    assert [e["CUDA_VISIBLE_DEVICES"] for e in environments] == seen
 
 
 @pytest.mark.parametrize(
@@ -224,13 +227,15 @@ def test_each_process_has_a_named_metrics_port() -> None:
     raw["workers"]["processesPerReplica"] = 3
     container = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"][0]
     assert {p["name"]: p["containerPort"] for p in container["ports"]} == {
-        "metrics": 9090, "metrics-1": 9091, "metrics-2": 9092,
-    }  # fmt: skip
+        "metrics": 9090,
+        "metrics-1": 9091,
+        "metrics-2": 9092,
+    }
     server = built_pod(a_subject(raw), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
     assert {p["name"]: p["containerPort"] for p in server["ports"]} == {"wire": 7070, "metrics": 9090}
 
 
-def test_servers_take_the_workers_image_or_a_template_of_their_own() -> None:
+def test_server_template_defaults_to_the_worker_image() -> None:
     plain = built_pod(a_subject(), Role.SERVER, 0, 0, 0)["spec"]["containers"][0]
     assert (plain["name"], plain["image"]) == ("server", "example/image:1")
     raw = a_spec()
@@ -242,23 +247,23 @@ def test_servers_take_the_workers_image_or_a_template_of_their_own() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"env": [{"name": "PACELINE_ROLE", "value": "x"}]}, "env: PACELINE_ROLE is set by the operator"),
         ({"image": None}, "image: is required in a cluster"),
     ],
 )
-def test_what_only_the_operator_finds_wrong(change: dict[str, Any], said: str) -> None:
+def test_reserved_variable_or_missing_image_is_rejected(change: dict[str, Any], message: str) -> None:
     raw = a_spec()
     raw["workers"]["template"]["spec"]["containers"][0] |= change
-    assert said in "; ".join(pods.problems(a_subject(raw)))
+    assert message in "; ".join(pods.problems(a_subject(raw)))
 
 
 def allowed(policy: dict[str, Any], namespace: str, labels: dict[str, str], port: int) -> bool:
-    """What the NetworkPolicy means, for a peer in a namespace with the standard label of its name."""
+    """Return True if the NetworkPolicy lets this peer reach the port."""
 
-    def fits(selector: dict[str, Any] | None, found: dict[str, str]) -> bool:
-        return selector is None or all(found.get(k) == v for k, v in selector.get("matchLabels", {}).items())
+    def fits(selector: dict[str, Any] | None, actual: dict[str, str]) -> bool:
+        return selector is None or all(actual.get(k) == v for k, v in selector.get("matchLabels", {}).items())
 
     def peer(p: dict[str, Any]) -> bool:
         where = p.get("namespaceSelector")
@@ -285,13 +290,15 @@ def allowed(policy: dict[str, Any], namespace: str, labels: dict[str, str], port
         ("monitoring", {"app": "prometheus"}, 7070, False),
     ],
 )
-def test_who_reaches_the_pods(namespace: str, labels: dict[str, str], port: int, expected: bool) -> None:
+def test_network_policy_admits_only_expected_peers(
+    namespace: str, labels: dict[str, str], port: int, expected: bool
+) -> None:
     prometheus = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
     policy = owned.network_policy(a_subject(), OPERATOR, [prometheus])
     assert allowed(policy, namespace, labels, port) is expected
 
 
-def test_the_operator_needs_neither_torch_nor_the_trainer() -> None:
+def test_operator_imports_without_torch_or_the_trainer() -> None:
     code = (
         "import sys; sys.modules['torch'] = None; sys.modules['paceline'] = None\n"
         "import paceline_operator.__main__, paceline_operator.definition.crd, paceline_operator.helm_test"
@@ -300,18 +307,18 @@ def test_the_operator_needs_neither_torch_nor_the_trainer() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_the_environment_fits_into_a_process() -> None:
+def test_pod_manifest_stays_small_with_10000_workers() -> None:
     subject = a_subject(a_spec(workers=10_000, servers=64))
     assert len(json.dumps(built_pod(subject, Role.WORKER, 0, 0, 0))) < 100_000
 
 
-def test_the_pods_of_one_builder_are_each_their_own() -> None:
+def test_pods_from_one_builder_are_independent() -> None:
     raw = a_spec(workers=3, strategy="AllReduce")
     raw["workers"]["template"]["spec"]["containers"][0]["env"] = [{"name": "GROUP_RANK", "value": "the user's"}]
     builder = pods.PodBuilder(a_subject(raw), Role.WORKER, attempt=0)
-    made = [builder.pod(ordinal, incarnation=10 + ordinal) for ordinal in range(3)]
-    for ordinal, pod in enumerate(made):
-        told = environment(pod)
-        assert (told["PACELINE_ORDINAL"], told["PACELINE_INCARNATION"]) == (str(ordinal), str(10 + ordinal))
-        assert (told["RANK"], told["GROUP_RANK"]) == (str(ordinal), "the user's")
+    built = [builder.pod(ordinal, incarnation=10 + ordinal) for ordinal in range(3)]
+    for ordinal, pod in enumerate(built):
+        variables = environment(pod)
+        assert (variables["PACELINE_ORDINAL"], variables["PACELINE_INCARNATION"]) == (str(ordinal), str(10 + ordinal))
+        assert (variables["RANK"], variables["GROUP_RANK"]) == (str(ordinal), "the user's")
         assert pod == built_pod(a_subject(raw), Role.WORKER, ordinal, 0, 10 + ordinal)

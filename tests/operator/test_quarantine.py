@@ -1,4 +1,4 @@
-"""A worker that was put in quarantine: replaced alone where that can be, counted, and told by a condition and an event."""
+"""A quarantined worker is replaced, counted as a restart, and reported in a condition and an event."""
 
 import json
 
@@ -25,50 +25,50 @@ def quarantined(**spec: object) -> Scene:
 
 
 def settled(scene: Scene) -> Object:
-    """Decide until nothing changes; gives the status."""
+    """Run decisions until nothing changes, and return the status."""
     return status(scene.observed, settle(scene), None, {}, {})
 
 
 @pytest.mark.parametrize(
     ("spec", "alone"), [({"checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}, True), ({}, False)]
 )
-def test_it_is_replaced_alone_where_a_lost_one_is(spec: Object, alone: bool) -> None:
+def test_quarantined_worker_is_replaced_like_a_lost_one(spec: Object, alone: bool) -> None:
     scene = quarantined(**spec)
-    found = settled(scene)
+    new_status = settled(scene)
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason) == ("worker-1" if alone else "training", "WorkerQuarantined")
     assert (scene.state.restarts, scene.state.restarts_by_reason) == (1, {"worker": {"quarantine": 1}})
-    told = condition(found, "Quarantined")
-    assert (told["status"], told["reason"]) == ("True", "WorkerQuarantined")
-    assert told["message"] == f"{text(NOW + 60)}: {WORDS}"
+    quarantine = condition(new_status, "Quarantined")
+    assert (quarantine["status"], quarantine["reason"]) == ("True", "WorkerQuarantined")
+    assert quarantine["message"] == f"{text(NOW + 60)}: {WORDS}"
 
 
-def test_so_is_one_that_the_others_have_gone_on_without_and_it_is_not_counted() -> None:
+def test_worker_dropped_by_its_peers_is_replaced_uncounted() -> None:
     spec = {"checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}
     scene = Scene({**a_spec(), **spec}, joined=True).running()
     scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
-    found = settled(scene.fail("worker-1", details={"kind": "PlaceTaken", "message": "x", "victim": True}))
+    new_status = settled(scene.fail("worker-1", details={"kind": "PlaceTaken", "message": "x", "victim": True}))
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason, scene.state.restarts) == ("worker-1", "WorkerLost", 0)
-    assert found["phase"] != "Failed"
+    assert new_status["phase"] != "Failed"
 
 
-def test_no_more_than_the_backoff_limit() -> None:
+def test_quarantine_counts_against_backoff_limit() -> None:
     scene = quarantined(runPolicy={"backoffLimit": 0})
-    found = settled(scene)
-    assert (found["phase"], found["reason"]) == ("Failed", "WorkerQuarantined")
-    assert found["message"].startswith(f"{WORDS}. The limit of 0 restarts")
+    new_status = settled(scene)
+    assert (new_status["phase"], new_status["reason"]) == ("Failed", "WorkerQuarantined")
+    assert new_status["message"].startswith(f"{WORDS}. The limit of 0 restarts")
 
 
-def test_nobody_was() -> None:
-    found = settled(Scene().running().fail("worker-1", details={"kind": "ValueError", "message": "x"}))
-    told = condition(found, "Quarantined")
-    assert (told["status"], told["reason"]) == ("False", "NobodyQuarantined")
+def test_other_errors_leave_quarantined_condition_false() -> None:
+    new_status = settled(Scene().running().fail("worker-1", details={"kind": "ValueError", "message": "x"}))
+    quarantine = condition(new_status, "Quarantined")
+    assert (quarantine["status"], quarantine["reason"]) == ("False", "NobodyQuarantined")
 
 
-def test_a_pod_in_its_place_is_made_and_one_event_tells_of_it() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_quarantine_recreates_the_pod_and_emits_one_event() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         before = api.pods["digits-worker-1"]["metadata"]["uid"]
@@ -81,9 +81,9 @@ def test_a_pod_in_its_place_is_made_and_one_event_tells_of_it() -> None:
         await operator.reconcile()
         api.change("runPolicy.backoffLimit", 9)
         await operator.reconcile()
-        told = [message for kind, reason, message in api.events if reason == "WorkerQuarantined"]
-        assert len(told) == 1, api.events
-        assert WORDS in told[0]
+        messages = [message for kind, reason, message in api.events if reason == "WorkerQuarantined"]
+        assert len(messages) == 1, api.events
+        assert WORDS in messages[0]
         assert api.status()["attempt"] == 0
         assert condition(api.status(), "Quarantined")["status"] == "True"
 

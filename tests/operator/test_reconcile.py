@@ -1,4 +1,4 @@
-"""Reconciling a training through a real client: what is written, what is posted as events, what polling finds."""
+"""Reconciling a training through a real client: status writes, events and polling."""
 
 import asyncio
 import json
@@ -20,14 +20,14 @@ from tests.support.operator_training_answer import FOUND
 @pytest.mark.parametrize(
     ("seconds", "a_second", "written"), [(10.0, 10.0, 0), (0.0, 0.01, 0), (0.0, 1e9, 9)], ids=["one", "many", "always"]
 )
-def test_figures_alone_are_not_written_all_the_time(
+def test_progress_only_status_writes_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch, seconds: float, a_second: float, written: int
 ) -> None:
     monkeypatch.setattr(status_writer, "WRITE_SECONDS", seconds)
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", a_second)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator, step=10)
         before = api.writes
@@ -39,9 +39,9 @@ def test_figures_alone_are_not_written_all_the_time(
     run(test)
 
 
-def test_a_verdict_is_told_when_it_comes_changes_and_ends() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_straggler_events_on_start_change_and_end() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.events.clear()
@@ -49,7 +49,7 @@ def test_a_verdict_is_told_when_it_comes_changes_and_ends() -> None:
             api.answer = answer(step, verdict=verdict)
             await operator.poll_until_step(step)
         api.answer = None
-        await Operator(found).reconcile(1)  # has not asked yet, and says nothing new
+        await Operator(api_client).reconcile(1)  # has not asked yet, and says nothing new
         await finished(api, operator)
         about = [(kind, reason, message.split(":")[0].split(" since")[0]) for kind, reason, message in api.events]
         assert about == [
@@ -63,30 +63,30 @@ def test_a_verdict_is_told_when_it_comes_changes_and_ends() -> None:
     run(test)
 
 
-def test_a_long_answer_is_read_whole_and_an_endless_one_is_not() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_large_status_is_read_but_oversized_is_ignored() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.answer = answer(11, more="x" * 1_000_000)
         await operator.poll_until_step(11)
         api.answer = answer(12, more="x" * (4 << 20))
-        asked = api.asked
-        await operator.ask(lambda: api.asked > asked + 3)
+        polls = api.asked
+        await operator.ask(lambda: api.asked > polls + 3)
         assert operator.progress is not None
         assert operator.progress.step == 11
 
     run(test)
 
 
-@pytest.mark.parametrize("said", [[], 7, "x", {"workers": []}, {}, float("inf")])
-def test_an_answer_that_is_none_does_not_end_the_asking(said: Any) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+@pytest.mark.parametrize("response", [[], 7, "x", {"workers": []}, {}, float("inf")])
+def test_polling_continues_after_an_invalid_response(response: Any) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
-        api.answer, asked = said, api.asked
-        await operator.ask(lambda: api.asked > asked + 3)
+        api.answer, polls = response, api.asked
+        await operator.ask(lambda: api.asked > polls + 3)
         assert operator.progress is not None
         assert operator.progress.step == 10
         api.answer = answer(30)
@@ -95,9 +95,9 @@ def test_an_answer_that_is_none_does_not_end_the_asking(said: Any) -> None:
     run(test)
 
 
-def test_pods_that_are_late_are_asked_about_a_few_at_a_time() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_events_of_slow_pods_are_fetched_in_batches() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=5)
         await operator.reconcile()
         api.make(*api.pods)
@@ -111,8 +111,8 @@ def test_pods_that_are_late_are_asked_about_a_few_at_a_time() -> None:
         for times in (2, 3):  # found in the second, and remembered while others are asked about
             await operator.reconcile(1)
             assert api.calls.count(("GET", "events")) == 3 * times
-            told = api.status()["reason"], api.status()["message"]
-            assert told == ("FailedMount", 'worker-4: configmap "missing" not found')
+            shown = api.status()["reason"], api.status()["message"]
+            assert shown == ("FailedMount", 'worker-4: configmap "missing" not found')
         api.pod_events = []
         await operator.reconcile(2)
         assert api.status()["reason"] == "PodsStarting"
@@ -120,9 +120,9 @@ def test_pods_that_are_late_are_asked_about_a_few_at_a_time() -> None:
     run(test)
 
 
-def test_a_pod_whose_init_container_runs_is_past_its_old_warnings() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_running_init_container_hides_older_warnings() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=1)
         await operator.reconcile()
         api.make(*api.pods)
@@ -136,14 +136,14 @@ def test_a_pod_whose_init_container_runs_is_past_its_old_warnings() -> None:
     run(test)
 
 
-def test_scripts_that_trained_and_servers_that_take_long_are_not_taken_for_scripts_that_never_joined() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_slow_server_exit_is_not_reported_as_never_joined() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         assert api.status()["joined"] is True
         api.end("digits-worker-0", "digits-worker-1")
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         status = api.status()
         assert (status["phase"], status["reason"], status["endedWorkers"]) == ("Running", "ServersEnding", "0-1")
         assert ("Normal", "ServersEnding", status["message"]) in api.events
@@ -155,9 +155,9 @@ def test_scripts_that_trained_and_servers_that_take_long_are_not_taken_for_scrip
 
 
 @pytest.mark.usefixtures("delayed")
-def test_a_training_whose_lost_workers_pod_is_refused_goes_on_and_says_both() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_training_keeps_running_while_replacement_is_refused() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(strategy="Asynchronous")
         await running(api, operator)
         api.end("digits-worker-1", code=137)
@@ -176,24 +176,24 @@ def test_a_training_whose_lost_workers_pod_is_refused_goes_on_and_says_both() ->
     run(test)
 
 
-def test_an_ended_workers_pod_may_go() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_deleted_pod_of_finished_worker_is_not_recreated() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.end("digits-worker-0")
         await operator.reconcile()
         del api.pods["digits-worker-0"]
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert sorted(api.pods) == ["digits-ps-0", "digits-worker-1"]
         assert (api.status()["phase"], api.status()["failures"]) == ("Running", [])
 
     run(test)
 
 
-def test_a_pod_that_cannot_be_deleted_is_in_nobody_elses_way() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_undeletable_pod_does_not_block_other_replacements() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=3, strategy="Asynchronous")
         await running(api, operator)
         before = {name: pod["metadata"]["uid"] for name, pod in api.pods.items()}
@@ -207,9 +207,9 @@ def test_a_pod_that_cannot_be_deleted_is_in_nobody_elses_way() -> None:
     run(test)
 
 
-def test_a_failure_is_recorded_where_nobody_can_say_why_another_pod_is_late() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_worker_is_replaced_when_listing_events_fails() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=3, strategy="Asynchronous")
         await running(api, operator)
         api.make("digits-worker-0")
@@ -222,9 +222,9 @@ def test_a_failure_is_recorded_where_nobody_can_say_why_another_pod_is_late() ->
     run(test)
 
 
-def test_a_failed_training_stays_failed_when_a_pod_is_not_deleted_at_once() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_failed_training_stays_failed_if_pod_deletion_fails() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.pods["digits-worker-1"] = foreign("Pod", "digits-worker-1")  # as with a quota: not every pod can be made
         api.create(runPolicy={"backoffLimit": 0})
         await operator.reconcile()
@@ -239,9 +239,9 @@ def test_a_failed_training_stays_failed_when_a_pod_is_not_deleted_at_once() -> N
     run(test)
 
 
-def test_an_end_keeps_its_reason_when_a_pod_is_not_deleted_at_once() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_success_reason_is_kept_if_pod_deletion_fails() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.kept = {"digits-ps-0"}
@@ -253,9 +253,9 @@ def test_an_end_keeps_its_reason_when_a_pod_is_not_deleted_at_once() -> None:
     run(test)
 
 
-def test_a_restart_waits_for_a_limit_range_to_be_mended() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_invalid_pod_during_restart_does_not_fail_training() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         words = (
@@ -271,9 +271,9 @@ def test_a_restart_waits_for_a_limit_range_to_be_mended() -> None:
     run(test)
 
 
-def test_a_pod_of_an_earlier_training_on_a_lost_node_is_in_nobodys_way() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_stuck_pod_of_earlier_training_does_not_block_start() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.create()  # deleted, and applied anew
@@ -288,12 +288,12 @@ def test_a_pod_of_an_earlier_training_on_a_lost_node_is_in_nobodys_way() -> None
     run(test)
 
 
-def test_one_that_can_never_run_is_deleted_after_its_time_too() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_ttl_also_deletes_an_invalid_training() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         training = api.create(runPolicy={"ttlSecondsAfterFinished": 0})
         own = [{"name": "PACELINE_ROLE", "value": "x"}]
         training["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = own
-        await Operator(found).reconcile()
+        await Operator(api_client).reconcile()
         assert KEY not in api.trainings
 
     run(test)
@@ -303,21 +303,21 @@ def uids(api: Api) -> dict[str, str]:
     return {name: pod["metadata"]["uid"] for name, pod in api.pods.items()}
 
 
-def test_a_stricter_operator_leaves_a_training_that_runs_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
+def test_stricter_validation_keeps_a_running_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
         api.create(runPolicy={"ttlSecondsAfterFinished": 0})
-        await running(api, Operator(found))
+        await running(api, Operator(api_client))
         before = uids(api)
         with monkeypatch.context() as upgraded:
             upgraded.setattr(pods, "problems", lambda _: ["spec.x: is not allowed since this version"])
-            await Operator(found).reconcile()
+            await Operator(api_client).reconcile()
         status = api.status()
         assert (status["phase"], status["reason"]) == ("Running", "InvalidSpec")
         assert (
             "is not allowed since this version; the training had already started, so its pods keep running"
             in status["message"]
         )
-        operator = Operator(found)
+        operator = Operator(api_client)
         await operator.reconcile()
         await operator.poll_until_step(10)
         assert (api.status()["reason"], uids(api)) == ("Training", before)
@@ -325,11 +325,11 @@ def test_a_stricter_operator_leaves_a_training_that_runs_alone(monkeypatch: pyte
     run(test)
 
 
-def test_a_wrong_pod_of_a_training_that_was_made_suspended_is_the_end_too() -> None:
-    """As where a queue resumes it."""
+def test_invalid_pod_fails_a_training_created_suspended() -> None:
+    """A queue creates trainings suspended and resumes them later."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(runPolicy={"suspend": True})
         await operator.reconcile()
         assert api.status()["phase"] == "Suspended"
@@ -342,9 +342,9 @@ def test_a_wrong_pod_of_a_training_that_was_made_suspended_is_the_end_too() -> N
 
 
 @pytest.mark.parametrize("policy", ["None", "Running", "All"])
-def test_nobody_asks_a_training_that_has_ended(policy: str) -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_finished_training_is_no_longer_polled(policy: str) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(runPolicy={"cleanPodPolicy": policy})
         await running(api, operator)
         await finished(api, operator)
@@ -357,9 +357,9 @@ INSECURE = {"security": {"transport": "Insecure"}}
 OTHER = Key("team", "other")
 
 
-def test_a_large_training_that_goes_holds_up_nobody_who_comes() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_suspending_a_large_training_does_not_block_others() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(workers=500, **INSECURE)
         await operator.reconcile()
         api.change("runPolicy.suspend", True)
@@ -375,9 +375,9 @@ def test_a_large_training_that_goes_holds_up_nobody_who_comes() -> None:
     run(test)
 
 
-def test_a_webhook_that_does_not_answer_holds_up_its_own_namespace_alone() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator, slow = Operator(found), Key("slow", "digits")
+def test_hanging_webhook_blocks_only_its_namespace() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator, slow = Operator(api_client), Key("slow", "digits")
         api.create(slow, workers=100, **INSECURE)
         api.stuck = slow.namespace
         waiting = asyncio.create_task(operator.reconcile(4, slow))
@@ -396,9 +396,9 @@ def test_a_webhook_that_does_not_answer_holds_up_its_own_namespace_alone() -> No
     run(test)
 
 
-def test_who_runs_is_counted_while_another_pod_is_refused() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_running_workers_are_counted_while_a_pod_is_refused() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.pods["digits-worker-1"] = foreign("Pod", "digits-worker-1")
         api.create()
         await operator.reconcile()
@@ -409,9 +409,9 @@ def test_who_runs_is_counted_while_another_pod_is_refused() -> None:
     run(test)
 
 
-def test_a_suspension_stays_one_while_a_pod_cannot_be_deleted() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_training_stays_suspended_if_pod_deletion_fails() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.pods["digits-worker-1"] = foreign("Pod", "digits-worker-1")
         api.create()
         await operator.reconcile()
@@ -425,12 +425,12 @@ def test_a_suspension_stays_one_while_a_pod_cannot_be_deleted() -> None:
     run(test)
 
 
-def test_figures_are_written_after_a_clock_was_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_written_after_the_clock_is_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", 1e9)
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         monkeypatch.setattr(clock, "now", lambda: time.time() - 3600)
@@ -441,14 +441,14 @@ def test_figures_are_written_after_a_clock_was_set_back(monkeypatch: pytest.Monk
     run(test)
 
 
-def test_it_is_said_that_an_earlier_trainings_pods_are_waited_for() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_status_reports_waiting_for_earlier_trainings_pods() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         api.create()
         await operator.reconcile()
-        told = api.status()["reason"], api.status()["message"]
-        assert told == ("PodsStarting", "waiting for the pods of an earlier training with this name to be deleted")
+        shown = api.status()["reason"], api.status()["message"]
+        assert shown == ("PodsStarting", "waiting for the pods of an earlier training with this name to be deleted")
 
     run(test)

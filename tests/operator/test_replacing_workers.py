@@ -1,4 +1,4 @@
-"""Which lost worker is replaced alone, where the others wait for it."""
+"""When a lost worker is replaced alone, and when the whole training restarts."""
 
 import json
 from dataclasses import replace
@@ -18,13 +18,13 @@ SAVES = {"everySteps": 50, "to": "/checkpoints"}
 
 
 def waiting(replaceable: set[int]) -> Scene:
-    """A training whose workers wait for one in a lost one's place."""
+    """Return a synchronous training in which these workers are replaceable."""
     scene = Scene(a_spec(workers=3, strategy="Synchronous", checkpoint=SAVES)).running()
     scene.replaceable = frozenset(replaceable)
     return scene
 
 
-def test_a_worker_whose_place_is_kept_is_replaced_alone() -> None:
+def test_replaceable_worker_is_replaced_alone() -> None:
     scene = waiting({0, 1, 2}).fail("worker-1", code=137)
     assert names(settle(scene)) == ["worker-1"]
     del scene.pods["worker-1"]
@@ -33,13 +33,13 @@ def test_a_worker_whose_place_is_kept_is_replaced_alone() -> None:
     assert (scene.state.attempt, scene.state.restarts) == (0, 1)
 
 
-def test_a_worker_whose_place_is_not_kept_takes_everything_with_it() -> None:
+def test_irreplaceable_worker_restarts_the_training() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
     assert scene.state.restarts == 1
 
 
-def test_what_was_said_before_it_ended_is_asked_again() -> None:
+def test_decision_waits_for_a_report_newer_than_the_failure() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
     scene.reported_at = scene.now - 1
     decision = decide(scene.observed)
@@ -49,7 +49,7 @@ def test_what_was_said_before_it_ended_is_asked_again() -> None:
     assert names(settle(scene)) == ["worker-1"]
 
 
-def test_a_node_whose_clock_is_ahead_is_not_waited_for() -> None:
+def test_node_clock_ahead_does_not_delay_the_restart() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
     scene.reported_at = scene.now - 1
     scene.change("worker-1", **observe.ends(scene.now + 300, seen=scene.now))  # type: ignore[arg-type]
@@ -57,20 +57,20 @@ def test_a_node_whose_clock_is_ahead_is_not_waited_for() -> None:
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
-def test_an_answer_that_does_not_come_is_not_waited_for_long() -> None:
+def test_wait_for_a_fresh_report_is_bounded() -> None:
     scene = waiting({0, 2}).fail("worker-1", code=137)
     scene.reported_at, scene.now = scene.now - 1, scene.now + 3
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
-def test_who_waited_in_vain_is_not_replaced_one_after_the_other() -> None:
+def test_peer_timeout_restarts_the_whole_training() -> None:
     scene = waiting({0, 1, 2}).fail("worker-0", details=VICTIM)
     scene.now += 10
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
 @pytest.mark.parametrize(("replaceable", "created"), [({0, 1, 2}, 1), ({0, 2}, 0)])
-def test_a_pod_that_has_gone_unseen_is_made_anew_where_its_place_is_kept(replaceable: set[int], created: int) -> None:
+def test_missing_pod_is_recreated_only_if_replaceable(replaceable: set[int], created: int) -> None:
     scene = waiting(replaceable)
     del scene.pods["worker-1"]
     decision = settle(scene)
@@ -79,16 +79,16 @@ def test_a_pod_that_has_gone_unseen_is_made_anew_where_its_place_is_kept(replace
 
 
 @pytest.mark.parametrize("joined", [True, False])
-def test_what_is_not_known_yet_is_tried(joined: bool) -> None:
-    """As by an operator that was just started; servers know, and fail where a worker cannot go on."""
+def test_replacement_is_tried_before_the_first_report(joined: bool) -> None:
+    """A new operator has no report yet, and the servers fail if the worker cannot resume."""
     scene = waiting(set()).fail("worker-1", code=137)
     scene.replaceable, scene.state = None, replace(scene.state, joined=joined)
     assert (names(settle(scene)) == ["worker-1"]) == joined
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_what_fails_all_that_begin_counts_once(strategy: str) -> None:
-    """As a volume that comes late: each fails by itself, one after the other."""
+def test_startup_failure_of_all_workers_counts_once(strategy: str) -> None:
+    """For example, a late volume makes the workers fail one after another."""
     scene = Scene(a_spec(workers=3, strategy=strategy, checkpoint=SAVES)).running()
     scene.replaceable = frozenset({0, 1, 2})
     scene.fail("worker-1", code=1)
@@ -99,13 +99,13 @@ def test_what_fails_all_that_begin_counts_once(strategy: str) -> None:
     assert scene.state.restarts == 1
 
 
-def test_without_checkpoints_everything_begins_anew() -> None:
+def test_lost_worker_restarts_training_without_checkpoints() -> None:
     scene = Scene(a_spec(workers=3, strategy="Synchronous")).running().fail("worker-1", code=137)
     scene.replaceable = frozenset({0, 1, 2})
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
-def test_a_replacement_that_waits_for_its_time_is_no_second_failure() -> None:
+def test_pending_replacement_is_not_a_second_failure() -> None:
     scene = waiting({0, 1, 2}).fail("worker-1", code=137)
     settle(scene)
     del scene.pods["worker-1"]
@@ -114,7 +114,7 @@ def test_a_replacement_that_waits_for_its_time_is_no_second_failure() -> None:
     assert scene.state.broken is None
 
 
-def test_all_processes_of_a_pod_need_a_place() -> None:
+def test_pod_is_replaceable_only_if_all_its_ranks_are() -> None:
     raw = a_spec(workers=2, strategy="Synchronous", checkpoint=SAVES)
     raw["workers"]["processesPerReplica"] = 2
     for replaceable, alone in (({0, 1, 2}, False), ({0, 1, 2, 3}, True)):
@@ -123,8 +123,8 @@ def test_all_processes_of_a_pod_need_a_place() -> None:
         assert (names(settle(scene)) == ["worker-1"]) == alone
 
 
-def test_a_worker_that_the_training_has_lost_is_replaced_though_its_pod_runs() -> None:
-    """As when its node has vanished, which Kubernetes says some minutes later."""
+def test_worker_reported_lost_is_replaced_while_pod_runs() -> None:
+    """Kubernetes takes minutes to notice a vanished node."""
     scene = waiting({0, 1, 2}).change("worker-1", incarnation=7)
     scene.lost = {1: 7}
     assert names(settle(scene)) == ["worker-1"]
@@ -137,7 +137,7 @@ def test_a_worker_that_the_training_has_lost_is_replaced_though_its_pod_runs() -
     assert names(settle(scene)) == [], "it was another that was lost"
 
 
-def test_that_of_one_process_suffices() -> None:
+def test_one_lost_process_replaces_its_whole_pod() -> None:
     raw = a_spec(workers=2, strategy="Synchronous", checkpoint=SAVES)
     raw["workers"]["processesPerReplica"] = 2
     scene = Scene(raw).running().change("worker-1", incarnation=7)
@@ -149,8 +149,8 @@ def many(workers: int) -> Scene:
     return Scene(a_spec(workers=workers, strategy="Asynchronous", runPolicy={"backoffLimit": 10_000})).running()
 
 
-def test_those_that_are_lost_together_are_recorded_in_one_write_and_replaced_together() -> None:
-    """As with a node, or a rack: 300 of 1,000."""
+def test_mass_worker_loss_is_recorded_in_one_write() -> None:
+    """Lose 300 of 1,000 workers, as when a rack fails."""
     scene = many(1000)
     lost = [f"worker-{number}" for number in range(100, 400)]
     for name in lost:
@@ -163,10 +163,10 @@ def test_those_that_are_lost_together_are_recorded_in_one_write_and_replaced_tog
     for name in lost:
         del scene.pods[name]
     assert {f"worker-{ordinal}" for _, ordinal in decide(scene.observed).create} == set(lost)
-    assert [it["scope"] for it in scene.state.to_status()["delays"]] == ["worker-100-399"]
+    assert [delay["scope"] for delay in scene.state.to_status()["delays"]] == ["worker-100-399"]
 
 
-def test_the_state_does_not_grow_with_what_was_lost() -> None:
+def test_state_size_is_bounded_after_many_failures() -> None:
     scene, most = many(40), 0
     for number in range(400):
         name = f"worker-{number % 40}"
@@ -181,7 +181,7 @@ def test_the_state_does_not_grow_with_what_was_lost() -> None:
     assert most < 5_000
 
 
-def test_how_often_a_replica_failed_in_a_row_is_known_from_its_pod() -> None:
+def test_consecutive_failure_count_is_read_from_the_pod() -> None:
     scene = many(2)
     for delay in (0, 1, 2, 4):
         scene.fail("worker-1").fail("worker-0")

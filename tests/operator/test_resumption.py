@@ -1,4 +1,4 @@
-"""Going on from checkpoints: which attempts do, what the status shows, and what is said."""
+"""Resuming from checkpoints: which attempts resume, and what the status shows."""
 
 import json
 from dataclasses import replace
@@ -40,13 +40,13 @@ def saving(resume: str | None = None, **more: Any) -> dict[str, Any]:
         (saving("Auto"), True, True),
     ],
 )
-def test_who_goes_on_from_the_newest_checkpoint(raw: dict[str, Any], trained: bool, expected: bool) -> None:
+def test_resume_depends_on_policy_and_earlier_training(raw: dict[str, Any], trained: bool, expected: bool) -> None:
     assert resumption.resumes(Scene(raw, trained=trained).observed) is expected
 
 
 @pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
 @pytest.mark.parametrize("resumes", [True, False])
-def test_every_pod_is_told_whether_to_go_on(role: Role, name: str, resumes: bool) -> None:
+def test_every_pod_gets_the_resume_flag(role: Role, name: str, resumes: bool) -> None:
     launch = Launch.from_environment(environment(built_pod(a_subject(saving()), role, 0, 1, 0, resumes), name))
     assert launch is not None
     assert launch.resume == (NEWEST if resumes else None)
@@ -54,8 +54,8 @@ def test_every_pod_is_told_whether_to_go_on(role: Role, name: str, resumes: bool
 
 @pytest.mark.parametrize("joined", [True, False])
 @pytest.mark.parametrize("suspended", [True, False])
-def test_with_never_only_what_an_attempt_that_trained_has_saved_is_gone_on_from(joined: bool, suspended: bool) -> None:
-    """A training whose pods never ran may stand before a folder of others, also at its second attempt."""
+def test_resume_never_resumes_only_after_own_progress(joined: bool, suspended: bool) -> None:
+    """If no attempt has trained yet, the folder can hold only another training's checkpoints."""
     scene = Scene(saving(), joined=joined).running()
     if suspended:
         scene.state = replace(scene.state, suspended=True)
@@ -72,12 +72,15 @@ def test_with_never_only_what_an_attempt_that_trained_has_saved_is_gone_on_from(
     assert scene.state.next_attempt(scene.now, 2).trained is joined, "and so on"
 
 
-def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> None:
+def test_status_keeps_the_latest_reported_checkpoint() -> None:
     scene = Scene(saving()).running()
     first = status_of(scene, replace(SLOW, checkpoint=SAVED))
     assert first["checkpoint"] == {
-        "step": 150, "time": "1970-01-12T13:46:40Z", "updatesSince": 12, "failedSaves": 0,
-    }  # fmt: skip
+        "step": 150,
+        "time": "1970-01-12T13:46:40Z",
+        "updatesSince": 12,
+        "failedSaves": 0,
+    }
     scene.state = replace(scene.state, attempt=1)
     assert status_of(scene, None, first)["checkpoint"] == first["checkpoint"], "in a new attempt too"
     assert status_of(scene, SLOW, first)["checkpoint"] == first["checkpoint"], "an answer of an older trainer"
@@ -87,7 +90,7 @@ def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> 
 
 
 @pytest.mark.parametrize(
-    ("raw", "told", "expected"),
+    ("raw", "report", "expected"),
     [
         (a_spec(), None, "The training restarts from the beginning"),
         (saving(), None, "The training restarts from the beginning, because no checkpoint has been saved yet"),
@@ -106,21 +109,21 @@ def test_the_newest_checkpoint_is_shown_and_stays_until_another_is_told_of() -> 
         (saving(), CheckpointReport(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
     ],
 )
-def test_a_restart_says_from_where_it_goes_on(
-    raw: dict[str, Any], told: CheckpointReport | None, expected: str
+def test_restart_message_names_the_resume_point(
+    raw: dict[str, Any], report: CheckpointReport | None, expected: str
 ) -> None:
     scene = Scene(raw).running()
-    before = status_of(scene, replace(SLOW, checkpoint=told))
+    before = status_of(scene, replace(SLOW, checkpoint=report))
     scene.change("ps-0", terminating=scene.now + 30)
     settle(scene)
-    found = status_of(scene, None, before)
-    assert (found["phase"], found["reason"]) == ("Restarting", "PodDeleted")
-    assert found["message"] == (
+    new_status = status_of(scene, None, before)
+    assert (new_status["phase"], new_status["reason"]) == ("Restarting", "PodDeleted")
+    assert new_status["message"] == (
         f"ps-0: its pod was deleted. {expected}: restart 1 (0 of 3 restarts allowed by runPolicy.backoffLimit used)"
     )
 
 
-def test_what_a_server_leaves_when_it_fails_is_newer_than_what_was_heard() -> None:
+def test_failed_servers_checkpoint_overrides_the_last_poll() -> None:
     scene = Scene(saving()).running()
     before = status_of(scene, replace(SLOW, checkpoint=SAVED))
     details = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True, "checkpoint": TOLD | {"step": 200}}
@@ -129,7 +132,7 @@ def test_what_a_server_leaves_when_it_fails_is_newer_than_what_was_heard() -> No
     assert "from the checkpoint at step 200 (12 updates are repeated)" in status_of(scene, None, before)["message"]
 
 
-def test_what_a_server_saved_before_it_ended_as_it_was_told_to_is_newer_than_what_was_heard() -> None:
+def test_terminated_servers_checkpoint_overrides_last_poll() -> None:
     scene = Scene(saving()).running()
     before = status_of(scene, replace(SLOW, checkpoint=SAVED))
     scene.change("worker-1", terminating=scene.now + 30)
@@ -139,7 +142,7 @@ def test_what_a_server_saved_before_it_ended_as_it_was_told_to_is_newer_than_wha
     assert "resumes from the checkpoint at step 163: restart 1 (0 of 3" in message
 
 
-def test_a_suspended_training_and_one_that_goes_on_say_so() -> None:
+def test_resumed_and_suspended_messages_name_the_checkpoint() -> None:
     scene = Scene(saving()).running()
     before = status_of(scene, replace(SLOW, checkpoint=replace(SAVED, resumed_from=100)))
     assert before["message"] == "all workers are training; this attempt resumed from the checkpoint at step 100"
@@ -155,7 +158,7 @@ SAID: dict[str, Any] = {"workers": [], "verdict": None, "missing": []}
 
 
 @pytest.mark.parametrize(
-    ("told", "expected"),
+    ("report", "expected"),
     [
         (TOLD, CheckpointReport(150, NOW, 12, 2, 100)),
         ({"step": None, "time": None, "updates_since": None, "failed": 0, "resumed_from": None}, CheckpointReport()),
@@ -168,14 +171,14 @@ SAID: dict[str, Any] = {"workers": [], "verdict": None, "missing": []}
         ({"step": 1, "time": 1e300}, CheckpointReport(1)),
     ],
 )
-def test_what_a_pod_tells_of_checkpoints_is_read_with_care(told: Any, expected: CheckpointReport | None) -> None:
-    found = TrainingProgress.from_status(SAID | {"checkpoint": told}, NOW).checkpoint
-    assert found == expected
-    scene = Scene(saving()).running().fail("ps-0", details={"kind": "PeerLost", "checkpoint": told})
+def test_checkpoint_report_from_a_pod_is_validated(report: Any, expected: CheckpointReport | None) -> None:
+    parsed = TrainingProgress.from_status(SAID | {"checkpoint": report}, NOW).checkpoint
+    assert parsed == expected
+    scene = Scene(saving()).running().fail("ps-0", details={"kind": "PeerLost", "checkpoint": report})
     assert training_answer.checkpoint_at_failure(scene.observed.pods) == expected
 
 
-def test_updates_since_alone_are_no_news() -> None:
+def test_checkpoint_report_equality_ignores_updates_since() -> None:
     assert replace(SAVED, updates_since=13) == SAVED
     assert replace(SLOW, checkpoint=SAVED) != replace(SLOW, checkpoint=replace(SAVED, step=200))
 
@@ -191,12 +194,20 @@ def servers(mount: dict[str, Any] | None = None, volume: dict[str, Any] = CLAIM)
 
 
 @pytest.mark.parametrize(
-    ("given", "to", "said"),
+    ("given", "to", "message"),
     [
-        ({}, None, "spec.checkpoint.to: is required in a cluster: use a folder on a volume that is mounted by the servers "
-         "(spec.parameterServer.template, container `server`)"),
-        ({}, "/checkpoints/a", f"{WHERE} on no volume of the servers: mount one there in spec.parameterServer.template, "
-         "container `server`"),
+        (
+            {},
+            None,
+            "spec.checkpoint.to: is required in a cluster: use a folder on a volume that is mounted by the servers "
+            "(spec.parameterServer.template, container `server`)",
+        ),
+        (
+            {},
+            "/checkpoints/a",
+            f"{WHERE} on no volume of the servers: mount one there in spec.parameterServer.template, "
+            "container `server`",
+        ),
         (servers(), "/checkpoints/a", f"{WHERE} on no volume of the servers"),
         (servers(MOUNT), "/checkpoints/a", None),
         (servers(MOUNT), "/checkpoints", None),
@@ -205,25 +216,32 @@ def servers(mount: dict[str, Any] | None = None, volume: dict[str, Any] = CLAIM)
         ({}, "s3://bucket/some/where", None),
         (servers(MOUNT), "/checkpoints2", "/checkpoints2 is on no volume"),
         (servers(MOUNT), "/checkpoints/../tmp", "is on no volume"),
-        (servers(MOUNT | {"readOnly": True}), "/checkpoints/a", f"{WHERE} on the volume work, which is mounted readOnly by the servers"),
-        (servers(MOUNT, {"name": "work", "emptyDir": {}}), "/checkpoints/a",
-         f"{WHERE} on the volume work, an emptyDir, which is deleted with its pod: use a persistentVolumeClaim"),
+        (
+            servers(MOUNT | {"readOnly": True}),
+            "/checkpoints/a",
+            f"{WHERE} on the volume work, which is mounted readOnly by the servers",
+        ),
+        (
+            servers(MOUNT, {"name": "work", "emptyDir": {}}),
+            "/checkpoints/a",
+            f"{WHERE} on the volume work, an emptyDir, which is deleted with its pod: use a persistentVolumeClaim",
+        ),
     ],
-)  # fmt: skip
-def test_the_folder_must_be_on_a_volume_of_the_servers(given: dict[str, Any], to: str | None, said: str | None) -> None:
+)
+def test_checkpoint_folder_must_be_on_a_server_volume(
+    given: dict[str, Any], to: str | None, message: str | None
+) -> None:
     raw = a_spec(checkpoint={"everySteps": 5} | ({"to": to} if to else {}))
     raw["parameterServer"] |= given
-    found = "; ".join(pods.problems(a_subject(raw)))
-    assert found == "" if said is None else said in found
+    problems = "; ".join(pods.problems(a_subject(raw)))
+    assert problems == "" if message is None else message in problems
 
 
 @pytest.mark.parametrize(
     ("strategy", "member", "role"),
     [("Synchronous", "parameterServer", Role.SERVER), ("AllReduce", "allReduce", Role.COORDINATOR)],
 )
-def test_who_writes_to_an_object_store_has_the_credentials_that_its_template_names(
-    strategy: str, member: str, role: Role
-) -> None:
+def test_object_store_credentials_come_from_server_template(strategy: str, member: str, role: Role) -> None:
     raw = a_spec(strategy=strategy, checkpoint={"everySteps": 5, "to": "s3://bucket/some"})
     raw["workers"]["template"]["spec"]["serviceAccountName"] = "saves"
     plain = built_pod(a_subject(raw), role, 0, 0, 0)["spec"]
@@ -238,19 +256,19 @@ def test_who_writes_to_an_object_store_has_the_credentials_that_its_template_nam
     assert "envFrom" not in trainer
 
 
-def test_in_a_ring_the_coordinator_and_every_worker_mount_the_folder() -> None:
+def test_all_reduce_needs_checkpoint_volume_on_all_pods() -> None:
     raw = a_spec(strategy="AllReduce", checkpoint={"everySteps": 5, "to": "/checkpoints"})
-    said = "on no volume of the coordinator: mount one there in spec.allReduce.template, container `server`"
-    assert said in str(pods.problems(a_subject(raw)))
+    message = "on no volume of the coordinator: mount one there in spec.allReduce.template, container `server`"
+    assert message in str(pods.problems(a_subject(raw)))
     raw["allReduce"] = servers(MOUNT)
-    said = "on no volume of the workers: mount one there in spec.workers.template, container `trainer`"
-    assert said in str(pods.problems(a_subject(raw)))
+    message = "on no volume of the workers: mount one there in spec.workers.template, container `trainer`"
+    assert message in str(pods.problems(a_subject(raw)))
     pod = raw["workers"]["template"]["spec"]
     pod["containers"][0]["volumeMounts"], pod["volumes"] = [MOUNT], [CLAIM]
     assert pods.problems(a_subject(raw)) == []
 
 
-def test_workers_alone_may_mount_nothing() -> None:
+def test_parameter_server_workers_need_no_checkpoint_volume() -> None:
     raw = saving()
     raw["parameterServer"] |= servers(MOUNT)
     worker = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]
@@ -260,51 +278,51 @@ def test_workers_alone_may_mount_nothing() -> None:
     assert MOUNT in server["containers"][0]["volumeMounts"]
 
 
-def test_decisions_go_on_as_without_checkpoints() -> None:
+def test_resume_auto_creates_all_pods() -> None:
     scene = Scene(saving("Auto"))
     assert len(decide(scene.observed).create) == 3
 
 
-def told(pod: dict[str, Any]) -> str | None:
-    """From which checkpoint a pod that the operator has made goes on."""
+def resume_setting(pod: dict[str, Any]) -> str | None:
+    """Return the checkpoint that a pod is set to resume from."""
     launch = Launch.from_environment(environment(pod, pod["spec"]["containers"][0]["name"]))
     assert launch is not None
     return launch.resume
 
 
 @pytest.mark.usefixtures("delayed")
-@pytest.mark.parametrize("heard", [True, False])
-def test_pods_that_the_operator_makes_anew_go_on(heard: bool) -> None:
-    """Also when nobody heard that the training trains, before its server failed and left word of what it has saved."""
+@pytest.mark.parametrize("was_polled", [True, False])
+def test_restarted_pods_resume_from_the_newest_checkpoint(was_polled: bool) -> None:
+    """This also holds if no poll succeeded and only the termination message names a checkpoint."""
 
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         mounted = {"strategy": "Synchronous", **servers(MOUNT)}
         api.create(checkpoint=SAVES, parameterServer=mounted)
-        if heard:
+        if was_polled:
             await running(api, operator)
         else:
             await operator.reconcile()
             api.start()
             await operator.reconcile()
-        assert {told(pod) for pod in api.pods.values()} == {None}
+        assert {resume_setting(pod) for pod in api.pods.values()} == {None}
         left = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True, "checkpoint": TOLD}
         api.end("digits-worker-1", code=1)
-        api.end("digits-ps-0", code=1, message=json.dumps({} if heard else left))
+        api.end("digits-ps-0", code=1, message=json.dumps({} if was_polled else left))
         await operator.reconcile()
         status = api.status()
         assert status["phase"] == "Restarting"
-        assert ("from the checkpoint at step 150 (12 updates" in status["message"]) is not heard
+        assert ("from the checkpoint at step 150 (12 updates" in status["message"]) is not was_polled
         api.age(10)
         await operator.reconcile(8)
         assert len(api.pods) == 3
-        assert {told(pod) for pod in api.pods.values()} == {NEWEST}
+        assert {resume_setting(pod) for pod in api.pods.values()} == {NEWEST}
         assert api.status()["trained"] is True
 
     run(test)
 
 
-def test_a_script_that_needs_a_batch_of_each_epoch_is_started_again_with_one() -> None:
+def test_batch_needed_error_restarts_worker_with_a_dry_run() -> None:
     spec = {**a_spec(), "checkpoint": {"everySteps": 10, "to": "s3://bucket/x"}}
     scene = Scene(spec, joined=True).running()
     scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1

@@ -1,4 +1,4 @@
-"""Another number of workers while a training runs: all end, and others go on from the checkpoint."""
+"""Changing the number of workers restarts all pods from a checkpoint."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ SAVES = {"checkpoint": {"everySteps": 10, "to": "/checkpoints"}}
 
 
 def scaled(scene: Scene, workers: int) -> Scene:
-    """The same training, of which another number of workers is asked for."""
+    """Change the scene's spec to this number of workers."""
     scene.spec = TrainingSpec.model_validate(a_spec(workers=workers, **SAVES))
     return scene
 
@@ -31,22 +31,23 @@ def running(workers: int, **more: Any) -> Scene:
 
 
 def phase(scene: Scene) -> dict[str, Any]:
-    it = scene.observed
-    return status.status(it, decide(it), None, {}, {})
+    observed = scene.observed
+    return status.status(observed, decide(observed), None, {}, {})
 
 
 @pytest.mark.parametrize(("before", "after"), [(2, 4), (4, 2), (2, 1)])
-def test_all_pods_end_and_others_go_on(before: int, after: int) -> None:
+def test_scaling_restarts_all_pods_at_the_new_size(before: int, after: int) -> None:
     scene = scaled(running(before), after)
     decision = settle(scene)
     assert names(decision) == sorted(scene.pods), "each may save in its time of grace"
     assert decision.kill == ()
-    told = phase(scene)
-    assert (told["phase"], told["reason"]) == ("Restarting", "Scaling")
+    new_status = phase(scene)
+    assert (new_status["phase"], new_status["reason"]) == ("Restarting", "Scaling")
     assert (
-        f"from {before} to {after}: the training saves a checkpoint and restarts with {after} worker" in told["message"]
+        f"from {before} to {after}: the training saves a checkpoint and restarts with {after} worker"
+        in new_status["message"]
     )
-    assert told["goodput"]["stage"] == "restart"
+    assert new_status["goodput"]["stage"] == "restart"
     for name in scene.pods:
         scene.change(name, terminating=scene.now + 30)
     assert settle(scene).create == (), "not beside them"
@@ -60,14 +61,14 @@ def test_all_pods_end_and_others_go_on(before: int, after: int) -> None:
     assert phase(scene)["reason"] == "WorkersJoining"
 
 
-def test_what_fails_while_it_is_told_to_end_does_not_count() -> None:
+def test_failures_during_scaling_are_not_counted() -> None:
     scene = scaled(running(2), 3)
     settle(scene)
     scene.fail("worker-1", code=143).fail("ps-0", code=1)
     assert settle(scene).state.restarts == 0
 
 
-def test_it_is_scaled_once_more_before_it_has_begun() -> None:
+def test_scaling_again_before_the_pods_have_started() -> None:
     scene = scaled(running(2), 4)
     scene.pods.clear()
     settle(scene)
@@ -79,7 +80,7 @@ def test_it_is_scaled_once_more_before_it_has_begun() -> None:
     assert scene.state.scalings == 2
 
 
-def test_a_restart_takes_the_number_that_is_wanted_then() -> None:
+def test_restart_uses_the_current_replica_count() -> None:
     scene = running(2)
     scene.fail("ps-0")
     settle(scene)
@@ -90,7 +91,7 @@ def test_a_restart_takes_the_number_that_is_wanted_then() -> None:
     assert (scene.state.attempt, scene.state.scalings, scene.state.restarts) == (1, 1, 1)
 
 
-def test_a_suspended_training_resumes_with_the_number_that_is_wanted_then() -> None:
+def test_resume_uses_the_current_replica_count() -> None:
     scene = running(2)
     scene.spec = TrainingSpec.model_validate(a_spec(workers=2, runPolicy={"suspend": True}, **SAVES))
     settle(scene)
@@ -100,22 +101,22 @@ def test_a_suspended_training_resumes_with_the_number_that_is_wanted_then() -> N
 
 
 @pytest.mark.parametrize("after", [1, 3])
-def test_a_training_whose_scripts_have_ended_is_complete(after: int) -> None:
+def test_scaling_a_finished_training_has_no_effect(after: int) -> None:
     scene = running(2).succeed("worker-0", "worker-1", "ps-0")
     settle(scaled(scene, after))
     assert scene.state.result == "Succeeded"
     assert phase(scene)["workers"]["summary"] == "2/2"
 
 
-def test_a_state_of_before_is_taken_for_one_of_as_many_workers() -> None:
+def test_state_without_worker_count_does_not_trigger_scaling() -> None:
     scene = Scene(a_spec(workers=2, **SAVES), joined=True, workers=None).running()
     settle(scene)
     assert (scene.state.workers, scene.state.attempt) == (2, 0)
 
 
-def test_one_that_begins_once_more_with_more_workers_has_certificates_for_them() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_failed_training_scaled_up_gets_more_certificates() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(checkpoint={"everySteps": 10, "to": "s3://bucket/x"})
         api.refusals["pods"] = (422, "Invalid", "must be less than or equal to memory limit")
         await operator.reconcile()
@@ -130,9 +131,9 @@ def test_one_that_begins_once_more_with_more_workers_has_certificates_for_them()
     run(test)
 
 
-def test_other_workers_have_other_certificates_in_the_same_secret() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_scaling_reissues_certificates_in_the_same_secret() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create(checkpoint={"everySteps": 10, "to": "s3://bucket/x"}, security={"transport": "TLS"})
         await all_run(api, operator)
         before = dict(api.others["secrets"])

@@ -38,7 +38,7 @@ def server(metadata: Any = None, own: Any = None, **pod: Any) -> dict[str, Any]:
     ],
 )
 @pytest.mark.parametrize("own", [None, OWN], ids=["generated", "own template"])
-def test_labels_and_annotations_are_inherited_unless_about_workers(key: str, inherited: bool, own: Any) -> None:
+def test_servers_inherit_metadata_unless_worker_specific(key: str, inherited: bool, own: Any) -> None:
     metadata = server({"labels": {key: "x"}, "annotations": {key: "x"}}, own)["metadata"]
     assert [metadata[kind].get(key) == "x" for kind in ("labels", "annotations")] == [inherited, inherited]
 
@@ -51,18 +51,18 @@ def test_labels_and_annotations_are_inherited_unless_about_workers(key: str, inh
         {"topologySpreadConstraints": [{"labelSelector": {"matchExpressions": [{"key": "app"}]}}]},
     ],
 )
-def test_labels_that_place_the_workers_are_not_inherited(pod: dict[str, Any]) -> None:
+def test_worker_placement_labels_are_not_inherited(pod: dict[str, Any]) -> None:
     labels = server({"labels": {"app": "mine", "team": "vision"}}, **pod)["metadata"]["labels"]
     assert labels.keys() & {"app", "team"} == {"team"}
 
 
 @pytest.mark.parametrize(("own", "inherited"), [(None, True), (OWN, False)])
-def test_annotations_go_only_where_the_service_account_goes(own: Any, inherited: bool) -> None:
+def test_annotations_are_inherited_with_the_service_account(own: Any, inherited: bool) -> None:
     built = server({"annotations": {"vault.hashicorp.com/agent-inject": "true"}}, own, serviceAccountName="mine")
     assert ("vault.hashicorp.com/agent-inject" in built["metadata"]["annotations"]) is inherited
 
 
-def test_the_scheduler_and_dns_are_inherited_and_a_template_overrides_them() -> None:
+def test_scheduler_and_dns_are_inherited_unless_overridden() -> None:
     pod = {"schedulerName": "volcano", "dnsPolicy": "None", "dnsConfig": {"nameservers": ["192.0.2.1"]}}
     assert pod.items() <= server(None, OWN, **pod)["spec"].items()
     own = {"metadata": {"labels": {"team": "b"}}, "spec": OWN["spec"] | {"schedulerName": "other"}}
@@ -93,6 +93,6 @@ def test_pods_are_protected_from_autoscalers_by_default(role: Role, protect: boo
     assert annotations.items() & DO_NOT_EVICT.items() == (DO_NOT_EVICT.items() if protect else set())
 
 
-def test_a_template_overrides_the_protection() -> None:
+def test_template_overrides_autoscaler_protection() -> None:
     own = {"karpenter.sh/do-not-disrupt": "false"}
     assert own.items() <= server({"annotations": own})["metadata"]["annotations"].items()

@@ -45,7 +45,7 @@ def time_out(scene: Scene, name: str = "worker-0") -> None:
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.parametrize("wait", WAITS)
-def test_the_slow_pod_is_named_and_kept(strategy: str, wait: str) -> None:
+def test_slow_pod_is_named_in_status_and_kept(strategy: str, wait: str) -> None:
     change, named, timeout = WAITS[wait]
     scene = hold(a_training(strategy), "worker-1", change)
     waiting = status_of(scene)
@@ -70,14 +70,14 @@ def test_the_slow_pod_is_named_and_kept(strategy: str, wait: str) -> None:
     assert slow_starts.for_new_pods(scene.spec, scene.state).run_policy.start_timeout_seconds == timeout
 
 
-def test_a_slow_server_is_kept_too() -> None:
+def test_slow_server_is_kept_while_workers_restart() -> None:
     scene = hold(a_training(), "ps-0", {"creating": True})
     time_out(scene)
     assert names(settle(scene)) == ["worker-0", "worker-1", "worker-2"]
 
 
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_slow_replacement_costs_an_uncounted_full_restart(wait: str) -> None:
+def test_slow_replacement_causes_an_uncounted_restart(wait: str) -> None:
     scene = hold(a_training(joined=True), "worker-1", WAITS[wait][0])
     time_out(scene)
     settle(scene)
@@ -99,7 +99,7 @@ def test_a_slow_replacement_costs_an_uncounted_full_restart(wait: str) -> None:
         pytest.param(True, 0, 400, "Failed", id="late, but it joined"),
     ],
 )
-def test_a_pod_that_has_started_is_blamed_only_if_late(
+def test_timeout_is_excused_only_if_a_pod_started_late(
     joined: bool, created: int, started: int, result: str | None
 ) -> None:
     scene = a_training(joined=joined)
@@ -110,7 +110,7 @@ def test_a_pod_that_has_started_is_blamed_only_if_late(
 
 
 @pytest.mark.parametrize(("started", "result"), [(280, "Failed"), (TIMEOUT + 595, None)])
-def test_a_late_pod_is_excused_until_it_has_had_the_whole_timeout(started: int, result: str | None) -> None:
+def test_late_pod_is_excused_until_it_had_a_full_timeout(started: int, result: str | None) -> None:
     scene = a_training(slow_starts=1)
     scene.change("worker-1", started=scene.now + started)
     scene.now += TIMEOUT
@@ -119,13 +119,14 @@ def test_a_late_pod_is_excused_until_it_has_had_the_whole_timeout(started: int, 
     assert scene.state.result == result
 
 
-def test_a_script_that_fails_by_itself_counts_while_another_pod_starts() -> None:
+def test_script_failure_counts_while_another_pod_starts() -> None:
     scene = hold(a_training(), "worker-1", INITIALIZING).fail("worker-0")
     settle(scene)
     assert (scene.state.result, scene.state.reason) == ("Failed", "ExitCode")
 
 
-def test_a_pod_that_starts_during_the_retry_may_have_met_the_old_server() -> None:
+def test_slow_pod_starting_during_the_retry_is_deleted() -> None:
+    """The pod may have connected to the old server."""
     scene = hold(a_training(), "worker-1", INITIALIZING)
     time_out(scene)
     settle(scene)
@@ -133,6 +134,6 @@ def test_a_pod_that_starts_during_the_retry_may_have_met_the_old_server() -> Non
 
 
 @pytest.mark.parametrize(("count", "factor"), [(-1, 1), (0, 1), (2, 4), (10**18, 16)])
-def test_the_timeout_doubles_up_to_a_limit(count: int, factor: int) -> None:
+def test_start_timeout_doubles_up_to_a_limit(count: int, factor: int) -> None:
     scene = Scene()
     assert slow_starts.start_timeout(scene.spec, replace(scene.state, slow_starts=count)) == factor * TIMEOUT

@@ -29,18 +29,18 @@ MESSAGE = "worker-1 has made no progress for 300 s, while worker-0 waits: worker
     ],
     ids=range(7),
 )
-def test_the_report_is_optional_and_untrusted(fields: dict[str, Any], expected: str | None) -> None:
+def test_stall_report_is_optional_and_sanitized(fields: dict[str, Any], expected: str | None) -> None:
     assert TrainingProgress.from_status(a_status() | fields, 0.0).stall == expected
 
 
 @pytest.mark.parametrize(
     ("hung", "ranks"), [("0-1", {0, 1}), ("", set()), (None, set()), ("0-99999", set()), (1, set())]
 )
-def test_the_hung_ranks_are_optional_and_untrusted(hung: Any, ranks: set[int]) -> None:
+def test_hung_ranks_are_optional_and_validated(hung: Any, ranks: set[int]) -> None:
     assert TrainingProgress.from_status(a_status() | {"stall": {"hung": hung}}, 0.0).hung == ranks
 
 
-def test_a_stall_is_announced_once_and_clears() -> None:
+def test_stall_emits_one_event_and_clears() -> None:
     scene = Scene().running()
     training = status_of(scene, TRAINING)
     stalled = status_of(scene, replace(TRAINING, stall=MESSAGE), training)
@@ -57,7 +57,7 @@ def test_a_stall_is_announced_once_and_clears() -> None:
     ("strategy", "pod", "code", "scope"),
     [("AllReduce", "coordinator-0", 1, "training"), ("Asynchronous", "worker-1", 137, "worker-1")],
 )
-def test_the_timeout_restarts_the_attempt_or_the_worker(strategy: str, pod: str, code: int, scope: str) -> None:
+def test_stall_timeout_restarts_the_attempt_or_the_worker(strategy: str, pod: str, code: int, scope: str) -> None:
     scene = Scene(a_spec(strategy=strategy), joined=True).running()
     settle(scene.fail(pod, code, {"kind": "WorkerHung", "message": MESSAGE, "victim": False}))
     (failure,) = scene.state.failures

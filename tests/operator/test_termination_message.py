@@ -1,4 +1,4 @@
-"""A termination message that the kubelet has cut keeps its blame, and never yields a wrong value."""
+"""A termination message that the kubelet truncated still identifies the failure and never yields a wrong value."""
 
 import json
 from pathlib import Path
@@ -18,24 +18,24 @@ LONG = 'a "quoted", {braced} \\ \N{SNOWMAN}\n' * 200
     [(PeerLost(LONG), True), (RuntimeError(f"gloo: timed out {LONG}"), True), (UsageError(LONG), False)],
     ids=["peer", "gloo", "usage"],
 )
-def test_a_cut_failure_keeps_the_fields_that_decide(error: Exception, victim: bool, tmp_path: Path) -> None:
+def test_truncated_failure_keeps_its_key_fields(error: Exception, victim: bool, tmp_path: Path) -> None:
     failure.write(error, str(tmp_path / "log"), {"checkpoint": {"step": 120, "failed": 0}})
     for length in range(SHARE, SHARE + 50):
-        found = details((tmp_path / "log").read_text()[:length])
-        assert (found["kind"], found["victim"], found["checkpoint"]["step"]) == (type(error).__name__, victim, 120)
-        assert str(error).startswith(found["message"])
-        assert len(found["message"]) > 100
+        fields = details((tmp_path / "log").read_text()[:length])
+        assert (fields["kind"], fields["victim"], fields["checkpoint"]["step"]) == (type(error).__name__, victim, 120)
+        assert str(error).startswith(fields["message"])
+        assert len(fields["message"]) > 100
 
 
 @pytest.mark.parametrize(("kind", "victim"), [("PeerLost", True), ("Unreachable", True), ("ValueError", False)])
-def test_an_older_trainers_victim_is_known_by_its_kind(kind: str, victim: bool) -> None:
+def test_old_trainers_victim_flag_is_inferred_from_kind(kind: str, victim: bool) -> None:
     text = json.dumps({"kind": kind, "message": "why", "traceback": LONG, "victim": victim})
     for cut in (text[:SHARE], text[: text.index("traceback") + 3], text[:-3]):
-        found = details(cut)
-        assert (found["kind"], found["message"], found["victim"]) == (kind, "why", victim)
+        fields = details(cut)
+        assert (fields["kind"], fields["message"], fields["victim"]) == (kind, "why", victim)
 
 
-def test_a_cut_summary_keeps_only_whole_fields(tmp_path: Path) -> None:
+def test_truncated_summary_keeps_only_complete_fields(tmp_path: Path) -> None:
     summary = {"step": 1234, "reported": {"a": 1.25, "b": 2.5}, "verdict": {"worker": 12, "cost": 0.5}, "done": "0-15"}
     failure.write_summary(summary, str(tmp_path / "log"))
     text = (tmp_path / "log").read_text()
@@ -45,5 +45,5 @@ def test_a_cut_summary_keeps_only_whole_fields(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "Traceback", "[1]", '{"loss": 1, "a', '{"kind": ' + "[" * 100_000], ids=range(5))
-def test_anything_else_has_no_fields(text: str) -> None:
+def test_unrecognized_message_has_no_details(text: str) -> None:
     assert details(text) == {}

@@ -1,4 +1,4 @@
-"""The cache of trainings and pods: whoever tells it what, and in which order, it goes forward alone."""
+"""The cache of trainings and pods never goes back to an older version, whatever the order of updates."""
 
 import random
 from typing import Any
@@ -23,7 +23,7 @@ def an_object(uid: str, version: int) -> Object:
 
 
 def read(cache: TrainingCache, training: Object, pods: list[Object], version: int) -> None:
-    """As a reconciliation tells what it has read."""
+    """Record the result of a list, as a reconciliation does."""
     for pod in pods:
         cache.record_pod(KEY, pod)
     cache.record_list(KEY, None, training, {pod["metadata"]["uid"] for pod in pods}, version)
@@ -34,23 +34,26 @@ def shown(cache: TrainingCache) -> dict[str, int]:
 
 
 @given(changes=st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=12), seed=st.integers(0, 1 << 30))
-def test_what_comes_late_or_twice_changes_nothing(changes: list[tuple[str, bool]], seed: int) -> None:
-    """Pods change and go; of each change a watch tells in order, lists and answers at any time."""
-    chance, cache = random.Random(seed), TrainingCache()
+def test_late_or_duplicate_updates_are_ignored(changes: list[tuple[str, bool]], seed: int) -> None:
+    """Watch events arrive in order, but lists and write responses can arrive at any time."""
+    rng, cache = random.Random(seed), TrainingCache()
     there: dict[str, int] = {}
-    lists, told, gone = [(0, dict(there))], list[tuple[str, int, bool]](), set[str]()
+    lists, events, gone = [(0, dict(there))], list[tuple[str, int, bool]](), set[str]()
     for version, (uid, goes) in enumerate(changes, 1):
         if uid in gone:
             continue
         goes = goes and uid in there
-        told.append((uid, version, goes))
+        events.append((uid, version, goes))
         there = {name: of for name, of in there.items() if name != uid} | ({} if goes else {uid: version})
         gone |= {uid} if goes else set()
         lists.append((version, there))
-    answers = chance.choices(told, k=5) if told else []
-    steps: list[Any] = [*((it, None) for it in told)]
-    for more in (*((None, it) for it in chance.choices(lists, k=3)), *((it, None) for it in answers if not it[2])):
-        steps.insert(chance.randrange(len(steps) + 1), more)
+    answers = rng.choices(events, k=5) if events else []
+    steps: list[Any] = [*((event, None) for event in events)]
+    for more in (
+        *((None, listing) for listing in rng.choices(lists, k=3)),
+        *((response, None) for response in answers if not response[2]),
+    ):
+        steps.insert(rng.randrange(len(steps) + 1), more)
     newest: dict[str, int] = {}
     for event, listed in steps:
         if event is not None:
@@ -63,7 +66,7 @@ def test_what_comes_late_or_twice_changes_nothing(changes: list[tuple[str, bool]
     assert shown(cache) == there
 
 
-def test_what_a_watch_has_missed_is_found() -> None:
+def test_resync_finds_changes_the_watch_missed() -> None:
     cache = TrainingCache()
     read(cache, an_object("training", 1), [an_object("a", 2), an_object("b", 3)], 4)
     there = {"training": Listed(KEY, 1), "a": Listed(KEY, 2), "b": Listed(KEY, 3)}
@@ -76,8 +79,8 @@ def test_what_a_watch_has_missed_is_found() -> None:
 
 
 @given(order=st.permutations([("old", 2, False), ("old", 3, True), ("new", 4, False)]))
-def test_another_training_of_that_name_is_known_whatever_is_told_late(order: list[tuple[str, int, bool]]) -> None:
-    """Watches tell of each object in order, but not of one after the other."""
+def test_recreated_training_survives_late_events(order: list[tuple[str, int, bool]]) -> None:
+    """A watch orders the events of one object, but not those of different objects."""
     cache = TrainingCache()
     cache.record_training(KEY, an_object("old", 1))
     for uid, version, gone in order:
@@ -88,7 +91,7 @@ def test_another_training_of_that_name_is_known_whatever_is_told_late(order: lis
     assert cache.missed({"new": Listed(KEY, 4)}, 5, 5) == set()
 
 
-def test_one_that_was_made_after_the_list_is_not_gone() -> None:
+def test_training_created_after_the_list_is_kept() -> None:
     cache = TrainingCache()
     cache.record_training(KEY, an_object("new", 4))
     cache.record_list(KEY, None, None, (), 5)
@@ -99,7 +102,7 @@ def test_one_that_was_made_after_the_list_is_not_gone() -> None:
     assert cache.training(KEY) is None
 
 
-def test_nothing_is_kept_of_what_is_gone() -> None:
+def test_deleted_objects_are_dropped_from_the_cache() -> None:
     now = 0.0
     cache = TrainingCache(lambda: now)
     for number in range(100):
@@ -111,8 +114,8 @@ def test_nothing_is_kept_of_what_is_gone() -> None:
     assert len(cache._versions) == len(cache._gone) < 10
 
 
-def test_a_pod_that_lost_its_label_and_has_it_again_is_there_again() -> None:
-    """To a watch with a selector it was deleted."""
+def test_pod_reappears_when_its_label_is_restored() -> None:
+    """A watch with a label selector reports the removal of the label as a deletion."""
     cache = TrainingCache()
     read(cache, an_object("training", 1), [an_object("a", 2)], 3)
     cache.record_pod(KEY, an_object("a", 4), gone=True)
@@ -123,9 +126,9 @@ def test_a_pod_that_lost_its_label_and_has_it_again_is_there_again() -> None:
     assert shown(cache) == {"a": 5}
 
 
-def test_a_look_at_a_training_that_goes_on_asks_the_api_server_nothing() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_steady_state_reconcile_makes_no_api_calls() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         requests = api.requests
@@ -136,9 +139,9 @@ def test_a_look_at_a_training_that_goes_on_asks_the_api_server_nothing() -> None
     run(test)
 
 
-def test_a_pod_is_not_taken_for_lost_because_no_watch_told_of_it() -> None:
-    async def test(api: Api, found: client.ApiClient) -> None:
-        operator = Operator(found)
+def test_pod_missing_from_the_cache_is_not_treated_as_lost() -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
         api.create()
         await running(api, operator)
         worker = api.pods["digits-worker-1"]
@@ -150,6 +153,6 @@ def test_a_pod_is_not_taken_for_lost_because_no_watch_told_of_it() -> None:
         operator.cache.record_pod(KEY, worker, gone=True)
         for _ in range(4):
             await operator.reconciler.reconcile(KEY)
-        assert [it["reason"] for it in api.status()["failures"]] == ["PodDeleted"]
+        assert [failure["reason"] for failure in api.status()["failures"]] == ["PodDeleted"]
 
     run(test)

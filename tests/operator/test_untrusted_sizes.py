@@ -1,4 +1,4 @@
-"""A training may claim 640,000 processes and run one pod: what it says, or its status holds, is bounded all the same."""
+"""Responses and statuses are bounded even if a training claims 640,000 processes and runs one pod."""
 
 import asyncio
 import json
@@ -25,12 +25,12 @@ SERVER = Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Size alone decides: on a busy machine the test's own server takes longer for 14 MB than anybody waits."""
+    """Lengthen the poll timeout, because on a busy machine the test server is slow to send 14 MB."""
     monkeypatch.setattr(status_poller, "POLL_TIMEOUT_SECONDS", 120.0)
 
 
-def told(workers: int, values: int) -> dict[str, Any]:
-    """An answer in which each worker has so many values."""
+def response_with(workers: int, values: int) -> dict[str, Any]:
+    """Return a status response in which each worker has this many values."""
     (one, _), more = answer(10)["workers"], {f"figure_{n}": 0.123456789 for n in range(values)}
     return answer(10, workers=[{**one, "worker": n, "phases": more} for n in range(workers)])
 
@@ -47,9 +47,14 @@ def told(workers: int, values: int) -> dict[str, Any]:
     ],
 )
 @pytest.mark.usefixtures("patient")
-def test_which_answers_are_read(claimed: int, workers: int, values: int, letters: int, is_read: bool) -> None:
+def test_oversized_status_responses_are_not_read(
+    claimed: int, workers: int, values: int, letters: int, is_read: bool
+) -> None:
     async def test(api: Api, _: object) -> None:
-        api.answer, poller = told(workers, values) | {"training": "x" * letters}, StatusPoller(1.0, lambda _: None)
+        api.answer, poller = (
+            response_with(workers, values) | {"training": "x" * letters},
+            StatusPoller(1.0, lambda _: None),
+        )
         poller.follow(KEY, SERVER, claimed)
         assert await poller.poll_first(KEY) == is_read
         assert api.asked == 1
@@ -57,7 +62,7 @@ def test_which_answers_are_read(claimed: int, workers: int, values: int, letters
     run(test)
 
 
-def test_who_answers_wrongly_is_asked_less_often_and_logged_once(
+def test_invalid_responses_back_off_and_are_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     period, times, enough = 0.01, list[float](), asyncio.Event()
@@ -80,11 +85,11 @@ def test_who_answers_wrongly_is_asked_less_often_and_logged_once(
     assert caplog.text.count("an invalid status") == 1
 
 
-def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, may_answer = list[str](), asyncio.Event()
+def test_large_trainings_are_polled_serially_per_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+    polled, may_answer = list[str](), asyncio.Event()
 
     async def slow(_session: object, pod: Any) -> bytes:
-        asked.append(pod.uid)
+        polled.append(pod.uid)
         await may_answer.wait()
         return json.dumps(answer(10)).encode()
 
@@ -94,9 +99,9 @@ def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: p
         for name, workers in claims.items():
             poller.follow(Key(*name.split("/")), Pod(**vars(SERVER) | {"uid": name}), workers)
         answers = asyncio.gather(*(poller.poll_first(Key(*name.split("/"))) for name in claims))
-        while "b/other" not in asked:
+        while "b/other" not in polled:
             await asyncio.sleep(0)
-        assert asked == ["a/first", "a/small", "b/other"]
+        assert polled == ["a/first", "a/small", "b/other"]
         may_answer.set()
         assert all(await answers)
 
@@ -104,24 +109,24 @@ def test_large_trainings_of_one_namespace_are_asked_one_at_a_time(monkeypatch: p
     asyncio.run(main())
 
 
-def test_last_words_do_not_name_all_that_were_claimed() -> None:
+def test_huge_done_range_in_termination_message_is_ignored() -> None:
     summary = {"step": 1, "loss": None, "reported": {}, "verdict": None, "done": f"0-{CLAIMED - 1}"}
     assert not TrainingProgress.from_summary(summary, CLAIMED).done
 
 
 @pytest.mark.parametrize(("ordinals", "read"), [("0-9999", 10_000), ("0-999999", 0), ("0-9999999", 0), ("5-3", 0)])
-def test_a_status_names_no_more_workers_than_a_training_can_have(ordinals: str, read: int) -> None:
+def test_worker_ranges_in_the_status_are_bounded(ordinals: str, read: int) -> None:
     delays = [{"scope": f"worker-{ordinals}", "count": 1, "until": TIME}]
     state = PersistedState.from_status({"endedWorkers": ordinals, "delays": delays})
     assert (len(state.ended), len(state.delays)) == (read, read)
 
 
-def test_nor_does_it_in_many_delays() -> None:
+def test_total_size_of_delay_ranges_is_bounded() -> None:
     delays = [{"scope": f"worker-{n}0000-{n}9999", "count": 1, "until": TIME} for n in range(1, 100)]
     assert len(PersistedState.from_status({"delays": delays}).delays) <= 20_000
 
 
-def test_work_grows_with_the_pods_where_all_were_replaced_and_servers_have_ended() -> None:
+def test_ended_workers_scales_linearly_with_pods() -> None:
     def calls(workers: int) -> int:
         scene, counted = Scene(a_spec(workers)).running().succeed("ps-0"), [0]
         for ordinal in range(workers):

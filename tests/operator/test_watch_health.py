@@ -20,7 +20,7 @@ def a_watch() -> tuple[WatchHealth, Clock, Metrics]:
     return WatchHealth("pods", metrics, clock), clock, metrics
 
 
-def test_a_watch_that_is_dead_is_noticed() -> None:
+def test_dead_watch_is_detected() -> None:
     watch, clock, _ = a_watch()
     watch.seen("a", "1")
     for version in ("1", "2", "3", "3"):
@@ -33,7 +33,7 @@ def test_a_watch_that_is_dead_is_noticed() -> None:
     assert watch.problem is None
 
 
-def test_an_object_that_is_gone_says_nothing_of_the_watch() -> None:
+def test_deleted_object_does_not_mark_the_watch_dead() -> None:
     watch, clock, _ = a_watch()
     watch.listed({"a": "1"})
     clock.now += 100
@@ -42,29 +42,29 @@ def test_an_object_that_is_gone_says_nothing_of_the_watch() -> None:
     assert watch.problem is None
 
 
-def heard(metrics: Metrics) -> float | None:
+def last_event_time(metrics: Metrics) -> float | None:
     return value(metrics, "paceline_operator_last_watch_event_timestamp_seconds", resource="pods")
 
 
-def test_the_watch_is_fresh_when_a_list_shows_nothing_new() -> None:
+def test_watch_is_fresh_when_a_list_shows_nothing_new() -> None:
     watch, clock, metrics = a_watch()
-    assert heard(metrics) is None
+    assert last_event_time(metrics) is None
     watch.checked()
-    quiet = heard(metrics)
+    quiet = last_event_time(metrics)
     assert quiet is not None, "nothing was listed, and nothing was missed"
     for _ in range(2):
         watch.listed({"a": "1"})
         clock.now += 60
     watch.checked()
-    assert heard(metrics) == quiet, "it is dead"
+    assert last_event_time(metrics) == quiet, "it is dead"
     watch.seen("a", "1")
-    again = heard(metrics)
+    again = last_event_time(metrics)
     assert again is not None
     assert again > quiet
 
 
 @pytest.mark.parametrize(
-    ("told", "restarts"),
+    ("events", "restarts"),
     [
         ("a b c", 0),  # the list that the first watch begins with
         ("a b c a b c", 1),
@@ -75,15 +75,15 @@ def test_the_watch_is_fresh_when_a_list_shows_nothing_new() -> None:
         ("a b d a b d", 1),
     ],
 )
-def test_lists_of_known_objects_are_restarts_of_the_watch(told: str, restarts: int) -> None:
-    """`a` is in a list, `+a` is told by the watch, `-a` is gone."""
+def test_relisting_known_objects_counts_as_a_watch_restart(events: str, restarts: int) -> None:
+    """`a` comes from a list, `+a` from a watch event, and `-a` is a deletion."""
     watch, _, metrics = a_watch()
-    for word in told.split():
+    for word in events.split():
         watch.seen(word.strip("+-"), None if word[0] == "-" else "1", first=word[0] not in "+-")
     assert (value(metrics, "paceline_operator_watch_restarts_total", resource="pods") or 0) == restarts
 
 
-def test_what_went_without_a_word_of_the_watch_is_forgotten() -> None:
+def test_objects_deleted_without_an_event_are_forgotten() -> None:
     watch, clock, _ = a_watch()
     watch.seen("told", "1")
     for _ in range(2):
@@ -96,7 +96,7 @@ def test_what_went_without_a_word_of_the_watch_is_forgotten() -> None:
     assert "told" not in repr(vars(watch))
 
 
-def test_what_is_newer_than_a_list_is_not_forgotten() -> None:
+def test_object_newer_than_the_list_is_not_forgotten() -> None:
     watch, clock, _ = a_watch()
     watch.seen("a", "1")
     for versions in ({}, {"a": "1"}, {"a": "1"}):

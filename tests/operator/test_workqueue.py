@@ -19,17 +19,17 @@ async def work_until_idle(queue: WorkQueue[str], work: Any) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
-def test_a_burst_of_events_is_one_run_and_a_key_is_never_worked_on_twice_at_once() -> None:
+def test_queue_coalesces_events_and_serializes_each_key() -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     runs: dict[str, int] = {}
     inside: set[str] = set()
 
     async def work(key: str) -> float | None:
         assert key not in inside
         inside.add(key)
-        await asyncio.sleep(chance.random() / 100)
+        await asyncio.sleep(rng.random() / 100)
         inside.discard(key)
         runs[key] = runs.get(key, 0) + 1
         return None
@@ -37,7 +37,7 @@ def test_a_burst_of_events_is_one_run_and_a_key_is_never_worked_on_twice_at_once
     async def main() -> None:
         queue: WorkQueue[str] = WorkQueue()
         for _ in range(1000):
-            queue.add(chance.choice("abcd"))
+            queue.add(rng.choice("abcd"))
         running = asyncio.create_task(work_until_idle(queue, work))
         await asyncio.sleep(0.005)
         queue.add("a")  # while it is being worked on, or after: it is worked on again
@@ -47,7 +47,7 @@ def test_a_burst_of_events_is_one_run_and_a_key_is_never_worked_on_twice_at_once
     assert runs == {"a": 2, "b": 1, "c": 1, "d": 1}
 
 
-def test_the_queue_comes_back_when_asked_and_after_errors() -> None:
+def test_queue_requeues_on_request_and_after_errors() -> None:
     seen: list[str] = []
 
     async def work(key: str) -> float | None:
@@ -66,8 +66,8 @@ def test_the_queue_comes_back_when_asked_and_after_errors() -> None:
     assert (seen.count("fine"), seen.count("broken")) == (3, 3)
 
 
-def test_times_that_no_longer_count_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A training is reconciled every few seconds, and after each time once more in a week."""
+def test_superseded_timers_do_not_accumulate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A training is reconciled every few seconds, and each time asks to be requeued in a week."""
     monkeypatch.setattr(workqueue, "PAUSE_SECONDS", 0.0)
     keys, runs = "abc", dict.fromkeys("abc", 0)
 
@@ -91,7 +91,7 @@ def test_times_that_no_longer_count_are_not_kept(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_a_later_time_does_not_delay_an_earlier_one() -> None:
+def test_later_requeue_does_not_delay_an_earlier_one() -> None:
     async def main() -> float:
         queue: WorkQueue[str] = WorkQueue()
         queue.add("a", after=60)
@@ -108,7 +108,7 @@ def test_a_later_time_does_not_delay_an_earlier_one() -> None:
     assert asyncio.run(main()) < 30
 
 
-def test_work_that_has_failed_for_a_day_is_still_tried_once_a_minute() -> None:
+def test_retry_delay_is_capped_after_many_failures() -> None:
     async def work(_: str) -> None:
         raise RuntimeError("a broken connection")
 
