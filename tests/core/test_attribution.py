@@ -1,4 +1,4 @@
-"""Who is named, and why: tables and models over rounds."""
+"""Straggler attribution: which worker is named, and with which cause."""
 
 import statistics
 
@@ -23,7 +23,7 @@ from paceline_core.attribution import (
 def rounds(
     lags: Lags, arrivals: dict[int, float], count: int = MIN_ROUNDS, period: float = 1.0, start: float = 0.0
 ) -> float:
-    """`count` rounds alike; gives the time of the last."""
+    """Add `count` identical rounds, and return the time of the last."""
     for number in range(1, count + 1):
         at = start + number * period
         shifted = {w: at - max(arrivals.values()) + t for w, t in arrivals.items()}
@@ -42,24 +42,24 @@ def rounds(
         ({0: 0.3, 1: 0.3, 2: 0.3}, None),
     ],
 )
-def test_a_worker_is_named_for_most_of_a_lag_that_matters(arrivals: dict[int, float], named: int | None) -> None:
+def test_straggler_needs_most_of_a_significant_lag(arrivals: dict[int, float], named: int | None) -> None:
     lags = Lags()
     rounds(lags, arrivals)
-    found = lags.recent.verdict()
-    assert (found.worker if found else None) == named
+    verdict = lags.recent.verdict()
+    assert (verdict.worker if verdict else None) == named
 
 
-def test_the_verdict_tells_lag_and_cost() -> None:
+def test_verdict_reports_lag_and_cost() -> None:
     lags = Lags()
     rounds(lags, {0: 0.0, 1: 0.1, 2: 0.2, 3: 0.6})
-    found = lags.recent.verdict()
-    assert found is not None
-    assert found.lag_seconds == pytest.approx(0.45)  # after the median, 0.15
-    assert found.lag_share == pytest.approx(0.45 / 0.5)
-    assert found.cost == pytest.approx(0.4)  # of each second, until worker 2 is the last
+    verdict = lags.recent.verdict()
+    assert verdict is not None
+    assert verdict.lag_seconds == pytest.approx(0.45)  # after the median, 0.15
+    assert verdict.lag_share == pytest.approx(0.45 / 0.5)
+    assert verdict.cost == pytest.approx(0.4)  # of each second, until worker 2 is the last
 
 
-def test_nobody_is_named_after_too_few_rounds() -> None:
+def test_no_straggler_is_named_after_too_few_rounds() -> None:
     lags = Lags()
     rounds(lags, {0: 0.0, 1: 0.9}, MIN_ROUNDS - 1)
     assert lags.recent.verdict() is None
@@ -67,7 +67,7 @@ def test_nobody_is_named_after_too_few_rounds() -> None:
     assert lags.recent.verdict() is not None
 
 
-def test_what_is_old_is_forgotten_in_the_window_but_not_in_the_whole() -> None:
+def test_old_rounds_leave_the_window_but_not_the_total() -> None:
     lags = Lags()
     end = rounds(lags, {0: 0.0, 1: 0.0, 2: 0.9}, 100, period=1.0)
     rounds(lags, {0: 0.0, 1: 0.0, 2: 0.0}, int(WINDOW_SECONDS) + 2, period=1.0, start=end)
@@ -77,7 +77,7 @@ def test_what_is_old_is_forgotten_in_the_window_but_not_in_the_whole() -> None:
 
 
 @given(st.lists(st.tuples(st.lists(st.floats(0, 5), min_size=3, max_size=3), st.floats(0.01, 30)), max_size=80))
-def test_the_window_is_the_sum_of_its_rounds(given_rounds: list[tuple[list[float], float]]) -> None:
+def test_window_is_the_sum_of_its_rounds(given_rounds: list[tuple[list[float], float]]) -> None:
     lags, at, kept = Lags(), 0.0, []
     for times, seconds in given_rounds:
         at += seconds
@@ -95,7 +95,7 @@ def test_the_window_is_the_sum_of_its_rounds(given_rounds: list[tuple[list[float
 
 
 @given(st.dictionaries(st.integers(0, 20), st.floats(0, 10), min_size=2))
-def test_a_rounds_lags_are_what_the_definition_says(times: dict[int, float]) -> None:
+def test_lags_are_measured_from_the_median(times: dict[int, float]) -> None:
     median = statistics.median(times.values())
     arrived, waited = by_arrival(times, 0.0, 10.0), by_wait(times, 10.0, 10.0)
     assert arrived.lags == {w: max(0.0, t - median) for w, t in times.items()}
@@ -123,23 +123,23 @@ USUAL = {"data": 0.01, "forward": 0.1, "backward": 0.2, "encode": 0.001, "send":
         ({}, 0.2, Cause.UNKNOWN),
     ],
 )
-def test_the_cause_is_the_part_that_is_longer(more: dict[str, float], late: float | None, expected: Cause) -> None:
+def test_cause_is_the_phase_that_takes_longer(more: dict[str, float], late: float | None, expected: Cause) -> None:
     phases = {w: dict(USUAL) for w in range(4)}
     phases[2] = {p: USUAL.get(p, 0.0) + more.get(p, 0.0) for p in {*USUAL, *more}}
     assert cause(2, phases, late) is expected
 
 
-def test_there_is_no_cause_without_others() -> None:
+def test_cause_is_unknown_without_other_workers() -> None:
     assert cause(0, {0: USUAL}) is Cause.UNKNOWN
     assert cause(1, {0: USUAL}) is Cause.UNKNOWN
 
 
-def test_what_a_worker_does_by_itself_is_all_but_waiting() -> None:
+def test_own_time_excludes_waiting_and_receiving() -> None:
     assert own_seconds(USUAL) == pytest.approx(sum(USUAL.values()) - 0.12)
 
 
 @given(st.lists(st.one_of(st.none(), st.floats(0, 100)), max_size=12), st.floats(0, 5))
-def test_who_stands_out_is_told_by_the_median_of_the_others(values: list[float | None], least: float) -> None:
+def test_outliers_are_compared_to_the_median_of_others(values: list[float | None], least: float) -> None:
     expected = set()
     for worker, value in enumerate(values):
         others = [v for w, v in enumerate(values) if w != worker and v is not None]

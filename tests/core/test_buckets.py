@@ -1,4 +1,4 @@
-"""The plan: every element exactly once, balanced, aligned."""
+"""The bucket plan covers every element exactly once, and is balanced and aligned."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -36,6 +36,6 @@ def test_every_element_lies_in_exactly_one_slice(sizes: list[tuple[int, int]], s
     assert max(loads) - min(loads) <= max(bucket, ALIGNMENT * 8) + OFFSET_BYTES
 
 
-def test_the_last_parameters_come_first() -> None:
+def test_last_parameters_are_bucketed_first() -> None:
     (shard,) = plan([Parameter("first", 10, 4), Parameter("last", 10, 4)], 1, 1 << 20)
     assert [c.parameter for c in shard.buckets[0].slices] == [1, 0]

@@ -1,4 +1,4 @@
-"""A pod template may be large: processes are handed only what they need, and what no system hands on is refused."""
+"""Processes do not receive the pod templates, and arguments too long for Linux are rejected."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ def a_spec(**given: Any) -> TrainingSpec:
     return TrainingSpec.model_validate(manifest()["spec"] | workers(**container))
 
 
-def test_a_process_is_not_handed_the_templates() -> None:
+def test_launch_environment_omits_the_templates() -> None:
     variables = [{"name": f"V{i}", "value": LARGE} for i in range(5)]
     spec = a_spec(env=variables, args=[LARGE], resources={"limits": {"nvidia.com/gpu": 4, "cpu": 3}})
     launch = Launch(Role.SERVER, 0, "t", "ab" * 16, spec, ("a:1",))
@@ -31,7 +31,7 @@ def test_a_process_is_not_handed_the_templates() -> None:
     assert read.spec == spec.without_templates()
 
 
-def test_a_secret_of_the_workers_is_not_handed_to_the_servers() -> None:
+def test_worker_secrets_do_not_reach_the_servers() -> None:
     spec = a_spec(env=[{"name": "TOKEN", "value": "hidden-from-others"}])
     assert "hidden-from-others" not in str(Launch(Role.SERVER, 0, "t", "ab" * 16, spec, ("a:1",)).to_environment())
 
@@ -48,10 +48,10 @@ TOO_LONG = "is longer than 131,071 bytes, the most that Linux passes to a progra
         ({"env": [{"name": "A", "value": "x" * (MAX_BYTES - 1)}]}, "env[0]"),
     ],
 )
-def test_what_no_system_hands_to_a_program_is_refused(container: dict[str, Any], where: str) -> None:
+def test_oversized_argument_or_variable_is_rejected(container: dict[str, Any], where: str) -> None:
     assert [str(p) for p in problems(manifest(**workers(**container)))] == [f"{PLACE}.{where}: {TOO_LONG}"]
 
 
-def test_what_fits_is_taken() -> None:
+def test_argument_at_the_size_limit_is_accepted() -> None:
     fits = {"args": ["x" * MAX_BYTES], "env": [{"name": "A", "value": "x" * (MAX_BYTES - 2)}]}
     assert problems(manifest(**workers(**fits))) == []

@@ -1,4 +1,4 @@
-"""Rounds of workers that make steps of their own, against a model: who is called, what is merged, and its replay."""
+"""LocalSteps rounds against a model: which workers are asked to push, what is merged, and replay."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ from paceline_core.events import (
     Reject,
     Reply,
     RequestChanges,
-)  # fmt: skip
+)
 from paceline_core.replay import Entry, Replay, entries
 from paceline_core.spec import ParameterServer
 from paceline_core.state_machine import StateMachine
@@ -29,7 +29,7 @@ STEPS = 3
 
 
 class Learner:
-    """A worker that makes steps of its own; `left` until its script ends."""
+    """A model of a worker that takes local steps, with `left` steps until its script ends."""
 
     def __init__(self, number: int, left: int) -> None:
         self.number, self.left = number, left
@@ -38,15 +38,15 @@ class Learner:
         self.called = -1  # the newest version for which it was
 
     def moves(self, wanted: int) -> Event | None:
-        """One step, or the end of its script; gives what the servers are told of it. `wanted`: steps to make, or 0."""
+        """Take a step or finish, and return the event for the servers. `wanted` is the steps to take, or 0."""
         if self.left:
             self.left, self.made = self.left - 1, self.made + 1
         is_called = not wanted and self.called >= self.version
         if self.made and (self.made == (wanted or STEPS) or is_called or not self.left):
-            self.waits, self.pushes, made, self.made = True, self.pushes + 1, self.made, 0
+            self.waits, self.pushes, taken, self.made = True, self.pushes + 1, self.made, 0
             return Pushed(
-                self.number, 0, self.pushes, self.version, made, made < STEPS and self.left > 0, not self.left
-            )  # fmt: skip
+                self.number, 0, self.pushes, self.version, taken, taken < STEPS and self.left > 0, not self.left
+            )
         if not self.left and not self.made:
             self.gone = True
             return Left(self.number, 0)
@@ -71,8 +71,8 @@ class Run:
             match action:
                 case RequestChanges(version):
                     self.elapses = version
-                    for it in self.learners:
-                        it.called = version
+                    for learner in self.learners:
+                        learner.called = version
                     continue
                 case Reply() | Postpone():
                     self.learners[action.worker].waits = False
@@ -82,29 +82,27 @@ class Run:
             self.done.append(action)
 
     def follows(self, data: st.DataObject) -> None:
-        """Until every script has ended, in any order."""
-        while free := [it for it in self.learners if not (it.waits or it.gone)]:
+        """Run the learners in random order until every script has finished."""
+        while free := [learner for learner in self.learners if not (learner.waits or learner.gone)]:
             chosen = data.draw(st.sampled_from([*free, None] if self.elapses is not None else free))
             if chosen is None:
                 version, self.elapses = self.elapses, None
                 self.tell(Elapsed(version))  # type: ignore[arg-type]
             elif event := chosen.moves(self.state.local_steps(chosen.number, chosen.pushes + 1)):
                 self.tell(event)
-            if self.elapses is not None and all(it.waits or it.gone for it in self.learners):
+            if self.elapses is not None and all(learner.waits or learner.gone for learner in self.learners):
                 version, self.elapses = self.elapses, None
                 self.tell(Elapsed(version))
 
 
 @settings(max_examples=examples(300), deadline=None)
 @given(steps=st.lists(st.integers(0, 12), min_size=2, max_size=4), quorum=st.integers(1, 4), data=st.data())
-def test_each_local_step_is_merged_once_and_nobody_waits_for_ever(
-    steps: list[int], quorum: int, data: st.DataObject
-) -> None:
+def test_each_local_step_is_merged_once_without_deadlock(steps: list[int], quorum: int, data: st.DataObject) -> None:
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=quorum))
     knobs = server.knobs(len(steps))
     run = Run(StateMachine(knobs, len(steps)), steps)
     run.follows(data)
-    assert all(it.gone for it in run.learners), run.state
+    assert all(learner.gone for learner in run.learners), run.state
     merged = [0] * len(steps)
     for entry in run.log:
         merged[entry.worker] += entry.local
@@ -118,7 +116,7 @@ def test_each_local_step_is_merged_once_and_nobody_waits_for_ever(
     assert again.done == run.done
 
 
-def test_who_is_behind_is_called_and_what_comes_too_late_counts_in_the_next_update() -> None:
+def test_late_push_counts_in_the_next_update() -> None:
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=2))
     run = Run(StateMachine(server.knobs(3), 3), [9, 9, 9])
     run.tell(Pushed(0, 0, 1, 0, 3))
@@ -136,8 +134,8 @@ def test_who_is_behind_is_called_and_what_comes_too_late_counts_in_the_next_upda
     assert [(a.version, len(a.pushes)) for a in run.done if isinstance(a, Apply)] == [(1, 2), (2, 3)]
 
 
-def test_what_comes_after_the_last_update_changes_no_weight() -> None:
-    """The others have measured them, and ended."""
+def test_push_after_the_last_update_is_rejected() -> None:
+    """The other workers have already evaluated the final weights and exited."""
     server = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=1, updates=1))
     run = Run(StateMachine(server.knobs(2), 2), [9, 9])
     run.tell(Pushed(0, 0, 1, 0, 3))
@@ -148,8 +146,8 @@ def test_what_comes_after_the_last_update_changes_no_weight() -> None:
     assert run.done[-1] == Reject(1, 0, 1, "stale", 1, 1, 1)
 
 
-def test_a_run_is_followed_in_which_one_pushed_alone_while_the_other_waited_for_its_value() -> None:
-    """When it waits is not in the log, and may be another time: what was one update is one again."""
+def test_replay_keeps_updates_when_gather_timing_differs() -> None:
+    """The log does not record when a worker waits in a gather, so a replay may see it at another time."""
     knobs = ParameterServer(strategy="LocalSteps", local_steps=LocalSteps(steps=STEPS, quorum=1)).knobs(2)
     run = Run(StateMachine(knobs, 2), [9, 9])
     first, late = Pushed(0, 0, 1, 0, 3), Pushed(1, 0, 1, 0, 2, partial=True)

@@ -1,4 +1,4 @@
-"""StaleSynchronous: workers that were silent for long, as while they evaluate, hold up nobody when they are back."""
+"""StaleSynchronous workers that return from a long evaluation do not block the others."""
 
 from paceline_core.events import SILENT, Gathers, Joined, Pushed, Reply
 from paceline_core.simulation import StepTimes, throughput
@@ -7,15 +7,15 @@ from paceline_core.state_machine import StateMachine
 
 
 def stale_synchronous(workers: int) -> StateMachine:
-    """The default bound of 4."""
+    """Return a formed state machine with the default bound of 4."""
     state = StateMachine(ParameterServer(strategy="StaleSynchronous").knobs(workers), workers)
     for worker in range(workers):
         state.advance(Joined(worker, 0))
     return state
 
 
-def test_who_has_evaluated_for_long_does_not_hold_up_the_others_for_as_long() -> None:
-    """Worker 0 evaluates for longer than timeoutSeconds; the others make 1000 steps; then it trains on."""
+def test_worker_back_from_evaluation_does_not_block_others() -> None:
+    """Worker 0 evaluates for longer than timeoutSeconds while worker 1 takes 1,000 steps."""
     state = stale_synchronous(2)
     state.advance(Gathers(0, 0, SILENT))
     for step in range(1, 1001):
@@ -30,8 +30,8 @@ def test_who_has_evaluated_for_long_does_not_hold_up_the_others_for_as_long() ->
     assert alone <= 4, f"worker 1 stood still for {alone} steps of worker 0"
 
 
-def test_two_that_have_evaluated_for_long_do_not_end_the_training_of_a_third() -> None:
-    """Who waits does without the slowest once, after timeoutSeconds, and gives up after as long again."""
+def test_two_long_evaluations_do_not_time_out_a_third_worker() -> None:
+    """A waiting worker skips the slowest after timeoutSeconds, and fails after a second timeout."""
     state = stale_synchronous(3)
     state.advance(Pushed(1, 0, 1, 0))  # it began its evaluation a step later
     for worker in (0, 1):
@@ -46,11 +46,12 @@ def test_two_that_have_evaluated_for_long_do_not_end_the_training_of_a_third() -
     assert any(isinstance(a, Reply) and a.worker == 2 for a in actions), f"still held for {state.waiting_for()}"
 
 
-def test_with_its_defaults_asynchronous_uses_more_than_nine_workers() -> None:
-    """32 workers that are equally fast, within a tenth."""
+def test_default_asynchronous_uses_most_gradients_of_32_workers() -> None:
+    """The workers' speeds are within 10% of each other."""
     own = {w: [0.1 + 0.0005 * ((7 * w + 11 * n) % 20) for n in range(20)] for w in range(32)}
     times = StepTimes(own, 0.005)
-    found, all_of_them = (
-        throughput(ParameterServer(strategy=it).knobs(32), times).batches for it in ("Asynchronous", "DelayAdaptive")
+    asynchronous, all_of_them = (
+        throughput(ParameterServer(strategy=strategy).knobs(32), times).batches
+        for strategy in ("Asynchronous", "DelayAdaptive")
     )
-    assert found > 0.9 * all_of_them, f"{found / all_of_them:.0%} of the gradients count"
+    assert asynchronous > 0.9 * all_of_them, f"{asynchronous / all_of_them:.0%} of the gradients count"

@@ -40,37 +40,35 @@ KNOBS = {name: ParameterServer(strategy=name).knobs(WORKERS) for name in STRATEG
 }
 
 
-def any_event(chance: random.Random, state: reference_machine.State) -> Event:
+def any_event(rng: random.Random, state: reference_machine.State) -> Event:
     """Return an event that is usually plausible, and sometimes repeated, outdated or out of turn."""
-    worker = chance.randrange(WORKERS)
+    worker = rng.randrange(WORKERS)
     member = state.members.get(worker) or state.gone.get(worker) or reference_machine.Member(0)
-    incarnation = member.incarnation + chance.choice([0] * 12 + [-1, 1])
-    step = member.step + chance.choice([1] * 8 + [-1, 0, 2])
-    version = state.version - chance.choice([0] * 6 + [-1, 1, 2, 9])
-    flags = [chance.random() < share for share in (0.2, 0.1, 0.05)]
+    incarnation = member.incarnation + rng.choice([0] * 12 + [-1, 1])
+    step = member.step + rng.choice([1] * 8 + [-1, 0, 2])
+    version = state.version - rng.choice([0] * 6 + [-1, 1, 2, 9])
+    flags = [rng.random() < share for share in (0.2, 0.1, 0.05)]
     weights = {
         Pushed(worker, incarnation, step, version, 1, *flags): 24,
-        Joined(worker, incarnation + chance.randrange(2), chance.choice([0, 0, member.step])): 3
-        if state.formed
-        else 60,
+        Joined(worker, incarnation + rng.randrange(2), rng.choice([0, 0, member.step])): 3 if state.formed else 60,
         Left(worker, incarnation): 1,
-        Gathers(worker, incarnation, chance.randrange(3)): 3,
-        Gathered(chance.randrange(3)): 2,
+        Gathers(worker, incarnation, rng.randrange(3)): 3,
+        Gathered(rng.randrange(3)): 2,
         Wanted(): 1,
         Elapsed(version): 2,
     }
-    return chance.choices(list(weights), list(weights.values()))[0]
+    return rng.choices(list(weights), list(weights.values()))[0]
 
 
 @pytest.mark.scalable
 @pytest.mark.parametrize("name", KNOBS)
-def test_any_events_are_decided_as_by_the_reference(name: str) -> None:
-    chance = random.Random(chosen_seed())
+def test_state_machine_matches_reference_on_random_events(name: str) -> None:
+    rng = random.Random(chosen_seed())
     for _ in range(examples(40)):
         machine = StateMachine(KNOBS[name], WORKERS)
         reference = reference_machine.start(KNOBS[name], WORKERS)
         for _ in range(150):
-            event = any_event(chance, reference)
+            event = any_event(rng, reference)
             reference, expected = reference.advance(event)
             assert machine.advance(event) == expected
             assert machine.waiting_for() == reference.waiting_for()
@@ -104,11 +102,11 @@ def lines_per_push(strategy: str, workers: int) -> float:
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_a_push_does_not_visit_all_workers(strategy: str) -> None:
+def test_push_cost_does_not_grow_with_the_workers(strategy: str) -> None:
     assert lines_per_push(strategy, 200) < 1.2 * lines_per_push(strategy, 20)
 
 
-def test_a_ranking_forgets_outdated_values() -> None:
+def test_ranking_drops_outdated_values() -> None:
     ranking = Ranking()
     ranking.set(0, 5)
     for value in range(6, 1000):

@@ -1,4 +1,4 @@
-"""Levels, and how metrics are declared."""
+"""Observability levels and metric declarations."""
 
 import pytest
 
@@ -6,20 +6,20 @@ from paceline_core.metric_series import Metric, MetricKind, exported, level, why
 from paceline_core.spec import Level, TrainingSpec
 
 
-def spec(workers: int, asked: str = "Auto") -> TrainingSpec:
+def spec(workers: int, setting: str = "Auto") -> TrainingSpec:
     container = {"name": "trainer", "command": ["python", "train.py"]}
     template = {"spec": {"containers": [container]}}
     return TrainingSpec.model_validate(
         {
             "topology": "ParameterServer",
             "workers": {"replicas": workers, "template": template},
-            "observability": {"level": asked},
+            "observability": {"level": setting},
         }
     )
 
 
 @pytest.mark.parametrize(
-    ("workers", "asked", "expected"),
+    ("workers", "setting", "expected"),
     [
         (1, "Auto", Level.DETAILED),
         (256, "Auto", Level.DETAILED),
@@ -30,12 +30,12 @@ def spec(workers: int, asked: str = "Auto") -> TrainingSpec:
         (10_000, "Detailed", Level.DETAILED),
     ],
 )
-def test_the_level_fits_the_size_unless_it_is_asked_for(workers: int, asked: str, expected: Level) -> None:
-    assert level(spec(workers, asked)) is expected
-    assert ("set by" in why(spec(workers, asked))) is (asked != "Auto")
+def test_level_follows_the_worker_count_unless_set(workers: int, setting: str, expected: Level) -> None:
+    assert level(spec(workers, setting)) is expected
+    assert ("set by" in why(spec(workers, setting))) is (setting != "Auto")
 
 
-def test_each_level_exports_what_the_one_below_does() -> None:
+def test_each_level_includes_the_metrics_of_lower_levels() -> None:
     metrics = [
         Metric(f"m{i}", MetricKind.GAUGE, "help", level=each)
         for i, each in enumerate((Level.AGGREGATED, Level.STANDARD, Level.DETAILED))
@@ -43,7 +43,7 @@ def test_each_level_exports_what_the_one_below_does() -> None:
     assert [len(exported(metrics, at)) for at in (Level.AGGREGATED, Level.STANDARD, Level.DETAILED)] == [1, 2, 3]
 
 
-def test_a_counter_is_named_as_one() -> None:
+def test_misdeclared_counter_or_histogram_is_rejected() -> None:
     with pytest.raises(AssertionError, match="misnamed"):
         Metric("seconds", MetricKind.COUNTER, "help")
     with pytest.raises(AssertionError, match="buckets"):

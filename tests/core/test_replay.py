@@ -1,4 +1,4 @@
-"""A recorded order is followed exactly, however the pushes arrive."""
+"""A replay follows the recorded order exactly, however the pushes arrive."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -38,7 +38,7 @@ def record(order: list[int]) -> tuple[list[Entry], list[object]]:
 
 @settings(max_examples=examples(300), deadline=None)
 @given(order=st.lists(st.integers(0, WORKERS - 1), max_size=30), data=st.data())
-def test_replay_repeats_the_decisions_in_any_order_of_arrival(order: list[int], data: st.DataObject) -> None:
+def test_replay_repeats_decisions_in_any_arrival_order(order: list[int], data: st.DataObject) -> None:
     log, expected = record(order)
     state, done = Replay(log, KNOBS, WORKERS), []
     for worker in range(WORKERS):
@@ -60,7 +60,7 @@ def test_replay_repeats_the_decisions_in_any_order_of_arrival(order: list[int], 
 
 
 class Script:
-    """What each worker's script does: so many steps, then it leaves; an event comes when the last was answered."""
+    """A model of the workers: each takes its steps and leaves, and waits for a reply after each push."""
 
     def __init__(self, steps: list[int]) -> None:
         self.left, self.step, self.version = list(steps), [0] * len(steps), [0] * len(steps)
@@ -83,8 +83,8 @@ class Script:
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @settings(max_examples=examples(300), deadline=None)
 @given(steps=st.lists(st.integers(0, 6), min_size=2, max_size=4), data=st.data())
-def test_a_run_of_every_strategy_is_followed_to_its_end(strategy: str, steps: list[int], data: st.DataObject) -> None:
-    """Workers leave at different times; whoever leaves may be the one that the others' update waited for."""
+def test_every_strategy_replays_to_the_end(strategy: str, steps: list[int], data: st.DataObject) -> None:
+    """Workers leave at different times, including one that an update is waiting for."""
     knobs = ParameterServer(strategy=strategy).knobs(len(steps))
 
     def joined(state: Any) -> Any:
@@ -108,7 +108,7 @@ def test_a_run_of_every_strategy_is_followed_to_its_end(strategy: str, steps: li
     assert done == expected
 
 
-def test_who_leaves_before_its_recorded_steps_is_named() -> None:
+def test_replay_error_names_a_worker_that_leaves_early() -> None:
     state = Replay(record([0, 1, 0])[0], KNOBS, WORKERS)
     for worker in range(WORKERS):
         state.advance(Joined(worker, 0))
@@ -117,7 +117,7 @@ def test_who_leaves_before_its_recorded_steps_is_named() -> None:
         state.advance(Left(0, 0))
 
 
-def test_a_push_that_was_not_recorded_is_named() -> None:
+def test_replay_error_names_an_unrecorded_push() -> None:
     log, _ = record([0, 1])
     state = Replay(log, KNOBS, WORKERS)
     for worker in range(WORKERS):
@@ -128,6 +128,6 @@ def test_a_push_that_was_not_recorded_is_named() -> None:
         state.advance(Pushed(2, 0, 1, 0))
 
 
-def test_a_run_of_other_workers_is_refused() -> None:
+def test_replay_with_another_worker_count_is_rejected() -> None:
     with pytest.raises(ReplayError, match="4 workers"):
         Replay(record([])[0], KNOBS, 4)

@@ -16,7 +16,7 @@ from paceline_core import errors, restart_policy
         ("BatchNeeded", False, False, False, False),
     ],
 )
-def test_errors_are_classified(
+def test_errors_are_classified_as_permanent_or_counted(
     kind: str, permanent_in_cluster: bool, permanent_locally: bool, counted_in_cluster: bool, counted_locally: bool
 ) -> None:
     assert restart_policy.is_permanent(kind, retry_errors=True) is permanent_in_cluster

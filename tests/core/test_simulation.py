@@ -1,4 +1,4 @@
-"""What strategies would bring, where it can be worked out by hand."""
+"""Simulated strategy throughput, in cases that can be calculated by hand."""
 
 import pytest
 
@@ -26,24 +26,24 @@ def of(strategy: str, times: StepTimes, **settings: object) -> Throughput:
         ("LocalSteps", 0.4),  # all are waited for
     ],
 )
-def test_one_slow_worker(strategy: str, batches: float) -> None:
+def test_throughput_with_one_slow_worker(strategy: str, batches: float) -> None:
     assert of(strategy, SLOW).batches == pytest.approx(batches, rel=0.06)
 
 
-def test_a_quorum_of_local_steps_waits_for_nobody() -> None:
-    it = of("LocalSteps", SLOW, steps=20, quorum=3)
-    assert it.batches == pytest.approx(3.1, rel=0.06)
-    assert it.updates == pytest.approx(0.05, rel=0.1)
+def test_local_steps_quorum_does_not_wait_for_stragglers() -> None:
+    result = of("LocalSteps", SLOW, steps=20, quorum=3)
+    assert result.batches == pytest.approx(3.1, rel=0.06)
+    assert result.updates == pytest.approx(0.05, rel=0.1)
 
 
-def test_jitter_costs_only_where_all_are_waited_for_in_each_step() -> None:
+def test_jitter_slows_synchronous_but_not_stale_synchronous() -> None:
     turns = {worker: [4.0 if step % 4 == worker else 1.0 for step in range(4)] for worker in range(4)}
     times = StepTimes(turns, 0.0)
     assert of("Synchronous", times).batches == pytest.approx(1.0, rel=0.06)
     assert of("StaleSynchronous", times).batches == pytest.approx(4 / 1.75, rel=0.06)
 
 
-def test_an_exchange_takes_its_time_once_in_a_round() -> None:
+def test_exchange_time_is_paid_once_per_round() -> None:
     times = StepTimes({0: [1.0], 1: [1.0]}, 1.0)
     assert of("Synchronous", times).batches == pytest.approx(1.0, rel=0.05)
     assert of("LocalSteps", times, steps=10).batches == pytest.approx(2 * 10 / 11, rel=0.1)

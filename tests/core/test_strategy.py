@@ -43,7 +43,7 @@ def gradient(parameter: float, worker: int, step: int) -> float:
 
 
 class Worker:
-    """A worker that computes from the parameters that it was last given."""
+    """A worker that computes gradients from the parameters it last received."""
 
     def __init__(self, number: int) -> None:
         self.number, self.step, self.version, self.parameter, self.waits = number, 0, 0, 1.0, False
@@ -56,7 +56,7 @@ class Worker:
 
 @settings(max_examples=examples(2000), deadline=None)
 @given(order=st.lists(st.integers(0, 3), max_size=40), bound=st.integers(0, 5))
-def test_asynchronous_is_the_delayed_gradient_rule(order: list[int], bound: int) -> None:
+def test_asynchronous_follows_the_delayed_gradient_rule(order: list[int], bound: int) -> None:
     """P(n + 1) = P(n) - lr * g(P(n - d)), and never d > maxStaleness."""
     state = formed(Knobs(quorum=1, greatest_delay=bound), 4)
     workers, history = [Worker(i) for i in range(4)], [1.0]
@@ -77,7 +77,7 @@ def test_asynchronous_is_the_delayed_gradient_rule(order: list[int], bound: int)
 
 @settings(max_examples=examples(500), deadline=None)
 @given(orders=st.lists(st.permutations(range(4)), max_size=8))
-def test_synchronous_applies_everyone_in_worker_order(orders: list[list[int]]) -> None:
+def test_synchronous_applies_all_pushes_in_worker_order(orders: list[list[int]]) -> None:
     state = formed(Knobs(), 4)
     for step, order in enumerate(orders, start=1):
         for position, worker in enumerate(order):
@@ -91,7 +91,7 @@ def test_synchronous_applies_everyone_in_worker_order(orders: list[list[int]]) -
 
 @settings(max_examples=examples(500), deadline=None)
 @given(order=st.lists(st.integers(0, 3), max_size=60), bound=st.integers(0, 3))
-def test_clock_bound_keeps_workers_together(order: list[int], bound: int) -> None:
+def test_clock_bound_limits_how_far_workers_run_ahead(order: list[int], bound: int) -> None:
     state = formed(Knobs(quorum=1, clock_bound=bound), 4)
     steps, waiting = [0] * 4, [False] * 4
     for worker in order:
@@ -108,8 +108,8 @@ def test_clock_bound_keeps_workers_together(order: list[int], bound: int) -> Non
     assert not all(waiting)
 
 
-def test_who_waits_for_values_is_not_waited_for_by_those_that_are_ahead() -> None:
-    """With data that is not shared evenly one may have made its steps, and wait for values that others tell later."""
+def test_clock_bound_ignores_a_worker_waiting_in_a_gather() -> None:
+    """With uneven shards, a worker may finish its steps and wait in a gather that the others reach later."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
     for step in (1, 2):
         actions = state.advance(Pushed(1, 0, step, state.version))
@@ -124,8 +124,8 @@ def test_who_waits_for_values_is_not_waited_for_by_those_that_are_ahead() -> Non
     assert not any(isinstance(action, Reply) for action in actions), "from now on it is waited for again"
 
 
-def test_who_has_met_the_others_is_where_they_are() -> None:
-    """One in a lost worker's place, or with fewer batches, has made fewer steps until then."""
+def test_completed_gather_realigns_worker_clocks() -> None:
+    """A replacement, or a worker with fewer batches, has taken fewer steps before the gather."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
     state.advance(Gathers(0, 0, 1))
     for step in range(1, 6):
@@ -148,11 +148,8 @@ KNOBS = {name: ParameterServer(strategy=name).knobs(3) for name in STRATEGIES} |
 @pytest.mark.parametrize("strategy", KNOBS)
 @settings(max_examples=examples(200), deadline=None)
 @given(data=st.data())
-def test_every_strategy_decides_each_push_once_and_answers_it(strategy: str, data: st.DataObject) -> None:
-    """The contract of a strategy: random pushes, retries, departures and replacements.
-
-    Who goes on where a lost worker was makes the steps after the last that counted, and none of them twice.
-    """
+def test_every_strategy_decides_and_answers_each_push_once(strategy: str, data: st.DataObject) -> None:
+    """Under random pushes, retries, departures and replacements, no step is applied or answered twice."""
     knobs = KNOBS[strategy]
     state = formed(knobs, 3)
     step, incarnation, applied, answered = [0] * 3, [0] * 3, [], []
@@ -213,8 +210,8 @@ def last_decided(answered: list[tuple[int, int, int]], applied: list[tuple[int, 
     return max((number for who, _, number in (*answered, *applied) if who == worker), default=0)
 
 
-def test_who_rounds_went_on_without_is_not_the_lowest_member() -> None:
-    """Its script is where the others' were: its learning rate and its buffers are older."""
+def test_rejoined_worker_is_not_the_lowest_member() -> None:
+    """The rejoined worker's learning rate and buffers are older than the others'."""
     state = formed(Knobs(minimum=1, replaces_alone=True), 3)
     for step in (1, 2, 3):
         for worker in (0, 1, 2):
@@ -232,7 +229,7 @@ def test_who_rounds_went_on_without_is_not_the_lowest_member() -> None:
     assert [(a.lowest, len(a.pushes)) for a in actions if isinstance(a, Apply)] == [(1, 3)]
 
 
-def test_who_waits_for_values_lets_who_is_behind_step_alone() -> None:
+def test_lagging_worker_steps_alone_while_others_gather() -> None:
     state = formed(Knobs(minimum=1, replaces_alone=True), 3)
     state.advance(Left(1, 0))
     for worker in (0, 2):
@@ -256,7 +253,7 @@ def test_who_waits_for_values_lets_who_is_behind_step_alone() -> None:
     assert state.roster.calls == {0: 2}, "the end of an earlier call, told late, ends no later one"
 
 
-def test_a_departure_completes_the_round() -> None:
+def test_departure_completes_the_round() -> None:
     state = formed(Knobs(), 3)
     for worker in (0, 2):
         state.advance(Pushed(worker, 0, 1, 0))
@@ -265,8 +262,8 @@ def test_a_departure_completes_the_round() -> None:
     assert [p.worker for p in actions[0].pushes] == [0, 2]
 
 
-def test_who_was_taken_for_lost_and_trains_on_is_a_member_again() -> None:
-    """Where others wait for it, another is in its place by then."""
+def test_worker_presumed_lost_rejoins_only_if_asynchronous() -> None:
+    """In a synchronous training, a replacement has taken over its rank by then."""
     for knobs, counts in ((Knobs(quorum=1), True), (Knobs(), False)):
         state = formed(knobs, 2)
         state.advance(Left(1, 0))
@@ -281,7 +278,7 @@ def test_who_was_taken_for_lost_and_trains_on_is_a_member_again() -> None:
     assert state.advance(Joined(1, 3, 7)) == (Refresh(1, 3, 7, 0),)
 
 
-def test_a_push_of_an_older_incarnation_is_refused() -> None:
+def test_push_from_an_old_incarnation_is_rejected() -> None:
     state = formed(Knobs(quorum=1), 2)
     actions = state.advance(Joined(1, 1))
     assert actions == (Admit(1, 1, 0),)
@@ -289,8 +286,8 @@ def test_a_push_of_an_older_incarnation_is_refused() -> None:
     assert [a.reason for a in actions if isinstance(a, Reject)] == ["incarnation"]
 
 
-def test_who_waited_for_slower_ones_and_was_lost_is_answered_all_the_same() -> None:
-    """Its network was away for a moment, and it waits for what came of its push."""
+def test_held_worker_gets_its_reply_when_marked_lost() -> None:
+    """After a brief network outage, the worker still waits for the reply to its push."""
     state = formed(Knobs(quorum=1, clock_bound=1), 2)
     for step in (1, 2):
         actions = state.advance(Pushed(0, 0, step, state.version))
@@ -301,8 +298,8 @@ def test_who_waited_for_slower_ones_and_was_lost_is_answered_all_the_same() -> N
     assert isinstance(actions[0], Apply)
 
 
-def test_a_push_without_its_gradient_is_never_applied() -> None:
-    """Its worker was told that it comes too late; if that is not so, the worker lies."""
+def test_push_without_its_gradient_is_never_applied() -> None:
+    """A worker omits the gradient only after the server has reported that the push is too late."""
     state = formed(Knobs(quorum=1, greatest_delay=1), 2)
     actions = state.advance(Pushed(1, 0, 1, 0, late=True))
     assert [type(action) for action in actions] == [Reject]
@@ -311,8 +308,8 @@ def test_a_push_without_its_gradient_is_never_applied() -> None:
     assert isinstance(actions[0], Apply)
 
 
-def test_who_takes_a_place_is_not_as_far_behind_as_one_that_evaluates() -> None:
-    """Else the others would wait until it has made up for all steps that they made meanwhile."""
+def test_replacement_does_not_start_at_an_evaluators_clock() -> None:
+    """Otherwise the others would wait until the replacement had caught up."""
     state = formed(Knobs(quorum=1, clock_bound=1), 3)
     state.advance(Gathers(0, 0, SILENT))
     for step in range(1, 10):
@@ -324,11 +321,11 @@ def test_who_takes_a_place_is_not_as_far_behind_as_one_that_evaluates() -> None:
 
 
 def backup_workers() -> StateMachine:
-    """Of four workers, three of which make an update."""
+    """Return a state machine for four workers, any three of which make an update."""
     return formed(ParameterServer(strategy="BackupWorkers").knobs(4), 4)
 
 
-def test_who_is_behind_makes_its_steps_while_the_others_wait_for_its_value() -> None:
+def test_lagging_backup_worker_steps_while_others_gather() -> None:
     state = backup_workers()
     for worker in range(3):
         state.advance(Gathers(worker, 0, 1))
@@ -337,8 +334,8 @@ def test_who_is_behind_makes_its_steps_while_the_others_wait_for_its_value() -> 
     assert state.version == 1
 
 
-def test_who_has_been_silent_for_too_long_is_done_without_until_it_pushes() -> None:
-    """As one that evaluates for an hour, and has the only other gradient."""
+def test_silent_worker_is_skipped_until_it_pushes() -> None:
+    """For example, the only other worker evaluates for an hour."""
     state = backup_workers()
     for worker in (1, 2):
         state.advance(Left(worker, 0))

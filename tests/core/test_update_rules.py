@@ -1,6 +1,6 @@
-"""Each strategy against its paper's rule, written down here without knobs: the same weights, in any order of arrival.
+"""Each strategy gives the same weights as its paper's update rule, in any order of arrival.
 
-Those of Synchronous and Asynchronous are in test_strategy.py, that of LocalSteps in test_local_rounds.py.
+Synchronous and Asynchronous are covered in test_strategy.py, and LocalSteps in test_local_rounds.py.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +22,7 @@ Trace = list[tuple[float, set[int]]]  # after each turn: the weight, and who wai
 
 
 def served(order: Sequence[int], **server: Any) -> Trace:
-    """What servers make of it that carry out the state machine's actions."""
+    """Return the trace of a server that carries out the state machine's actions."""
     state = formed(ParameterServer.model_validate(server).knobs(WORKERS), WORKERS)
     workers, weights, sent, trace = [Worker(i) for i in range(WORKERS)], [1.0], {}, Trace()
     for number in order:
@@ -33,11 +33,11 @@ def served(order: Sequence[int], **server: Any) -> Trace:
         for action in actions:
             match action:
                 case Apply(_, pushes, factor):
-                    weights.append(weights[-1] - LR * factor * fmean(sent[it.worker] for it in pushes))
+                    weights.append(weights[-1] - LR * factor * fmean(sent[pushed.worker] for pushed in pushes))
                 case Reply() | Reject():
-                    it = workers[action.worker]
-                    it.version, it.parameter, it.waits = action.version, weights[action.version], False
-        trace.append((weights[-1], {it.number for it in workers if it.waits}))
+                    worker = workers[action.worker]
+                    worker.version, worker.parameter, worker.waits = action.version, weights[action.version], False
+        trace.append((weights[-1], {each.number for each in workers if each.waits}))
     return trace
 
 
@@ -54,7 +54,7 @@ def on_arrival(order: Sequence[int], rate: Callable[[int], float | None]) -> Ite
 
 @settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, threshold=st.just("Auto") | st.integers(1, 6))
-def test_ringmaster_drops_what_is_as_old_as_the_threshold(order: list[int], threshold: Any) -> None:
+def test_ringmaster_drops_gradients_at_the_delay_threshold(order: list[int], threshold: Any) -> None:
     """arXiv 2501.16168, algorithm 4."""
     limit = 2 * WORKERS if threshold == "Auto" else threshold
     expected = on_arrival(order, lambda delay: LR if delay < limit else None)
@@ -63,7 +63,7 @@ def test_ringmaster_drops_what_is_as_old_as_the_threshold(order: list[int], thre
 
 @settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS)
-def test_delay_adaptive_falls_with_delays_beyond_the_number_of_workers(order: list[int]) -> None:
+def test_delay_adaptive_scales_down_stale_gradients(order: list[int]) -> None:
     """arXiv 2206.08307."""
     expected = on_arrival(order, lambda delay: LR * (WORKERS / max(delay, WORKERS)))
     assert served(order, strategy="DelayAdaptive") == list(expected)
@@ -71,8 +71,8 @@ def test_delay_adaptive_falls_with_delays_beyond_the_number_of_workers(order: li
 
 @settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, backups=st.integers(1, WORKERS - 1))
-def test_backup_workers_apply_the_mean_of_the_first(order: list[int], backups: int) -> None:
-    """arXiv 1604.00981: a gradient of an earlier update is dropped, and its worker begins anew."""
+def test_backup_workers_average_the_first_gradients(order: list[int], backups: int) -> None:
+    """arXiv 1604.00981: a gradient from an earlier update is dropped, and its worker gets the new weights."""
     weight, updates, began, steps, came, expected = 1.0, 0, [0] * WORKERS, [0] * WORKERS, {}, Trace()
     for worker in order:
         if worker not in came:
@@ -82,22 +82,22 @@ def test_backup_workers_apply_the_mean_of_the_first(order: list[int], backups: i
             began[worker] = updates
         if len(came) == WORKERS - backups:
             weight, updates = weight - LR * fmean(came.values()), updates + 1
-            began, came = [updates if it in came else began[it] for it in range(WORKERS)], {}
+            began, came = [updates if rank in came else began[rank] for rank in range(WORKERS)], {}
         expected.append((weight, set(came)))
     assert served(order, strategy="BackupWorkers", backupWorkers={"backups": backups}) == expected
 
 
 @settings(max_examples=examples(300), deadline=None)
 @given(order=ORDERS, bound=st.integers(0, 4))
-def test_stale_synchronous_holds_exactly_those_that_are_too_far_ahead(order: list[int], bound: int) -> None:
-    """Ho et al., NIPS 2013: who may go on reads the newest weights."""
+def test_stale_synchronous_holds_only_workers_too_far_ahead(order: list[int], bound: int) -> None:
+    """Ho et al., NIPS 2013: a released worker reads the newest weights."""
     weight, read, steps, waiting, expected = 1.0, [1.0] * WORKERS, [0] * WORKERS, set[int](), Trace()
     for worker in order:
         if worker not in waiting:
             steps[worker] += 1
             weight -= LR * gradient(read[worker], worker, steps[worker])
-            ahead = {it for it in range(WORKERS) if steps[it] > min(steps) + bound}
-            read = [weight if it in {worker, *waiting} - ahead else read[it] for it in range(WORKERS)]
+            ahead = {rank for rank in range(WORKERS) if steps[rank] > min(steps) + bound}
+            read = [weight if rank in {worker, *waiting} - ahead else read[rank] for rank in range(WORKERS)]
             waiting = ahead
         expected.append((weight, waiting))
     assert served(order, strategy="StaleSynchronous", staleSynchronous={"bound": bound}) == expected

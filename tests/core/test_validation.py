@@ -1,4 +1,4 @@
-"""Wrong manifests, and what is said about them."""
+"""Invalid manifests and their error messages."""
 
 from typing import Any
 
@@ -55,9 +55,9 @@ def manifest(**changes: Any) -> dict[str, Any]:
         ({"gradients": {"timeoutSeconds": -1}}, "spec.gradients.timeoutSeconds: -1 is not allowed"),
     ],
 )
-def test_a_wrong_field_is_named(changes: dict[str, Any], message: str) -> None:
-    found = [str(p) for p in problems(manifest(**changes))]
-    assert any(message in text for text in found), found
+def test_error_names_the_invalid_field(changes: dict[str, Any], message: str) -> None:
+    messages = [str(p) for p in problems(manifest(**changes))]
+    assert any(message in text for text in messages), messages
 
 
 def workers(**container: Any) -> dict[str, Any]:
@@ -69,7 +69,7 @@ PLACE = "spec.workers.template.spec.containers[0]"
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         (
             workers(command="python train.py"),
@@ -211,21 +211,21 @@ PLACE = "spec.workers.template.spec.containers[0]"
         ({"kind": "Training"}, "kind: 'Training' is not allowed: write DistributedTraining"),
     ],
 )
-def test_what_to_write_instead_is_said(wrong: dict[str, Any], said: str) -> None:
+def test_error_says_what_to_write_instead(wrong: dict[str, Any], message: str) -> None:
     top = {k: wrong[k] for k in wrong if k in ("metadata", "kind")}
-    found = problems(manifest(**{k: v for k, v in wrong.items() if k not in top}) | top)
-    assert [str(p) for p in found] == [said]
+    errors = problems(manifest(**{k: v for k, v in wrong.items() if k not in top}) | top)
+    assert [str(p) for p in errors] == [message]
 
 
-def test_every_mistake_of_a_file_is_told() -> None:
+def test_all_errors_in_a_manifest_are_reported() -> None:
     wrong = manifest(
         **workers(command="python train.py", args=[1], resources={"limits": {"nvidia.com/gpu": "2.5"}}),
         allReduce={},
         gradients={"overlp": False, "timeoutSeconds": 0},
         parameterServer={"strategy": "Synchronous", "asynchronous": {"maxStaleness": -1}},
     ) | {"metadata": {"name": "Mine"}}
-    found = sorted(str(p).partition(" is not allowed")[0] for p in problems(wrong))
-    assert found == [
+    messages = sorted(str(p).partition(" is not allowed")[0] for p in problems(wrong))
+    assert messages == [
         "metadata.name: 'Mine'",
         "spec.gradients.overlp: unknown field; did you mean `overlap`?",
         "spec.gradients.timeoutSeconds: 0",
@@ -238,19 +238,19 @@ def test_every_mistake_of_a_file_is_told() -> None:
     ]
 
 
-def test_what_follows_from_a_mistake_is_not_told() -> None:
+def test_follow_on_errors_are_not_reported() -> None:
     one_thing = {"parameterServer": {"strategy": "Async", "asynchronous": {}}}
     assert len(problems(manifest(**one_thing))) == 1
 
 
-def test_a_manifest_is_not_changed_by_looking_at_it() -> None:
+def test_validation_does_not_mutate_the_manifest() -> None:
     given = manifest(**workers(command="x"), allReduce={})
     before = repr(given)
     problems(given)
     assert repr(given) == before
 
 
-def test_a_right_manifest_has_no_problems() -> None:
+def test_valid_manifest_has_no_problems() -> None:
     assert problems(manifest()) == []
 
 
