@@ -1,4 +1,4 @@
-"""The chart, rendered by Helm itself: valid for old and new Kubernetes, as the snapshot says, and strict about values."""
+"""The chart, rendered by Helm: it is valid on old and new Kubernetes, matches its snapshot and rejects bad values."""
 
 import re
 from pathlib import Path
@@ -21,25 +21,25 @@ BUILT_IN = re.compile(r"^(v1|apps/v1|policy/v1|(rbac\.authorization|networking|a
 
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 @pytest.mark.parametrize("values", [{}, EVERYTHING, {"rbac": {"scope": "Namespace"}}], ids=["default", "all", "scoped"])
-def test_every_object_is_valid(version: str, values: dict[str, Any]) -> None:
-    built_in = [found for found in render(values) if BUILT_IN.match(found["apiVersion"])]
-    assert {"Deployment", "ServiceAccount"} <= {found["kind"] for found in built_in}
-    for found in built_in:
-        kubernetes_validate.validate(found, version, strict=True)
+def test_every_rendered_object_is_valid(version: str, values: dict[str, Any]) -> None:
+    built_in = [item for item in render(values) if BUILT_IN.match(item["apiVersion"])]
+    assert {"Deployment", "ServiceAccount"} <= {item["kind"] for item in built_in}
+    for item in built_in:
+        kubernetes_validate.validate(item, version, strict=True)
 
 
-def test_the_defaults_are_those_of_the_snapshot() -> None:
+def test_default_render_matches_the_snapshot() -> None:
     shown = [o for o in render() if o["kind"] != "CustomResourceDefinition"]
     assert shown == list(yaml.safe_load_all(SNAPSHOT.read_text())), "python -m tests.charts.test_chart writes it anew"
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["default", "all"])
-def test_lint_finds_nothing(values: dict[str, Any]) -> None:
-    found = helm_python.lint(str(CHART), values, strict=True, namespace="paceline-system")
-    assert found["errors"] == []
+def test_helm_lint_finds_no_errors(values: dict[str, Any]) -> None:
+    result = helm_python.lint(str(CHART), values, strict=True, namespace="paceline-system")
+    assert result["errors"] == []
 
 
-def test_the_definition_is_kept_or_left_out_as_asked() -> None:
+def test_crd_follows_the_keep_and_enabled_values() -> None:
     (kept,) = of_kind(render(), "CustomResourceDefinition")
     assert kept["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
     assert {k: v for k, v in kept.items() if k != "metadata"} == {k: v for k, v in crd.crd().items() if k != "metadata"}
@@ -48,7 +48,7 @@ def test_the_definition_is_kept_or_left_out_as_asked() -> None:
     assert of_kind(render({"crds": {"enabled": False}}), "CustomResourceDefinition") == []
 
 
-def test_in_one_namespace_nothing_is_granted_cluster_wide() -> None:
+def test_namespace_scope_grants_nothing_cluster_wide() -> None:
     objects = render({"rbac": {"scope": "Namespace"}})
     assert of_kind(objects, "ClusterRole") == []
     assert of_kind(objects, "ClusterRoleBinding") == []
@@ -57,13 +57,13 @@ def test_in_one_namespace_nothing_is_granted_cluster_wide() -> None:
     assert environment["PACELINE_OPERATOR_WATCH"] == "paceline-system"
 
 
-def test_a_disruption_budget_comes_with_the_second_replica() -> None:
+def test_disruption_budget_needs_two_replicas() -> None:
     assert of_kind(render(), "PodDisruptionBudget") == []
     assert len(of_kind(render({"replicas": 2}), "PodDisruptionBudget")) == 1
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         ({"replica": 2}, "replica"),
         ({"rbac": {"scope": "World"}}, "scope"),
@@ -85,12 +85,12 @@ def test_a_disruption_budget_comes_with_the_second_replica() -> None:
         ({"monitoring": {"dashboards": {"labels": {"grafana_dashboard": 1}}}}, "grafana_dashboard"),
     ],
 )
-def test_a_wrong_value_is_refused_by_its_name(values: dict[str, Any], said: str) -> None:
-    with pytest.raises(helm_python.HelmError, match=said):
+def test_invalid_value_is_rejected_by_name(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(helm_python.HelmError, match=message):
         Chart.load(str(CHART)).validate_schema(values)
 
 
-def test_the_test_takes_images_of_ones_own_and_their_secrets() -> None:
+def test_helm_test_uses_custom_image_and_pull_secrets() -> None:
     values = {"trainer": {"image": "r/trainer:2"}, "imagePullSecrets": [{"name": "registry"}, {"name": "other"}]}
     (pod,) = of_kind(render(values), "Pod")
     assert pod["spec"]["imagePullSecrets"] == values["imagePullSecrets"]
@@ -101,13 +101,13 @@ def test_the_test_takes_images_of_ones_own_and_their_secrets() -> None:
     assert helm_test.arguments(plain["spec"]["containers"][0]["args"]).image_pull_secret == []
 
 
-def test_the_test_of_a_release_with_a_long_name_makes_a_training_that_may_be_called_so() -> None:
+def test_long_release_name_gives_a_valid_training_name() -> None:
     text = files(name="team-alpha-machine-learning-production")["paceline/templates/tests/training.yaml"]
     (pod,) = of_kind(list(yaml.safe_load_all(text)), "Pod")
     assert len(helm_test.arguments(pod["spec"]["containers"][0]["args"]).name) <= 48, "the longest that there may be"
 
 
-def test_a_second_release_can_leave_out_what_belongs_to_the_whole_cluster() -> None:
+def test_second_release_can_omit_cluster_scoped_objects() -> None:
     values = {"rbac": {"scope": "Namespace"}, "crds": {"enabled": False, "admissionPolicy": False}}
     namespaced = {o["metadata"].get("namespace") for o in render(values)}
     assert namespaced == {"paceline-system"}
@@ -115,7 +115,7 @@ def test_a_second_release_can_leave_out_what_belongs_to_the_whole_cluster() -> N
     assert "--set rbac.scope=Namespace --set crds.enabled=false --set crds.admissionPolicy=false" in page
 
 
-def test_the_values_fit_on_a_few_screens() -> None:
+def test_values_file_stays_under_150_lines() -> None:
     assert len((CHART / "values.yaml").read_text().splitlines()) < 150
 
 

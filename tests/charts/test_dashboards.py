@@ -1,4 +1,4 @@
-"""The dashboards: current, complete, and about metrics and labels that are there. `promtool` reads every query."""
+"""The dashboards are up to date, complete, and query only metrics and labels that exist."""
 
 import json
 import re
@@ -52,8 +52,8 @@ def opened(dashboard: Dashboard) -> list[dict[str, Any]]:
 def declared() -> dict[str, tuple[MetricKind, set[str]]]:
     """MetricKind and labels of each series that a declared metric makes."""
     out: dict[str, tuple[MetricKind, set[str]]] = {}
-    for owner, found in (("worker", trainer.WORKER), ("server", trainer.SERVER)):
-        for metric in found:
+    for owner, owned_metrics in (("worker", trainer.WORKER), ("server", trainer.SERVER)):
+        for metric in owned_metrics:
             out |= series(metric, {"training", owner})
     for metric in operator.DECLARED:
         out |= series(metric, set())
@@ -80,28 +80,26 @@ def known() -> dict[str, set[str]]:
     )
 
 
-def differences(wanted: Any, found: Any, path: str = "") -> Iterator[str]:
-    """What of the one is not in the other."""
-    if isinstance(wanted, dict) and isinstance(found, dict):
+def differences(wanted: Any, actual: Any, path: str = "") -> Iterator[str]:
+    """Yield the paths at which the second value lacks something of the first."""
+    if isinstance(wanted, dict) and isinstance(actual, dict):
         for key, value in wanted.items():
-            yield from differences(value, found.get(key, "nothing"), f"{path}.{key}")
-    elif isinstance(wanted, list) and isinstance(found, list) and len(wanted) == len(found):
-        for one, other in zip(wanted, found, strict=True):
+            yield from differences(value, actual.get(key, "nothing"), f"{path}.{key}")
+    elif isinstance(wanted, list) and isinstance(actual, list) and len(wanted) == len(actual):
+        for one, other in zip(wanted, actual, strict=True):
             yield from differences(one, other, path)
-    elif wanted != found:
+    elif wanted != actual:
         yield path
 
 
-def test_the_files_are_current() -> None:
+def test_generated_dashboard_files_are_up_to_date() -> None:
     run = subprocess.run(
         [sys.executable, "-m", "charts.dashboards", "--check"], cwd=ROOT, capture_output=True, text=True
     )
     assert (run.returncode, run.stderr) == (0, "")
 
 
-def test_a_file_that_is_out_of_date_or_of_no_dashboard_is_found(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_outdated_and_orphaned_files_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(__main__, "FOLDER", tmp_path / "dashboards")
     __main__.write()
     assert __main__.stale() == []
@@ -117,7 +115,7 @@ def unknown(given: Any) -> set[str]:
 
 
 @each_dashboard
-def test_grafana_knows_every_key(dashboard: Dashboard) -> None:
+def test_grafana_schema_knows_every_dashboard_key(dashboard: Dashboard) -> None:
     given = json.loads(json.dumps(dashboard.json()))
     # Not in the schema: a copy of the query that Grafana's editor shows, and what Prometheus' annotations add.
     beside = {".templating.list.definition", *(f".annotations.list.{k}" for k in ("titleFormat", "textFormat", "step"))}
@@ -127,23 +125,23 @@ def test_grafana_knows_every_key(dashboard: Dashboard) -> None:
 
 
 @each_dashboard
-def test_a_dashboard_is_found_again_and_refreshes(dashboard: Dashboard) -> None:
-    made = dashboard.json()
-    assert made["uid"] == f"paceline-{dashboard.name}"
-    assert made["tags"] == ["paceline"]
-    assert (made["refresh"], made["time"]) == ("30s", {"from": "now-1h", "to": "now"})
-    assert made["schemaVersion"] >= 39  # of Grafana 11; newer ones migrate it
-    assert made["templating"]["list"][0]["type"] == "datasource"
+def test_dashboard_has_stable_uid_and_auto_refresh(dashboard: Dashboard) -> None:
+    document = dashboard.json()
+    assert document["uid"] == f"paceline-{dashboard.name}"
+    assert document["tags"] == ["paceline"]
+    assert (document["refresh"], document["time"]) == ("30s", {"from": "now-1h", "to": "now"})
+    assert document["schemaVersion"] >= 39  # of Grafana 11; newer ones migrate it
+    assert document["templating"]["list"][0]["type"] == "datasource"
     assert {p["datasource"]["uid"] for p in panels(dashboard)} == {"${datasource}"}
 
 
 @each_dashboard
-def test_panels_say_what_they_show(dashboard: Dashboard) -> None:
-    found = panels(dashboard)
-    titles, numbers = [p["title"] for p in found], [p["id"] for p in found]
+def test_panels_have_title_description_and_unit(dashboard: Dashboard) -> None:
+    all_panels = panels(dashboard)
+    titles, numbers = [p["title"] for p in all_panels], [p["id"] for p in all_panels]
     assert len(set(titles)) == len(titles)
     assert len(set(numbers)) == len(numbers)
-    for panel in found:
+    for panel in all_panels:
         assert panel["description"].endswith("."), panel["title"]
         assert panel["fieldConfig"]["defaults"]["unit"], panel["title"]
         assert panel["fieldConfig"]["defaults"]["noValue"], panel["title"]
@@ -165,21 +163,24 @@ def covered(x: int, y: int, w: int, h: int) -> Iterator[tuple[int, int]]:
 
 
 def windows(panel: dict[str, Any]) -> set[str]:
-    """Over which times a panel's queries take means; what is the same at every point of a graph is left out."""
-    asked = " ".join(target["expr"] for target in panel["targets"])
-    return {*re.findall(r"\[([^]]+)\](?! @ end)", asked), *re.findall(r":(?:[a-z]+|p99_)(\d+[mh])\b", asked)}
+    """Return the time windows that a panel's queries average over, except those that are constant across a graph."""
+    expressions = " ".join(target["expr"] for target in panel["targets"])
+    return {
+        *re.findall(r"\[([^]]+)\](?! @ end)", expressions),
+        *re.findall(r":(?:[a-z]+|p99_)(\d+[mh])\b", expressions),
+    }
 
 
 @each_dashboard
-def test_a_graph_shows_what_is_now_or_the_last_hour(dashboard: Dashboard) -> None:
-    for panel in (it for it in panels(dashboard) if it["type"] in GRAPHS):
-        found = windows(panel)
-        assert found in (set(), {NOW}, {LAST_HOUR}), panel["title"]
-        assert (found == {LAST_HOUR}) == ("last hour" in panel["description"]), panel["title"]
+def test_graphs_use_the_rate_interval_or_the_last_hour(dashboard: Dashboard) -> None:
+    for panel in (panel for panel in panels(dashboard) if panel["type"] in GRAPHS):
+        used = windows(panel)
+        assert used in (set(), {NOW}, {LAST_HOUR}), panel["title"]
+        assert (used == {LAST_HOUR}) == ("last hour" in panel["description"]), panel["title"]
 
 
 @each_dashboard
-def test_links_lead_to_pages_and_dashboards_that_are_there(dashboard: Dashboard) -> None:
+def test_dashboard_links_have_existing_targets(dashboard: Dashboard) -> None:
     text = json.dumps(dashboard.json())
     pages = re.findall(r'"url": "(docs/[\w/.-]+)', text)
     assert pages
@@ -190,7 +191,7 @@ def test_links_lead_to_pages_and_dashboards_that_are_there(dashboard: Dashboard)
 
 
 @each_query
-def test_a_query_is_about_metrics_and_labels_that_there_are(query: Query) -> None:
+def test_queries_use_only_existing_metrics_and_labels(query: Query) -> None:
     there, names = known(), re.findall(NAME, query.expr)
     assert names
     assert [name for name in names if name not in there] == []
@@ -202,14 +203,14 @@ def test_a_query_is_about_metrics_and_labels_that_there_are(query: Query) -> Non
 
 
 @each_query
-def test_only_what_counts_has_a_rate(query: Query) -> None:
+def test_rate_is_never_applied_to_a_gauge(query: Query) -> None:
     counted = {name for name, (kind, _) in declared().items() if kind is not MetricKind.GAUGE}
     rated = set(re.findall(rf"\b(?:rate|increase)\(({NAME})", query.expr))
     assert rated - counted == set()
 
 
 @each_dashboard
-def test_legends_and_links_name_labels_that_there_are(dashboard: Dashboard) -> None:
+def test_legends_use_only_existing_labels(dashboard: Dashboard) -> None:
     for panel in panels(dashboard):
         for target in panel["targets"]:
             labels = set().union(*(known()[name] for name in re.findall(NAME, target["expr"])))
@@ -217,7 +218,7 @@ def test_legends_and_links_name_labels_that_there_are(dashboard: Dashboard) -> N
 
 
 @each_query
-def test_variables_are_of_the_dashboard_or_of_grafana(query: Query) -> None:
+def test_queries_use_only_defined_variables(query: Query) -> None:
     (dashboard,) = (d for d in DASHBOARDS if d.name == query.dashboard)
     own = {variable.name for variable in dashboard.variables}
     used = {name for name in Template(query.expr).get_identifiers() if not name.startswith("__")}
@@ -227,7 +228,7 @@ def test_variables_are_of_the_dashboard_or_of_grafana(query: Query) -> None:
 
 
 @pytest.mark.cluster
-def test_promtool_reads_every_query(tmp_path: Path) -> None:
+def test_promtool_accepts_every_query(tmp_path: Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("promtool is not here: apt-get install prometheus")
     rules = [{"record": f"query:{at}", "expr": filled(query.expr)} for at, query in enumerate(queries())]
@@ -237,22 +238,24 @@ def test_promtool_reads_every_query(tmp_path: Path) -> None:
     assert f"SUCCESS: {len(rules)} rules found" in run.stdout, run.stdout + run.stderr
 
 
-def test_what_is_optional_says_why() -> None:
-    found = list(queries())
-    assert {q.panel for q in found if q.optional} >= {"GPU utilisation", "Retries", "Cost of the straggler"}
-    assert not any(q.optional for q in found if q.panel in ("Gradient latency", "Rounds", "Staleness by worker"))
+def test_only_conditional_panels_are_optional() -> None:
+    all_queries = list(queries())
+    assert {q.panel for q in all_queries if q.optional} >= {"GPU utilisation", "Retries", "Cost of the straggler"}
+    assert not any(q.optional for q in all_queries if q.panel in ("Gradient latency", "Rounds", "Staleness by worker"))
 
 
 @pytest.mark.cluster
-def test_a_dead_watch_is_told_though_others_live(tmp_path: Path) -> None:
+def test_last_event_panel_shows_one_dead_watch(tmp_path: Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("promtool is not here: apt-get install prometheus")
     (expr,) = [filled(query.expr) for query in queries() if query.panel == "Last event"]
     name = "paceline_operator_last_watch_event_timestamp_seconds"
     watches = {"trainings": "0+30x60", "pods": "0+30x20 600x40"}
-    told = [{"series": f'{name}{{resource="{resource}"}}', "values": values} for resource, values in watches.items()]
-    asked = {"expr": expr, "eval_time": "30m", "exp_samples": [{"labels": "{}", "value": 1200}]}
-    test = {"interval": "30s", "input_series": told, "promql_expr_test": [asked]}
+    input_series = [
+        {"series": f'{name}{{resource="{resource}"}}', "values": values} for resource, values in watches.items()
+    ]
+    expectation = {"expr": expr, "eval_time": "30m", "exp_samples": [{"labels": "{}", "value": 1200}]}
+    test = {"interval": "30s", "input_series": input_series, "promql_expr_test": [expectation]}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump({"evaluation_interval": "30s", "tests": [test]}))
     run = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr

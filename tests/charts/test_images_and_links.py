@@ -24,8 +24,8 @@ LINKED = {"prometheusRule": {"enabled": True}, "dashboards": {"enabled": True}}
 def test_no_shipped_file_names_the_foreign_account() -> None:
     excluded = [f":!{path}" for path in MAY_NAME_IT]
     command = ["git", "grep", "-lE", FOREIGN_ACCOUNT, "--", ".", *excluded]
-    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert (found.stdout, found.stderr) == ("", "")
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.stdout, result.stderr) == ("", "")
 
 
 @pytest.mark.parametrize("example", sorted((ROOT / "manifests/examples").glob("*.yaml")), ids=lambda path: path.stem)
@@ -43,7 +43,7 @@ def test_examples_use_the_local_image(example: Path) -> None:
     ],
     ids=["default", "registry", "released values", "repository wins"],
 )
-def test_chart_images(values: dict[str, Any], operator: str, trainer: str) -> None:
+def test_chart_images_follow_registry_and_overrides(values: dict[str, Any], operator: str, trainer: str) -> None:
     objects = render(values)
     (deployment,) = of_kind(objects, "Deployment")
     (test_pod,) = of_kind(objects, "Pod")
@@ -86,7 +86,7 @@ def test_build_keeps_the_released_names_as_local_tags(prefix: str, tagged: list[
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_the_trainer_s_environment_keeps_a_base_image_s_torch(tmp_path: Path) -> None:
+def test_trainer_image_keeps_the_base_images_torch(tmp_path: Path) -> None:
     (tmp_path / "pins.txt").write_text("torch==1.0\nnumpy==1.0\nnot-in-the-base==1.0\n")
     folder = tmp_path / "environment"
     variables = {"PATH": f"{folder}/bin:{Path(sys.executable).parent}:{os.defpath}", "PIP_NO_INDEX": "1"}

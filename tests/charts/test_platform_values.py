@@ -18,12 +18,12 @@ def pods(values: dict[str, Any]) -> list[dict[str, Any]]:
 
 def rights(role: str, values: dict[str, Any]) -> set[tuple[str, str]]:
     label = f"rbac.authorization.k8s.io/aggregate-to-{role}"
-    roles = [found for found in of_kind(render(values), "ClusterRole") if label in found["metadata"]["labels"]]
-    rules = [rule for found in roles for rule in found["rules"]]
+    roles = [item for item in of_kind(render(values), "ClusterRole") if label in item["metadata"]["labels"]]
+    rules = [rule for item in roles for rule in item["rules"]]
     return {(resource, verb) for rule in rules for resource in rule["resources"] for verb in rule["verbs"]}
 
 
-def test_view_reads_and_edit_writes_all_but_the_status() -> None:
+def test_view_role_reads_and_edit_role_writes_except_status() -> None:
     view, edit, admin = (rights(role, {}) for role in ("view", "edit", "admin"))
     assert {verb for _, verb in view} == {"get", "list", "watch"}
     assert view < edit == admin
@@ -39,18 +39,18 @@ def test_view_reads_and_edit_writes_all_but_the_status() -> None:
         ({"scope": "Namespace", "aggregateRoles": True}, True),
     ],
 )
-def test_the_roles_can_be_chosen(rbac: dict[str, Any], created: bool) -> None:
+def test_aggregated_roles_follow_the_rbac_values(rbac: dict[str, Any], created: bool) -> None:
     assert bool(rights("view", {"rbac": rbac})) is created
 
 
 @pytest.mark.parametrize("context", [{"runAsUser": None, "runAsGroup": None}, None])
-def test_openshift_may_choose_the_user(context: Any) -> None:
+def test_run_as_user_can_be_unset_for_openshift(context: Any) -> None:
     for pod in pods({"podSecurityContext": context, "securityContext": None}):
         assert pod["securityContext"] == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
         assert pod["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_a_digest_pins_the_image_in_the_registry() -> None:
+def test_digest_pins_the_operator_image() -> None:
     images = {pod["containers"][0]["image"] for pod in pods({"image": {"registry": "r.test/ml", "digest": DIGEST}})}
     assert images == {f"r.test/ml/operator:0.1.0@{DIGEST}"}
 
@@ -64,9 +64,9 @@ def test_extras_and_the_log_format_reach_the_operator() -> None:
     assert settings.read({v["name"]: v["value"] for v in container["env"] if "value" in v}).log_format == "json"
 
 
-def test_common_labels_are_everywhere_but_in_selectors_and_replace_no_other() -> None:
+def test_common_labels_skip_selectors_and_override_nothing() -> None:
     objects = render(EVERYTHING | {"commonLabels": {"a": "common", "team": "ml", "app.kubernetes.io/name": "other"}})
-    labels = [found["metadata"]["labels"] for found in objects if found["kind"] != "CustomResourceDefinition"]
+    labels = [item["metadata"]["labels"] for item in objects if item["kind"] != "CustomResourceDefinition"]
     assert {each["team"] for each in labels} == {"ml"}
     assert "other" not in {each["app.kubernetes.io/name"] for each in labels}
     (deployment,) = of_kind(objects, "Deployment")

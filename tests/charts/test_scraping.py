@@ -1,4 +1,4 @@
-"""The page's configurations: what Prometheus makes of them, for the pods that the operator makes."""
+"""The documented scrape configurations, applied by Prometheus to the pods that the operator creates."""
 
 import json
 import shutil
@@ -23,19 +23,19 @@ SIDECAR = {"name": "sidecar", "image": "example/image:1", "ports": [{"name": "me
 PORTLESS = {"name": "portless", "image": "example/image:1"}
 
 
-def in_prometheus_words(relabelings: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def to_prometheus_keys(relabelings: list[dict[str, Any]]) -> list[dict[str, Any]]:
     words = {"sourceLabels": "source_labels", "targetLabel": "target_label"}
     return [{words.get(k, k): v for k, v in relabeling.items()} for relabeling in relabelings]
 
 
-def test_the_page_scrapes_as_the_monitors_do() -> None:
+def test_documented_scrape_config_matches_the_monitors() -> None:
     spec = only(on("podMonitor"), "PodMonitor")["spec"]
     training, operator = snippet("scrape-config", "cluster")["scrape_configs"]
     (selector,) = training["kubernetes_sd_configs"][0]["selectors"]
     (present,), ((name, value),) = spec["selector"]["matchExpressions"], spec["selector"]["matchLabels"].items()
     assert selector["label"] == f"{present['key']},{name}={value}"
     assert (training["sample_limit"], training["label_limit"]) == (spec["sampleLimit"], spec["labelLimit"])
-    keep, node, job = in_prometheus_words(spec["podMetricsEndpoints"][0]["relabelings"])
+    keep, node, job = to_prometheus_keys(spec["podMetricsEndpoints"][0]["relabelings"])
     assert keep in training["relabel_configs"]
     assert node in training["relabel_configs"]
     assert training["job_name"] == job["replacement"]
@@ -80,8 +80,8 @@ def discovered(pod: Object) -> list[dict[str, Any]]:
     for container in pod["spec"]["containers"]:
         for port in container.get("ports") or [{"name": "", "containerPort": 80}]:
             meta = about | {"pod_container_name": container["name"], "pod_container_port_name": port["name"]}
-            found = {f"__meta_kubernetes_{name}": value for name, value in meta.items()}
-            out.append({"targets": [f"10.0.0.1:{port['containerPort']}"], "labels": found})
+            labels = {f"__meta_kubernetes_{name}": value for name, value in meta.items()}
+            out.append({"targets": [f"10.0.0.1:{port['containerPort']}"], "labels": labels})
     return out
 
 
@@ -122,7 +122,7 @@ def test_workers_of_an_aggregated_training_are_not_scraped(tmp_path: Path) -> No
 
 @pytest.mark.cluster
 @needs_promtool
-def test_the_operator_is_scraped_once(tmp_path: Path) -> None:
+def test_operator_is_scraped_once(tmp_path: Path) -> None:
     _, operator = snippet("scrape-config", "cluster")["scrape_configs"]
     about = {"job": "paceline-operator", "namespace": "paceline-system", "pod": "paceline-5d9f"}
     pods = [a_pod(Role.SERVER, 0), the_operators_pod()]
@@ -131,7 +131,7 @@ def test_the_operator_is_scraped_once(tmp_path: Path) -> None:
 
 @pytest.mark.cluster
 @needs_promtool
-def test_prometheus_takes_the_configuration_for_a_local_run(tmp_path: Path) -> None:
+def test_local_scrape_config_passes_promtool(tmp_path: Path) -> None:
     config = snippet("scrape-config", "local")
     config["rule_files"] = [str(CHART.parents[1] / file) for file in config["rule_files"]]
     (tmp_path / "prometheus.yaml").write_text(yaml.safe_dump(config))
