@@ -14,5 +14,5 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     why = control_plane.missing()
     if why is not None:
         pytest.skip(why)
-    with ControlPlane(tmp_path_factory.mktemp("control-plane")) as found:
-        yield found
+    with ControlPlane(tmp_path_factory.mktemp("control-plane")) as started:
+        yield started

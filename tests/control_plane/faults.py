@@ -1,4 +1,4 @@
-"""Faults to put into the proxy: of calls, and of events in watches."""
+"""Faults that the proxy can inject into API calls and watch events."""
 
 import asyncio
 import itertools

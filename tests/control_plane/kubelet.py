@@ -1,4 +1,4 @@
-"""A scheduler and the kubelets of all nodes, simulated: pods begin at once, and end when they are told to."""
+"""A simulated scheduler and kubelets: pods start immediately, and exit when a test ends them."""
 
 import asyncio
 import itertools
@@ -62,13 +62,13 @@ class Kubelet:
         await self._report(pod, "Failed", ended, condition, reason="Evicted")
 
     async def _watch(self, group: asyncio.TaskGroup) -> None:
-        found = await self._admin.call("GET", PODS)
-        before, self.pods = self.pods, {_key(pod): pod for pod in found["items"]}
-        for pod in (*before.values(), *found["items"]):  # of what began or went meanwhile no event tells
+        listing = await self._admin.call("GET", PODS)
+        before, self.pods = self.pods, {_key(pod): pod for pod in listing["items"]}
+        for pod in (*before.values(), *listing["items"]):  # of what began or went meanwhile no event tells
             await self.pages.update(pod, self.pods)
-        for pod in found["items"]:
+        for pod in listing["items"]:
             group.create_task(self._look(pod))
-        async for event in self._admin.watch(PODS, found["metadata"]["resourceVersion"]):
+        async for event in self._admin.watch(PODS, listing["metadata"]["resourceVersion"]):
             pod = event["object"]
             if event["type"] == "ERROR":
                 return
@@ -126,8 +126,8 @@ class Kubelet:
             }
             for c in pod["spec"]["containers"]
         ]
-        told = [scheduled, {"type": "ContainersReady", **runs}, {"type": "Ready", **runs}, *conditions]
-        status = {"phase": phase, "conditions": told, "containerStatuses": containers, **more}
+        all_conditions = [scheduled, {"type": "ContainersReady", **runs}, {"type": "Ready", **runs}, *conditions]
+        status = {"phase": phase, "conditions": all_conditions, "containerStatuses": containers, **more}
         # of this very pod, and not of another one of its name
         await self._admin.change(f"{path(pod)}/status", {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status})
 

@@ -1,4 +1,4 @@
-"""A training's whole life, as its users, nodes and scripts make it: each part begins when the one before is over."""
+"""Drives a training through its whole lifecycle, one stage after another, as users, nodes and scripts would."""
 
 import asyncio
 import time
@@ -39,7 +39,7 @@ def differences(outcomes: Mapping[str, Outcome], expected: Outcome) -> list[str]
     """The names of those that are not as expected; prints in what."""
     others = {name: outcome for name, outcome in outcomes.items() if outcome != expected}
     for name, outcome in others.items():
-        lines = (pformat(it, width=160).splitlines() for it in (expected, outcome))
+        lines = (pformat(each, width=160).splitlines() for each in (expected, outcome))
         print(*unified_diff(next(lines), next(lines), "expected", name, lineterm=""), sep="\n")
     return list(others)
 
@@ -47,10 +47,15 @@ def differences(outcomes: Mapping[str, Outcome], expected: Outcome) -> list[str]
 class Life:
     """The life of one training."""
 
-    def __init__(self, it: Operated, mode: str, saves: bool = True, name: str = "digits") -> None:
-        self.admin, self.kubelet, self.namespace, self._operator = it.admin, it.kubelet, it.namespace, it.operator
+    def __init__(self, operated: Operated, mode: str, saves: bool = True, name: str = "digits") -> None:
+        self.admin, self.kubelet, self.namespace, self._operator = (
+            operated.admin,
+            operated.kubelet,
+            operated.namespace,
+            operated.operator,
+        )
         self._mode, self._saves, self.name = mode, saves, name
-        self._folder = TRAININGS.format(it.namespace)
+        self._folder = TRAININGS.format(operated.namespace)
         self.path = f"{self._folder}/{name}"
 
     async def live(self) -> Outcome:
@@ -63,7 +68,7 @@ class Life:
         await self.pause()
         await self.succeed()
         outcome, events = await self.outcome(), await self.admin.items(EVENTS.format(self.namespace))
-        assert "EditedAgain" not in [it["reason"] for it in events], "only operators have written the status"
+        assert "EditedAgain" not in [event["reason"] for event in events], "only operators have written the status"
         await self.delete()
         return outcome
 
@@ -81,7 +86,7 @@ class Life:
     async def lose_a_worker(self) -> None:
         """A script fails."""
         await self.kubelet.end(self.pod("worker-1"), code=1)
-        await self.until(lambda it: it["restarts"] == 1, "the failure to be counted")
+        await self.until(lambda status: status["restarts"] == 1, "the failure to be counted")
         await self._until_it_trains(0)
 
     async def lose_all(self) -> None:
@@ -108,7 +113,7 @@ class Life:
         """A user suspends it, and resumes it when nothing runs any more."""
         attempt = (await self.status())["attempt"]
         await self.admin.change(self.path, {"spec": {"runPolicy": {"suspend": True}}})
-        await self.until(lambda it: it["phase"] == "Suspended" and not self.pods(), "the suspension")
+        await self.until(lambda status: status["phase"] == "Suspended" and not self.pods(), "the suspension")
         await self.admin.change(self.path, {"spec": {"runPolicy": {"suspend": False}}})
         await self._until_it_trains(attempt + 1)
 
@@ -116,7 +121,7 @@ class Life:
         """All scripts end well, and then the servers, whose pods are taken away."""
         for pod in sorted(self.pods(), key=_is_worker, reverse=True):
             await self.kubelet.end(pod)
-        await self.until(lambda it: "completionTime" in it and all(map(_is_worker, self.pods())), "the end")
+        await self.until(lambda status: "completionTime" in status and all(map(_is_worker, self.pods())), "the end")
 
     async def delete(self) -> None:
         """A user deletes it, and the garbage collector what belonged to it."""
@@ -129,7 +134,7 @@ class Life:
         for folder in OWNED:
             owned[folder.rpartition("/")[2]] = len(await self.owned(folder))
         begun = filter(self._is_own, self.kubelet.begun.values())
-        names = Counter((it["metadata"]["name"], labels_of(it)[labels.ATTEMPT]) for it in begun)
+        names = Counter((pod["metadata"]["name"], labels_of(pod)[labels.ATTEMPT]) for pod in begun)
         return Outcome(without_times(await self.status()), owned, dict(names))
 
     async def status(self) -> Object:
@@ -146,16 +151,17 @@ class Life:
 
     async def objects(self) -> Mapping[str, Any]:
         """What its objects beside the pods say, by name."""
-        found = [(folder, item) for folder in OWNED for item in await self.owned(folder)]
-        return {f"{folder}/{it['metadata']['name']}": it.get("spec", it.get("data")) for folder, it in found}
+        items = [(folder, item) for folder in OWNED for item in await self.owned(folder)]
+        return {f"{folder}/{item['metadata']['name']}": item.get("spec", item.get("data")) for folder, item in items}
 
     async def is_whole(self, objects: Mapping[str, Any]) -> bool:
         """Whether it trains with all of its pods, and these objects."""
         status, pods = await self.status(), self.pods()
         right = [
-            labels_of(pod) == labels_of(pod) | labels.of_pod(self.name, it.role, it.ordinal, status.get("attempt", -1))
+            labels_of(pod)
+            == labels_of(pod) | labels.of_pod(self.name, launched.role, launched.ordinal, status.get("attempt", -1))
             for pod in pods
-            if (it := launch(pod))
+            if (launched := launch(pod))
         ]
         return _trains(status) and len(pods) == 3 and all(right) and await self.objects() == objects
 
@@ -173,7 +179,7 @@ class Life:
         return (pod["metadata"]["namespace"], pod["spec"]["subdomain"]) == (self.namespace, self.name)
 
     async def _until_it_trains(self, attempt: int) -> None:
-        await self.until(lambda it: _trains(it) and it["attempt"] >= attempt, f"attempt {attempt} to train")
+        await self.until(lambda status: _trains(status) and status["attempt"] >= attempt, f"attempt {attempt} to train")
 
     async def owned(self, folder: str) -> list[Object]:
         """Its objects in this folder, of which one of OWNED says where it is."""
@@ -209,4 +215,4 @@ def without_times(value: Any) -> Any:
     """A part of a status without what differs from one run to the next."""
     if isinstance(value, dict):
         return {k: without_times(v) for k, v in value.items() if k not in UNLIKE and not k.endswith("Time")}
-    return [without_times(it) for it in value] if isinstance(value, list) else value
+    return [without_times(item) for item in value] if isinstance(value, list) else value

@@ -1,4 +1,4 @@
-"""Lives of trainings beside each other, each with an operator and a proxy of its own."""
+"""Runs trainings side by side, each with its own namespace, operator and proxy."""
 
 import asyncio
 import secrets
@@ -88,4 +88,4 @@ async def beside(work: Mapping[str, Callable[[], Awaitable[T]]], at_once: int = 
     done = await asyncio.gather(*(one(name, what) for name, what in work.items()))
     if wrong:
         raise ExceptionGroup(f"{len(wrong)} of {len(work)}", wrong)
-    return dict(it for it in done if it is not None)
+    return dict(result for result in done if result is not None)

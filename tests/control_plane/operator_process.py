@@ -76,7 +76,7 @@ class OperatorProcess:
     @property
     def stops(self) -> list[float]:
         """Milliseconds for which one step held up the event loop, where that was long."""
-        return [float(it) for it in re.findall(rf"{LONGEST} ([\d.]+) ms", self.log)]
+        return [float(milliseconds) for milliseconds in re.findall(rf"{LONGEST} ([\d.]+) ms", self.log)]
 
     @property
     def log(self) -> str:
@@ -86,8 +86,8 @@ class OperatorProcess:
 
 def _run(environment: Mapping[str, str], log: str, notes_stops: bool) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    for place in (sys.stdout, sys.stderr):
-        os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND), place.fileno())
+    for stream in (sys.stdout, sys.stderr):
+        os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream.fileno())
     if notes_stops:
         _note_stops()
     os.environ.update(environment)

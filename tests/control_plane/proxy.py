@@ -1,6 +1,6 @@
-"""A proxy between one operator and the API server, in which a test may put faults.
+"""A proxy between one operator and the API server, into which a test can inject faults.
 
-A fault is a function that is given a call, and what would answer it: it may answer otherwise, later, or not at all.
+A fault is a function that receives a call and its real handler, and may answer differently, late or not at all.
 """
 
 import asyncio

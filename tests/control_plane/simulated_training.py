@@ -1,4 +1,4 @@
-"""What a training that goes well tells of itself: at /status while it runs, and when its server 0 ends."""
+"""What a healthy training reports: its /status response and server 0's termination message."""
 
 import asyncio
 import json
@@ -26,9 +26,9 @@ def launch(pod: Object) -> Launch:
 
 @lru_cache(20_000)  # each look at a page asks it of all pods of the training
 def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
-    found = Launch.from_environment(dict(variables))
-    assert found is not None, "every pod of a training is told what it is"
-    return found
+    parsed = Launch.from_environment(dict(variables))
+    assert parsed is not None, "every pod of a training is told what it is"
+    return parsed
 
 
 def tells(pod: Object) -> bool:
@@ -38,8 +38,8 @@ def tells(pod: Object) -> bool:
 
 def summary(pod: Object) -> str:
     """The termination message of a pod that ends in order."""
-    told = {"step": STEPS, "loss": LOSS, "reported": {}, "verdict": None}
-    return json.dumps({"summary": told}) if tells(pod) else ""
+    fields = {"step": STEPS, "loss": LOSS, "reported": {}, "verdict": None}
+    return json.dumps({"summary": fields}) if tells(pod) else ""
 
 
 def status(server: Object, pods: Mapping[tuple[str, str], Object]) -> Object:
@@ -48,18 +48,24 @@ def status(server: Object, pods: Mapping[tuple[str, str], Object]) -> Object:
     phases = {}
     verdict = None
     for pod in (pod for pod in pods.values() if pod["spec"].get("subdomain") == name):
-        it = launch(pod)
-        if it.role is Role.WORKER and it.training_id == own.training_id:
-            phases[it.ordinal] = pod["status"]["phase"]
+        launched = launch(pod)
+        if launched.role is Role.WORKER and launched.training_id == own.training_id:
+            phases[launched.ordinal] = pod["status"]["phase"]
             if pod["spec"].get("nodeName") == SLOW_NODE:
-                verdict = {"worker": it.ordinal, "lag_share": 0.9, "lag_seconds": 0.03}
+                verdict = {"worker": launched.ordinal, "lag_share": 0.9, "lag_seconds": 0.03}
     workers: list[dict[str, Any]] = [
         {
-            "worker": n, "state": "training", "step": STEP, "total_steps": STEPS, "loss": LOSS, "reported": {},
-            "kept_step": STEP, "done": phases.get(n) == "Succeeded",
+            "worker": n,
+            "state": "training",
+            "step": STEP,
+            "total_steps": STEPS,
+            "loss": LOSS,
+            "reported": {},
+            "kept_step": STEP,
+            "done": phases.get(n) == "Succeeded",
         }
         for n in range(own.world_size)
-    ]  # fmt: skip
+    ]
     missing = [n for n in range(own.world_size) if phases.get(n) not in ("Running", "Succeeded")]
     return {"strategy": own.spec.mode, "workers": workers, "verdict": verdict, "missing": missing}
 

@@ -1,4 +1,4 @@
-"""The servers of these tests leave no connection behind, whenever they are closed."""
+"""The test servers leak no connections, whenever they are closed."""
 
 import asyncio
 import gc
@@ -13,7 +13,7 @@ from tests.control_plane.simulated_training import StatusPages
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_a_server_is_closed_while_it_accepts(turns: int, recwarn: pytest.WarningsRecorder) -> None:
+def test_closing_a_server_during_accept_leaks_nothing(turns: int, recwarn: pytest.WarningsRecorder) -> None:
     async def main() -> None:
         runner = web.AppRunner(web.Application(), shutdown_timeout=0)
         await runner.setup()
@@ -29,7 +29,7 @@ def test_a_server_is_closed_while_it_accepts(turns: int, recwarn: pytest.Warning
 
 
 @pytest.mark.parametrize("turns", range(12))
-def test_a_kubelet_is_cancelled_while_a_page_begins_or_ends(turns: int, recwarn: pytest.WarningsRecorder) -> None:
+def test_cancelling_the_fake_kubelet_leaks_no_sockets(turns: int, recwarn: pytest.WarningsRecorder) -> None:
     metadata = {"namespace": "team", "name": "digits-ps-0", "uid": "1"}
     address = f"127.0.{os.getpid() % 256}.{turns + 2}"  # those of simulated pods are in other networks
     pod = {"metadata": metadata, "status": {"phase": "Running", "podIP": address}}

@@ -1,4 +1,4 @@
-"""The operator is there before the CustomResourceDefinition, as where both are applied at once: it waits, and then works."""
+"""An operator that starts before its CRD is installed waits for it and then works."""
 
 import asyncio
 from pathlib import Path
@@ -18,7 +18,7 @@ RESYNC_SECONDS = 600.0  # Longer than the test waits, so that only a watch can r
 
 @pytest.mark.slow
 @pytest.mark.skipif(control_plane.missing() is not None, reason="no control plane can be started here")
-def test_a_training_is_seen_without_a_resync_where_the_definition_came_after_the_operator(tmp_path: Path) -> None:
+def test_operator_started_before_the_crd_sees_new_trainings(tmp_path: Path) -> None:
     async def main(plane: ControlPlane) -> None:
         async with plane.admin() as admin:
             operator = OperatorProcess(tmp_path / "operator", tmp_path / "log", RESYNC_SECONDS=str(RESYNC_SECONDS))

@@ -1,4 +1,4 @@
-"""Somebody takes away or edits what belongs to trainings that run: they are as they were soon, or say why not."""
+"""The operator repairs manual edits and deletions of a running training's objects, or reports why it cannot."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,53 +21,53 @@ LOOK, LOOKS = "GET distributedtrainings", 3  # at all trainings, after which it 
 
 
 def deleted(folder: str) -> Edit:
-    """All objects of a kind."""
+    """Return an edit that deletes all objects of a kind."""
 
-    async def edit(it: Life) -> None:
-        for item in await it.owned(folder):
-            await it.admin.delete(f"{folder.format(it.namespace)}/{item['metadata']['name']}")
+    async def edit(training: Life) -> None:
+        for item in await training.owned(folder):
+            await training.admin.delete(f"{folder.format(training.namespace)}/{item['metadata']['name']}")
 
     return edit
 
 
 def changed(folder: str, **spec: object) -> Edit:
-    """The specification of the object of a kind that is called as the training."""
+    """Return an edit that changes the spec of the object named after the training."""
 
-    async def edit(it: Life) -> None:
-        await it.admin.change(f"{folder.format(it.namespace)}/{it.name}", {"spec": spec})
+    async def edit(training: Life) -> None:
+        await training.admin.change(f"{folder.format(training.namespace)}/{training.name}", {"spec": spec})
 
     return edit
 
 
 def marked(replica: str, **metadata: object) -> Edit:
-    """A pod has other labels, annotations or owners; None takes one away."""
+    """Return an edit of a pod's labels, annotations or owners. None removes one."""
 
-    async def edit(it: Life) -> None:
-        await it.admin.change(path(it.pod(replica)), {"metadata": metadata})
-
-    return edit
-
-
-def told(**status: object) -> Edit:
-    """The training's status says something else."""
-
-    async def edit(it: Life) -> None:
-        await it.admin.change(f"{it.path}/status", {"status": status})
+    async def edit(training: Life) -> None:
+        await training.admin.change(path(training.pod(replica)), {"metadata": metadata})
 
     return edit
 
 
-async def without_secret(it: Life) -> None:
-    """It is needed again when a pod is made."""
-    await deleted(SECRETS)(it)
-    await it.lose_a_worker()
+def status_edit(**status: object) -> Edit:
+    """Return an edit of the training's status."""
+
+    async def edit(training: Life) -> None:
+        await training.admin.change(f"{training.path}/status", {"status": status})
+
+    return edit
 
 
-async def without_owner(it: Life) -> None:
-    """A pod that is nobody's is not taken from others: the user is told, and deletes it."""
-    await marked("worker-1", ownerReferences=None)(it)
-    await it.until(lambda status: status["reason"] == "NameTaken", "the user to be told")
-    await it.admin.delete(path(it.pod("worker-1")))
+async def without_secret(training: Life) -> None:
+    """Delete the Secret, then fail a worker so that a new pod needs it."""
+    await deleted(SECRETS)(training)
+    await training.lose_a_worker()
+
+
+async def without_owner(training: Life) -> None:
+    """Remove a pod's owner, wait for NameTaken, then delete the pod as a user would."""
+    await marked("worker-1", ownerReferences=None)(training)
+    await training.until(lambda status: status["reason"] == "NameTaken", "the user to be told")
+    await training.admin.delete(path(training.pod("worker-1")))
 
 
 EDITS: Mapping[str, Edit] = {
@@ -86,46 +86,48 @@ EDITS: Mapping[str, Edit] = {
     "incarnation-edited": marked("worker-1", annotations={labels.INCARNATION: "x"}),
     "owner-removed": without_owner,
     "server-unlabelled": marked("ps-0", labels={labels.TRAINING: None}),
-    "status-attempt": told(attempt=7),
-    "status-phase": told(phase="Failed"),
-    "status-forgotten": told(attempt=None, phase=None, startTime=None, attemptTime=None, formed=None, joined=None),
-    "status-suspended": told(phase="Suspended"),
+    "status-attempt": status_edit(attempt=7),
+    "status-phase": status_edit(phase="Failed"),
+    "status-forgotten": status_edit(
+        attempt=None, phase=None, startTime=None, attemptTime=None, formed=None, joined=None
+    ),
+    "status-suspended": status_edit(phase="Suspended"),
     "training-relabelled": marked("worker-1", labels={labels.TRAINING: "another"}),
-    "status-finished": told(completionTime="2026-01-01T00:00:00Z"),
+    "status-finished": status_edit(completionTime="2026-01-01T00:00:00Z"),
 }
 
 
-async def live(it: Operated, name: str, edit: Edit) -> None:
-    """A training that is edited, is as it was, and comes to its end."""
-    training = Life(it, "Asynchronous", name=name)
+async def live(operated: Operated, name: str, edit: Edit) -> None:
+    """Start a training, edit it, wait for the repair and let it succeed."""
+    training = Life(operated, "Asynchronous", name=name)
     await training.start()
     before = await training.objects()
     await edit(training)
-    looked = it.proxy.asked[LOOK]
+    looked = operated.proxy.asked[LOOK]
 
     async def is_mended() -> bool:
-        return it.proxy.asked[LOOK] >= looked + LOOKS and await training.is_whole(before)
+        return operated.proxy.asked[LOOK] >= looked + LOOKS and await training.is_whole(before)
 
     await until(is_mended, f"{name} to be as it was")
     await training.succeed()
 
 
 def edit_all(plane: ControlPlane, folder: Path, edits: Mapping[str, Edit]) -> None:
-    """One operator looks after all of them."""
+    """Apply each edit to its own training, all under one operator."""
 
     async def main() -> None:
-        async with nodes(plane, folder) as it, it.operated("edited") as operated:
+        async with nodes(plane, folder) as cluster, cluster.operated("edited") as operated:
             await beside({name: partial(live, operated, name, edit) for name, edit in edits.items()}, len(edits))
             assert operated.operator.log.count(": retrying in ") <= RETRIES
 
     asyncio.run(main())
 
 
-def test_a_service_and_a_policy_are_put_back_without_a_resync(plane: ControlPlane, tmp_path: Path) -> None:
-    """Meanwhile no new pod would find a server, and anybody could reach a ring."""
+def test_service_and_policy_are_restored_without_a_resync(plane: ControlPlane, tmp_path: Path) -> None:
+    """Until then, new pods could not find a server and any pod could reach the training."""
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as it, it.operated("watched", RESYNC_SECONDS="600") as operated:
+        async with nodes(plane, tmp_path) as cluster, cluster.operated("watched", RESYNC_SECONDS="600") as operated:
             training = Life(operated, "Asynchronous")
             await training.start()
             before = await training.objects()
@@ -139,5 +141,5 @@ def test_a_service_and_a_policy_are_put_back_without_a_resync(plane: ControlPlan
     asyncio.run(main())
 
 
-def test_what_is_edited_by_hand_is_as_it_was_soon(plane: ControlPlane, tmp_path: Path) -> None:
+def test_manual_edits_are_repaired(plane: ControlPlane, tmp_path: Path) -> None:
     edit_all(plane, tmp_path, EDITS)

@@ -1,4 +1,4 @@
-"""Watches miss events, and the API server answers badly, late or not at all: a training comes to the same end."""
+"""A training has the same outcome when watches miss events or the API server answers wrongly, late or never."""
 
 import asyncio
 import random
@@ -20,16 +20,16 @@ Disturb = Callable[[Operated], None]
 
 
 def one_of(many: int) -> faults.Chosen:
-    """Not at regular distances: what takes as many calls each time would never get through."""
+    """Choose about one call in `many`, irregularly, so that no fixed sequence of calls always fails."""
     return lambda number: random.Random(number).randrange(many) == 0
 
 
-def asked(fault: Callable[[], Fault]) -> Disturb:
-    return lambda it: it.proxy.faults.append(fault())
+def call_fault(fault: Callable[[], Fault]) -> Disturb:
+    return lambda operated: operated.proxy.faults.append(fault())
 
 
-def told(fault: Callable[[], EventFault]) -> Disturb:
-    return lambda it: it.proxy.event_faults.append(fault())
+def event_fault(fault: Callable[[], EventFault]) -> Disturb:
+    return lambda operated: operated.proxy.event_faults.append(fault())
 
 
 def reads(call: Call) -> bool:
@@ -41,58 +41,58 @@ def writes(call: Call) -> bool:
 
 
 SAMPLE: Mapping[str, Disturb] = {
-    "no-events": told(lambda: faults.drop_events(one_of(1))),
-    "watches-expire": told(lambda: faults.expire_watches(one_of(5))),
-    "stale-lists": asked(faults.StaleLists),
-    "lost-answers": asked(lambda: faults.lose_answers(one_of(10))),
-    "unavailable": asked(lambda: faults.refuse(one_of(10), 503, "ServiceUnavailable")),
+    "no-events": event_fault(lambda: faults.drop_events(one_of(1))),
+    "watches-expire": event_fault(lambda: faults.expire_watches(one_of(5))),
+    "stale-lists": call_fault(faults.StaleLists),
+    "lost-answers": call_fault(lambda: faults.lose_answers(one_of(10))),
+    "unavailable": call_fault(lambda: faults.refuse(one_of(10), 503, "ServiceUnavailable")),
 }
 OTHERS: Mapping[str, Disturb] = {
-    "half-the-events": told(lambda: faults.drop_events(one_of(2))),
-    "late-events": told(lambda: faults.delay_events(one_of(1), 0.5)),
-    "conflicts": asked(lambda: faults.refuse(one_of(3), 409, "Conflict", writes)),
-    "busy": asked(lambda: faults.refuse(one_of(5), 429, "TooManyRequests", again_after=1)),
-    "internal-errors": asked(lambda: faults.refuse(one_of(10), 500, "InternalError")),
-    "gone": asked(lambda: faults.refuse(one_of(10), 410, "Expired", reads)),
-    "silence": asked(lambda: faults.stay_silent(one_of(60))),
+    "half-the-events": event_fault(lambda: faults.drop_events(one_of(2))),
+    "late-events": event_fault(lambda: faults.delay_events(one_of(1), 0.5)),
+    "conflicts": call_fault(lambda: faults.refuse(one_of(3), 409, "Conflict", writes)),
+    "busy": call_fault(lambda: faults.refuse(one_of(5), 429, "TooManyRequests", again_after=1)),
+    "internal-errors": call_fault(lambda: faults.refuse(one_of(10), 500, "InternalError")),
+    "gone": call_fault(lambda: faults.refuse(one_of(10), 410, "Expired", reads)),
+    "silence": call_fault(lambda: faults.stay_silent(one_of(60))),
 }
 
 
-async def live(it: Nodes, name: str, disturb: Disturb) -> tuple[Outcome, int]:
-    """The life of one training, and of how many events the operator was told, or should have been."""
-    async with it.operated(name) as operated:
+async def live(cluster: Nodes, name: str, disturb: Disturb) -> tuple[Outcome, int]:
+    """Run one training's lifecycle, and return its outcome and the number of watch events."""
+    async with cluster.operated(name) as operated:
         disturb(operated)
         return await Life(operated, "Asynchronous").live(), operated.proxy.events
 
 
-def unlike(plane: ControlPlane, folder: Path, disturbed: Mapping[str, Disturb]) -> tuple[list[str], int]:
-    """Those that come to another end than one that is left alone; and how many events that one has."""
+def differing_outcomes(plane: ControlPlane, folder: Path, disturbed: Mapping[str, Disturb]) -> tuple[list[str], int]:
+    """Return the runs whose outcome differs from an undisturbed run's, and that run's event count."""
 
     async def main() -> dict[str, tuple[Outcome, int]]:
-        async with nodes(plane, folder) as it:
-            return await beside({name: partial(live, it, name, disturb) for name, disturb in given.items()})
+        async with nodes(plane, folder) as cluster:
+            return await beside({name: partial(live, cluster, name, disturb) for name, disturb in given.items()})
 
     given: dict[str, Disturb] = {"left-alone": lambda _: None, **disturbed}
-    found = asyncio.run(main())
-    expected, events = found["left-alone"]
-    return differences({name: outcome for name, (outcome, _) in found.items()}, expected), events
+    results = asyncio.run(main())
+    expected, events = results["left-alone"]
+    return differences({name: outcome for name, (outcome, _) in results.items()}, expected), events
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("disturbed", [SAMPLE, pytest.param(OTHERS, marks=pytest.mark.sweep)], ids=["sample", "others"])
-def test_a_training_comes_to_the_same_end(
+def test_api_server_faults_do_not_change_the_outcome(
     plane: ControlPlane, tmp_path: Path, disturbed: Mapping[str, Disturb]
 ) -> None:
-    assert unlike(plane, tmp_path, disturbed)[0] == []
+    assert differing_outcomes(plane, tmp_path, disturbed)[0] == []
 
 
 @pytest.mark.sweep
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("fault", [faults.drop_events, partial(faults.delay_events, seconds=2.0)], ids=["lost", "late"])
-def test_each_event_is_missed_in_turn(
+def test_any_lost_or_late_event_gives_the_same_outcome(
     plane: ControlPlane, tmp_path: Path, fault: Callable[[faults.Chosen], EventFault]
 ) -> None:
-    _, events = unlike(plane, tmp_path, {})
+    _, events = differing_outcomes(plane, tmp_path, {})
     print(f"{events} events")
-    each = {f"event-{n}": told(partial(fault, partial(int.__eq__, n))) for n in range(1, events + 1)}
-    assert unlike(plane, tmp_path, each)[0] == []
+    each = {f"event-{n}": event_fault(partial(fault, partial(int.__eq__, n))) for n in range(1, events + 1)}
+    assert differing_outcomes(plane, tmp_path, each)[0] == []

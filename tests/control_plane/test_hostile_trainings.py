@@ -1,4 +1,4 @@
-"""Twenty trainings that do their worst, in one cluster with one that is honest, which is still served."""
+"""An honest training is still served in a cluster with twenty hostile ones."""
 
 import asyncio
 import math
@@ -32,7 +32,7 @@ HUGE_PODS, HUGE_BYTES, MAX_BYTES = 120, 1_000_000, 250_000_000  # of each pod; o
 
 @pytest.fixture
 def deep_recursion() -> Iterator[None]:
-    """For this process to write and read what is deep; operators have Python's own limit."""
+    """Raise this process's recursion limit. The operator keeps Python's default."""
     before = sys.getrecursionlimit()
     sys.setrecursionlimit(10 * DEPTH)
     yield
@@ -40,40 +40,44 @@ def deep_recursion() -> Iterator[None]:
 
 
 @pytest.mark.sweep
-def test_an_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
+def test_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
     """benchmarks/operator_recovery.py measures how much they slow it down."""
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("hostile") as it, hostile_trainings(it):
+        async with (
+            nodes(plane, tmp_path) as all_nodes,
+            all_nodes.operated("hostile") as operated,
+            hostile_trainings(operated),
+        ):
             for turn in range(TURNS):
-                await live(it, f"honest-{turn}")
+                await live(operated, f"honest-{turn}")
 
     asyncio.run(main())
 
 
 @pytest.mark.sweep
-def test_edits_without_end_cost_few_pods(plane: ControlPlane, tmp_path: Path) -> None:
-    """Each of them would cost all pods. When they stop, it trains again."""
+def test_endless_status_edits_recreate_few_pods(plane: ControlPlane, tmp_path: Path) -> None:
+    """Without the backoff, each edit would recreate all pods."""
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("edits") as it:
-            hostile, begun = Life(it, "Asynchronous", name="edits"), time.monotonic()
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("edits") as operated:
+            hostile, begun = Life(operated, "Asynchronous", name="edits"), time.monotonic()
             await hostile.start()
             for turn in range(1, EDITS + 1):
-                await it.admin.change(f"{hostile.path}/status", {"status": {"attempt": turn, "formed": False}})
-                await live(it, f"honest-{turn}")
+                await operated.admin.change(f"{hostile.path}/status", {"status": {"attempt": turn, "formed": False}})
+                await live(operated, f"honest-{turn}")
             await hostile.until(lambda status: status["formed"] and status["reason"] == "Training", "the repair")
             repairs = 1 + math.log2(1 + (time.monotonic() - begun) / edit_backoff.FIRST_SECONDS)
-            assert it.proxy.writes.count("POST pods edits-ps-0") <= 1 + repairs
-            events = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/events")
+            assert operated.proxy.writes.count("POST pods edits-ps-0") <= 1 + repairs
+            events = await operated.admin.items(f"/api/v1/namespaces/{operated.namespace}/events")
             assert {e["involvedObject"]["name"] for e in events if e["reason"] == "EditedAgain"} <= {"edits"}
 
     asyncio.run(main())
 
 
 @pytest.mark.sweep  # it takes the API server a minute
-def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlane, tmp_path: Path) -> None:
-    """Its pods are 120 MB together, and a new operator lists them."""
+def test_huge_pods_do_not_bloat_operator_memory(plane: ControlPlane, tmp_path: Path) -> None:
+    """The pods total 120 MB, and a restarted operator lists them."""
 
     def change(training: Object) -> None:
         workers = training["spec"]["workers"]
@@ -81,16 +85,16 @@ def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlan
         workers["template"]["spec"]["containers"][0]["args"] = [f"{n:020}" for n in range(HUGE_BYTES // 24)]
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("huge", RESYNC_SECONDS="60") as it:
-            hostile = Hostile(it, "Asynchronous", name="huge")
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("huge", RESYNC_SECONDS="60") as operated:
+            hostile = Hostile(operated, "Asynchronous", name="huge")
             await hostile.begin(change)
             await hostile.until(lambda status: status["formed"], "all pods")
-            most = [it.operator.most_bytes]
-            it.operator.end()
-            it.operator.start()
-            await live(it, "honest")
-            most.append(it.operator.most_bytes)
-            print(f"at most {max(most) / 1e6:.0f} MB; stops of the loop: {it.operator.stops}")
+            most = [operated.operator.most_bytes]
+            operated.operator.end()
+            operated.operator.start()
+            await live(operated, "honest")
+            most.append(operated.operator.most_bytes)
+            print(f"at most {max(most) / 1e6:.0f} MB; stops of the loop: {operated.operator.stops}")
             await hostile.delete()
             assert max(most) < MAX_BYTES
 
@@ -98,51 +102,58 @@ def test_a_training_of_huge_pods_takes_little_of_the_operator(plane: ControlPlan
 
 
 @pytest.mark.parametrize("depth", [950, 2000])
-def test_managed_fields_of_any_depth_harm_nobody(plane: ControlPlane, tmp_path: Path, depth: int) -> None:
-    """No schema bounds them: the API server keeps 10,000 levels of any object, and puts them into lists and watches."""
+def test_deeply_nested_managed_fields_are_tolerated(plane: ControlPlane, tmp_path: Path, depth: int) -> None:
+    """No schema bounds managedFields: the API server stores 10,000 levels and sends them in lists and watches."""
 
-    async def deepen(it: Operated, where: str) -> None:
-        version = (await it.admin.call("GET", where))["apiVersion"]
+    async def deepen(operated: Operated, where: str) -> None:
+        version = (await operated.admin.call("GET", where))["apiVersion"]
         entry = {"manager": "m", "operation": "Update", "apiVersion": version, "fieldsType": "FieldsV1"}
         fields = [{**entry, "fieldsV1": nested(depth, "f:x")}]
-        await it.admin.change(where, {"metadata": {"managedFields": fields, "annotations": {"deep": "yes"}}})
+        await operated.admin.change(where, {"metadata": {"managedFields": fields, "annotations": {"deep": "yes"}}})
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("deep") as it:
-            hostile = Life(it, "Asynchronous", name="deep")
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("deep") as operated:
+            hostile = Life(operated, "Asynchronous", name="deep")
             await hostile.start()
             owned = [
-                f"{at.format(it.namespace)}/{o['metadata']['name']}" for at in OWNED for o in await hostile.owned(at)
+                f"{at.format(operated.namespace)}/{o['metadata']['name']}"
+                for at in OWNED
+                for o in await hostile.owned(at)
             ]
             for where in (hostile.path, path(hostile.pod("worker-0")), *owned):
-                await deepen(it, where)
-            await live(it, "watched")
-            it.operator.end()
-            it.operator.start()
-            await live(it, "listed")
+                await deepen(operated, where)
+            await live(operated, "watched")
+            operated.operator.end()
+            operated.operator.start()
+            await live(operated, "listed")
             await hostile.lose_a_worker()
             await hostile.delete()
-            assert "Traceback" not in it.operator.log
+            assert "Traceback" not in operated.operator.log
 
     asyncio.run(main())
 
 
-def test_metadata_leads_the_operator_to_no_other_call(plane: ControlPlane, tmp_path: Path) -> None:
-    """An owner's name is any text; and kopf takes its finalizer away by a patch, for which there is no right."""
+def test_hostile_metadata_triggers_no_extra_api_calls(plane: ControlPlane, tmp_path: Path) -> None:
+    """An owner's name can be any text, and kopf would remove its finalizer with a PATCH that RBAC forbids."""
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("metadata") as it:
-            hostile, pods = Life(it, "Asynchronous", name="final"), f"/api/v1/namespaces/{it.namespace}/pods"
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("metadata") as operated:
+            hostile, pods = (
+                Life(operated, "Asynchronous", name="final"),
+                f"/api/v1/namespaces/{operated.namespace}/pods",
+            )
             await hostile.start()
-            await it.admin.change(hostile.path, {"metadata": {"finalizers": ["kopf.zalando.org/KopfFinalizerMarker"]}})
+            await operated.admin.change(
+                hostile.path, {"metadata": {"finalizers": ["kopf.zalando.org/KopfFinalizerMarker"]}}
+            )
             for number, name in enumerate(("../../../../../../api/v1/nodes", "a b,c", "?watch=true")):
                 owner = {"apiVersion": "nobody.example/v1", "kind": labels.KIND, "name": name, "uid": "1"}
                 metadata = {"name": f"odd-{number}", "labels": {labels.TRAINING: ""}, "ownerReferences": [owner]}
                 spec = {**hostile.pod("worker-0")["spec"], "nodeName": None, "schedulerName": "no", "subdomain": "odd"}
-                await it.admin.create(pods, {"metadata": metadata, "spec": spec})
-                await it.admin.delete(f"{pods}/odd-{number}")
-            await live(it, "honest")
-            assert [about for about in it.proxy.asked if "PATCH" in about or "nodes" in about] == []
-            assert "Traceback" not in it.operator.log
+                await operated.admin.create(pods, {"metadata": metadata, "spec": spec})
+                await operated.admin.delete(f"{pods}/odd-{number}")
+            await live(operated, "honest")
+            assert [about for about in operated.proxy.asked if "PATCH" in about or "nodes" in about] == []
+            assert "Traceback" not in operated.operator.log
 
     asyncio.run(main())

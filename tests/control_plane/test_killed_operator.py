@@ -1,6 +1,6 @@
-"""The operator is killed after any of its writes and started again: the training comes to the same end.
+"""A training has the same outcome if the operator is killed and restarted after any of its writes.
 
-It is killed before it sees the answer. To be killed later, but before its next write, leaves the same behind.
+The operator is killed before it sees the response. A later kill, before its next write, leaves the same state.
 """
 
 import asyncio
@@ -36,41 +36,45 @@ def never(_: int) -> bool:
     return False
 
 
-async def live(it: Nodes, mode: str, name: str, kill: Kill) -> Lived:
-    """The life of one training, whose operator is killed now and then."""
-    async with it.operated(f"{mode.lower()}-{name}") as operated:
+async def live(cluster: Nodes, mode: str, name: str, kill: Kill) -> Lived:
+    """Run one training's lifecycle while its operator is killed repeatedly."""
+    async with cluster.operated(f"{mode.lower()}-{name}") as operated:
         operated.proxy.faults.append(kill(operated.operator))
         return await Life(operated, mode, SAVES[mode]).live(), operated.proxy.writes
 
 
-def unlike(plane: ControlPlane, folder: Path, mode: str, killed: Mapping[str, Kill]) -> tuple[list[str], Sequence[str]]:
-    """Those that come to another end than one that is left alone; and the writes of that one."""
+def differing_outcomes(
+    plane: ControlPlane, folder: Path, mode: str, killed: Mapping[str, Kill]
+) -> tuple[list[str], Sequence[str]]:
+    """Return the runs whose outcome differs from an undisturbed run's, and that run's writes."""
 
     async def main() -> dict[str, Lived]:
-        async with nodes(plane, folder) as it:
-            return await beside({name: partial(live, it, mode, name, kill) for name, kill in given.items()})
+        async with nodes(plane, folder) as cluster:
+            return await beside({name: partial(live, cluster, mode, name, kill) for name, kill in given.items()})
 
     given = {"left-alone": after(never), **killed}
-    found = asyncio.run(main())
-    expected, writes = found["left-alone"]
-    return differences({name: outcome for name, (outcome, _) in found.items()}, expected), writes
+    results = asyncio.run(main())
+    expected, writes = results["left-alone"]
+    return differences({name: outcome for name, (outcome, _) in results.items()}, expected), writes
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("mode", "rest"), [("Synchronous", 0), ("Asynchronous", 1), ("AllReduce", 2)])
 @pytest.mark.sweep_except("Synchronous-0")
-def test_killed_after_every_third_write(plane: ControlPlane, tmp_path: Path, mode: str, rest: int) -> None:
+def test_training_survives_operator_kill_every_third_write(
+    plane: ControlPlane, tmp_path: Path, mode: str, rest: int
+) -> None:
     killed = {"killed": after(lambda write: write % 3 == rest)}
-    assert unlike(plane, tmp_path, mode, killed)[0] == []
+    assert differing_outcomes(plane, tmp_path, mode, killed)[0] == []
 
 
 @pytest.mark.sweep
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", SAVES)
-def test_killed_after_each_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:
-    """After every write of one life, after each alone, and while each alone is on its way."""
-    _, writes = unlike(plane, tmp_path, mode, {})
+def test_training_survives_operator_kill_at_any_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:
+    """Kill it after every write, after each single write, and while each single write is in flight."""
+    _, writes = differing_outcomes(plane, tmp_path, mode, {})
     print(f"{mode}: {len(writes)} writes: {', '.join(writes)}")
     each = {f"after-{n}": after(partial(int.__eq__, n)) for n in range(1, len(writes) + 1)}
     late = {f"before-{n}": before_arrival(partial(int.__eq__, n)) for n in range(1, len(writes) + 1)}
-    assert unlike(plane, tmp_path, mode, {"after-every": after(lambda _: True), **each, **late})[0] == []
+    assert differing_outcomes(plane, tmp_path, mode, {"after-every": after(lambda _: True), **each, **late})[0] == []

@@ -1,4 +1,4 @@
-"""Two operators beside each other: one works, the other takes its place, and never do both write."""
+"""Leader election between two operators: the standby takes over, and the two never both write."""
 
 import asyncio
 import itertools
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
-def test_another_takes_the_place_of_a_leader(plane: ControlPlane, tmp_path: Path, how: signal.Signals) -> None:
+def test_standby_takes_over_from_the_leader(plane: ControlPlane, tmp_path: Path, how: signal.Signals) -> None:
     """A leader that is stopped releases its lease, so that the standby need not wait for it to expire."""
     holders = []
 
@@ -34,7 +34,7 @@ def test_another_takes_the_place_of_a_leader(plane: ControlPlane, tmp_path: Path
         return answer
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as it, two(plane, it, tmp_path) as (first, _, recorder):
+        async with nodes(plane, tmp_path) as cluster, two(plane, cluster, tmp_path) as (first, _, recorder):
             first.proxy.faults.append(record_holder)
             training = Life(first, "Asynchronous")
             lost = training.pod("worker-1")
@@ -52,14 +52,12 @@ def test_another_takes_the_place_of_a_leader(plane: ControlPlane, tmp_path: Path
 
 
 @pytest.mark.parametrize("deaf", [False, True], ids=["warm", "its watches are behind"])
-def test_a_standby_knows_the_trainings_and_finds_out_what_it_missed(
-    plane: ControlPlane, tmp_path: Path, deaf: bool
-) -> None:
+def test_new_leader_uses_its_cache_and_catches_up(plane: ControlPlane, tmp_path: Path, deaf: bool) -> None:
     async def untold(*_: object) -> None:
         """No event comes through."""
 
     async def main() -> None:
-        async with nodes(plane, tmp_path) as it, two(plane, it, tmp_path) as (first, second, recorder):
+        async with nodes(plane, tmp_path) as cluster, two(plane, cluster, tmp_path) as (first, second, recorder):
             training = Life(first, "Asynchronous")
             await until(lambda: _resyncs(second), "the standby to know all")
             second.event_faults += [untold] * deaf
@@ -89,9 +87,9 @@ async def _resyncs(proxy: Proxy, more_than: int = 1) -> bool:
     return proxy.asked["GET networkpolicies"] > more_than
 
 
-def test_a_leader_that_stood_still_writes_nothing_when_it_goes_on(plane: ControlPlane, tmp_path: Path) -> None:
+def test_frozen_leader_writes_nothing_after_it_resumes(plane: ControlPlane, tmp_path: Path) -> None:
     async def main() -> None:
-        async with nodes(plane, tmp_path) as it, two(plane, it, tmp_path) as (first, _, recorder):
+        async with nodes(plane, tmp_path) as cluster, two(plane, cluster, tmp_path) as (first, _, recorder):
             training = Life(first, "Asynchronous")
             os.kill(first.operator.pid, signal.SIGSTOP)
             stopped = time.monotonic()

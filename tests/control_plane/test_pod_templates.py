@@ -36,7 +36,7 @@ POD = {
 }
 
 
-def test_pod_templates_as_people_write_them(plane: ControlPlane) -> None:
+def test_realistic_template_is_accepted_and_immutable(plane: ControlPlane) -> None:
     async def main() -> None:
         async with plane.admin() as admin:
             await admin.create("/api/v1/namespaces", {"metadata": {"name": "templates"}})
@@ -48,8 +48,8 @@ def test_pod_templates_as_people_write_them(plane: ControlPlane) -> None:
             about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND}
             strict = {"fieldValidation": "Strict"}
             training = {**about, "metadata": {"name": "digits"}, "spec": spec}
-            found = await admin.call("POST", folder, training, query=strict)
-            kept = found["spec"]["workers"]["template"]
+            created = await admin.call("POST", folder, training, query=strict)
+            kept = created["spec"]["workers"]["template"]
             assert without_null(kept["spec"]) == without_null(template["spec"])
             await admin.change(f"{folder}/digits/status", {"status": {"phase": "Pending"}})
             kept["spec"]["containers"][0]["resources"]["limits"]["cpu"] = 0.75
@@ -89,7 +89,7 @@ UPDATES = [  # the change, and whether a suspended training accepts it
 
 
 @pytest.mark.parametrize("suspended", [True, False])
-def test_only_scheduling_changes_and_only_while_suspended(plane, suspended):
+def test_only_scheduling_fields_change_while_suspended(plane, suspended):
     async def main():
         async with plane.admin() as admin:
             namespace = f"updates-{suspended}".lower()
@@ -111,5 +111,5 @@ def test_only_scheduling_changes_and_only_while_suspended(plane, suspended):
 
 def without_null(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: without_null(it) for name, it in value.items() if it is not None}
-    return [without_null(it) for it in value] if isinstance(value, list) else value
+        return {name: without_null(item) for name, item in value.items() if item is not None}
+    return [without_null(item) for item in value] if isinstance(value, list) else value

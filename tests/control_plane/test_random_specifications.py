@@ -1,4 +1,4 @@
-"""Specifications A, B and C are applied under one name: what is left at the end are the objects of C alone."""
+"""After three random specs are applied under one name, only the last one's objects remain."""
 
 import asyncio
 import os
@@ -29,8 +29,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.scalable, pytest.mark.timeout(1800)]
 WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "20")), 10  # 200 in `make sweep`
 SEED = chosen_seed()
 INVALID = (
-    {"topology": "Star"}, {"workers": {"replicas": -1}}, {"workers": None}, {"runPolicy": {"managedBy": "example.com/x"}},
-)  # fmt: skip
+    {"topology": "Star"},
+    {"workers": {"replicas": -1}},
+    {"workers": None},
+    {"runPolicy": {"managedBy": "example.com/x"}},
+)
 APPLY, INVALID_CODES = "application/apply-patch+yaml", (400, 422)
 FIXED = st.fixed_dictionaries(  # what cannot be changed while a training is there
     {"servers": st.integers(1, 3), "strategy": st.sampled_from(sorted(MODES))},
@@ -63,46 +66,50 @@ def walks(draw: st.DrawFn) -> list[Step]:
     return steps
 
 
-async def walk(it: Operated, name: str, steps: Sequence[Step]) -> int:
-    """Gives how many trainings had the name."""
-    path, uids = f"{TRAININGS.format(it.namespace)}/{name}", set()
+async def walk(operated: Operated, name: str, steps: Sequence[Step]) -> int:
+    """Apply the steps, and return how many different trainings had the name."""
+    path, uids = f"{TRAININGS.format(operated.namespace)}/{name}", set()
     for step in steps:
-        there = await apply(it, path, step)
+        there = await apply(operated, path, step)
         uids.add(there["metadata"]["uid"])
         await asyncio.sleep(step.seconds)
         with pytest.raises(Refused) as refused:
-            await it.admin.change(path, {"spec": step.invalid})
+            await operated.admin.change(path, {"spec": step.invalid})
         assert refused.value.code in INVALID_CODES
-        assert (await it.admin.call("GET", path))["spec"] == there["spec"]
-    await until(partial(is_alone, it, there), f"the objects of the last {name} alone")
-    await it.admin.delete(path)
+        assert (await operated.admin.call("GET", path))["spec"] == there["spec"]
+    await until(partial(is_alone, operated, there), f"the objects of the last {name} alone")
+    await operated.admin.delete(path)
     return len(uids)
 
 
-async def apply(it: Operated, path: str, step: Step) -> Object:
-    """As `kubectl apply --force` does: what cannot be changed is deleted, and created anew."""
+async def apply(operated: Operated, path: str, step: Step) -> Object:
+    """Apply a spec like `kubectl apply --force`: delete and recreate the training if it cannot be changed."""
     about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND}
     training = {**about, "metadata": {"name": path.rpartition("/")[2]}, "spec": step.spec}
-    call = partial(it.admin.call, "PATCH", path, training, APPLY, {"fieldManager": "user"})
+    call = partial(operated.admin.call, "PATCH", path, training, APPLY, {"fieldManager": "user"})
 
     async def is_gone() -> bool:
-        return await it.admin.get(path) is None
+        return await operated.admin.get(path) is None
 
     try:
         return await call()
     except Refused as error:
         if "cannot be changed" not in str(error):
             raise
-    await it.admin.delete(path, propagationPolicy=step.propagation)
+    await operated.admin.delete(path, propagationPolicy=step.propagation)
     await until(is_gone, f"{path} to go")
     return await call()
 
 
-async def is_alone(it: Operated, training: Object) -> bool:
+async def is_alone(operated: Operated, training: Object) -> bool:
     """Whether there are all of its objects, and no others of its name."""
     name, spec = training["metadata"]["name"], TrainingSpec.model_validate(training["spec"])
-    pods = await it.admin.items(f"/api/v1/namespaces/{it.namespace}/pods", labels.selector(name))
-    others = [item for kind in OWNED for item in await it.admin.items(kind.format(it.namespace), labels.selector(name))]
+    pods = await operated.admin.items(f"/api/v1/namespaces/{operated.namespace}/pods", labels.selector(name))
+    others = [
+        item
+        for kind in OWNED
+        for item in await operated.admin.items(kind.format(operated.namespace), labels.selector(name))
+    ]
     owners = {owner["uid"] for item in (*pods, *others) for owner in item["metadata"]["ownerReferences"]}
     return (
         {pod["metadata"]["name"] for pod in pods} == {labels.pod_name(name, *replica) for replica in pods_of(spec)}
@@ -112,7 +119,7 @@ async def is_alone(it: Operated, training: Object) -> bool:
     )
 
 
-def test_only_the_objects_of_the_last_specification_are_left(plane: ControlPlane, tmp_path: Path) -> None:
+def test_only_the_last_specs_objects_remain(plane: ControlPlane, tmp_path: Path) -> None:
     print(f"PACELINE_SEED={SEED}")
     drawn = list[list[Step]]()
 
@@ -120,12 +127,12 @@ def test_only_the_objects_of_the_last_specification_are_left(plane: ControlPlane
     @settings(max_examples=WALKS, phases=[Phase.generate], deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(walks())
     def draw(steps: list[Step]) -> None:
-        """They are walked afterwards, beside each other: that takes seconds, and a race cannot be shrunk."""
+        """Collect the walks to run concurrently later: each takes seconds, and a race cannot be shrunk."""
         drawn.append(steps)
 
     async def main() -> dict[str, int]:
-        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("walks") as it:
-            each = {f"walk-{n}: {steps}": partial(walk, it, f"walk-{n}", steps) for n, steps in enumerate(drawn)}
+        async with nodes(plane, tmp_path) as all_nodes, all_nodes.operated("walks") as operated:
+            each = {f"walk-{n}: {steps}": partial(walk, operated, f"walk-{n}", steps) for n, steps in enumerate(drawn)}
             return await beside(each, AT_ONCE)
 
     draw()

@@ -1,4 +1,4 @@
-"""Watches stay open and tell nothing any more, as when a firewall has forgotten the connection."""
+"""Watches that stay open but deliver nothing, as when a firewall drops the connection's state."""
 
 import asyncio
 from pathlib import Path
@@ -14,17 +14,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.mark.sweep
-def test_a_silent_watch_is_noticed_and_begins_anew(plane: ControlPlane, tmp_path: Path) -> None:
+def test_silent_watch_is_detected_and_restarted(plane: ControlPlane, tmp_path: Path) -> None:
     async def main() -> None:
-        async with nodes(plane, tmp_path) as it, it.operated("silent", RESYNC_SECONDS="600") as operated:
+        async with nodes(plane, tmp_path) as cluster, cluster.operated("silent", RESYNC_SECONDS="600") as operated:
             training, silence = Life(operated, "Asynchronous"), Silence()
             operated.proxy.event_faults.append(silence)
             await training.start()
             silence.begins = True
             await training.lose_a_worker()
-            made = len(it.kubelet.begun)
-            await it.kubelet.evict(training.pod("worker-1"))
-            await training.until(lambda _: len(it.kubelet.begun) > made, "another")
+            started = len(cluster.kubelet.begun)
+            await cluster.kubelet.evict(training.pod("worker-1"))
+            await training.until(lambda _: len(cluster.kubelet.begun) > started, "another")
             reasons = [event["object"].get("status", {}).get("reason") for event in silence.delivered]
             assert "Evicted" in reasons, "a new watch reported the eviction"
 

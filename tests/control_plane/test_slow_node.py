@@ -85,7 +85,7 @@ async def replace_the_straggler(team: Operated) -> None:
 
 
 @pytest.mark.usefixtures("scheduler")
-def test_a_worker_that_is_slow_on_one_node_is_replaced_on_another(plane: ControlPlane, tmp_path: Path) -> None:
+def test_straggler_is_replaced_on_another_node(plane: ControlPlane, tmp_path: Path) -> None:
     async def main() -> None:
         async with nodes(plane, tmp_path) as cluster, cluster.operated("slow-node") as team:
             await add_node(team.admin, SLOW_NODE, cpus=64)  # The scheduler prefers the node with the most room.
