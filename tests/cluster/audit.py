@@ -1,4 +1,4 @@
-"""What the tests' own cluster wrote down of what operators asked for, and what they may ask for."""
+"""Compares the operator's requests in the test cluster's audit log with its RBAC rights."""
 
 import json
 from pathlib import Path
@@ -39,9 +39,9 @@ def times_without_rights(events: list[Object], objects: list[Object]) -> list[tu
         metadata = binding["metadata"]
         which = binding["kind"].lower() + "s", metadata.get("namespace"), metadata["name"]
         at = [e for e in events if about(e) == which]
-        made = [e["stageTimestamp"] for e in at if e["verb"] != "delete"]
+        created = [e["stageTimestamp"] for e in at if e["verb"] != "delete"]
         lost = [e["requestReceivedTimestamp"] for e in at if e["verb"] == "delete"]
-        times += [(time, min((m for m in made if m > time), default=NEVER)) for time in lost]
+        times += [(time, min((m for m in created if m > time), default=NEVER)) for time in lost]
     return times
 
 

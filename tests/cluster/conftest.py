@@ -86,10 +86,10 @@ def once(tmp_path: Path, key: str, compute: Callable[[], str | None]) -> str:
         return result.read_text()
 
 
-def wait_for(found: Callable[[], Any], what: str, limit: float = WAIT_SECONDS) -> Any:
+def wait_for(condition: Callable[[], Any], what: str, limit: float = WAIT_SECONDS) -> Any:
     """Ask until the answer is true, and give it."""
     until = time.monotonic() + limit
-    while not (answer := found()):
+    while not (answer := condition()):
         assert time.monotonic() < until, f"waited {limit:g} s for {what}"
         time.sleep(0.5)
     return answer

@@ -1,4 +1,4 @@
-"""Prometheus in the cluster: its image, its pod with no more rights than the page names, and its HTTP API."""
+"""Prometheus in the cluster: its image, its pod with only the documented rights, and its HTTP API."""
 
 import shutil
 import tempfile

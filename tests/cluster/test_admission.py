@@ -1,4 +1,4 @@
-"""What `kubectl apply` refuses, and what it says."""
+"""What `kubectl apply` rejects, and its error messages."""
 
 import re
 from collections.abc import Iterator
@@ -92,10 +92,12 @@ def namespace(cluster: None) -> Iterator[Trainings]:
         yield created
 
 
-@pytest.mark.parametrize(("path", "value", "said"), WRONG, ids=[f"{p}={v}"[:60] for p, v, _ in WRONG])
-def test_a_wrong_manifest_is_refused_with_a_way_out(namespace: Trainings, path: str, value: Any, said: str) -> None:
+@pytest.mark.parametrize(("path", "value", "message"), WRONG, ids=[f"{p}={v}"[:60] for p, v, _ in WRONG])
+def test_invalid_manifest_is_rejected_with_a_helpful_error(
+    namespace: Trainings, path: str, value: Any, message: str
+) -> None:
     answer = namespace.apply(changed(path, value), check=False)
-    assert said in answer, answer
+    assert message in answer, answer
     assert "created" not in answer
 
 
@@ -111,7 +113,7 @@ def test_a_wrong_manifest_is_refused_with_a_way_out(namespace: Trainings, path: 
         (f"{CONTAINERS}.0.resources", {"limits": {"cpu": "1"}}),
     ],
 )
-def test_what_cannot_change_in_flight_is_refused(namespace: Trainings, path: str, value: Any) -> None:
+def test_immutable_fields_cannot_be_changed(namespace: Trainings, path: str, value: Any) -> None:
     before = training("wrong", SLEEP, suspend=True)
     namespace.apply(before)
     after = changed(path, value)
@@ -124,16 +126,16 @@ def test_what_cannot_change_in_flight_is_refused(namespace: Trainings, path: str
 
 def snippets() -> list[tuple[str, str]]:
     """Every training in an example or in the docs."""
-    found = [(p.name, p.read_text()) for p in sorted((ROOT / "manifests/examples").glob("*.yaml"))]
+    examples = [(p.name, p.read_text()) for p in sorted((ROOT / "manifests/examples").glob("*.yaml"))]
     for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]):
         for number, block in enumerate(re.findall(r"```yaml\n(.*?)```", page.read_text(), re.S)):
             if "kind: DistributedTraining" in block:
-                found.append((f"{page.name}-{number}", block))
-    return found
+                examples.append((f"{page.name}-{number}", block))
+    return examples
 
 
 @pytest.mark.parametrize("text", [t for _, t in snippets()], ids=[n for n, _ in snippets()])
-def test_every_example_and_snippet_is_applied_and_begins(namespace: Trainings, text: str) -> None:
+def test_every_example_and_docs_snippet_creates_pods(namespace: Trainings, text: str) -> None:
     for manifest in yaml.safe_load_all(text):
         begins(namespace, manifest)
 
@@ -147,7 +149,7 @@ def begins(namespace: Trainings, manifest: dict[str, Any]) -> None:
         namespace.kubectl("delete", "dt", name, "--cascade=foreground")
 
 
-def test_fields_are_explained(namespace: Trainings) -> None:
+def test_kubectl_explain_describes_the_fields(namespace: Trainings) -> None:
     answer = namespace.kubectl("explain", "dt.spec.workers")
     assert "Pod template; its container `trainer` runs the training script." in answer
     assert "Default: 1." in answer

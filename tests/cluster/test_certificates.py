@@ -1,4 +1,4 @@
-"""Certificates that are renewed while pods train: the kubelet brings them, and who connects anew has them."""
+"""The kubelet delivers renewed certificates to running pods, and new connections use them."""
 
 import base64
 import json
@@ -44,14 +44,14 @@ def old_secret(manifest: dict[str, Any]) -> dict[str, Any]:
     return owned.secret(subject, authority.issue(credentials.servers(subject.spec), credentials.workers(subject.spec)))
 
 
-def test_new_certificates_reach_pods_that_train(trainings: Trainings) -> None:
+def test_renewed_certificates_reach_running_pods(trainings: Trainings) -> None:
     manifest = training("lasting", ["python", "-c", SCRIPT], strategy="Asynchronous", suspend=True)
     manifest["spec"]["security"] = {"certificateSeconds": SECONDS}
     container_of(manifest)["resources"] = {"limits": {"cpu": "1"}}
     trainings.apply(manifest)
     trainings.until("lasting", phase="Suspended")
-    made = old_secret(trainings.get("lasting"))
-    kubectl("create", "-f", "-", text=json.dumps(made))
+    secret = old_secret(trainings.get("lasting"))
+    kubectl("create", "-f", "-", text=json.dumps(secret))
     trainings.kubectl("patch", "dt", "lasting", "--type=merge", "-p", '{"spec":{"runPolicy":{"suspend":false}}}')
     wait_for(lambda: "renewed" in trainings.kubectl("logs", "lasting-worker-0", check=False), "new files in a pod")
     status = trainings.wait("lasting")
@@ -59,6 +59,6 @@ def test_new_certificates_reach_pods_that_train(trainings: Trainings) -> None:
     name = labels.secret_name("lasting", trainings.get("lasting")["metadata"]["uid"])
     now = json.loads(trainings.kubectl("get", "secret", name, "-o", "json"))["data"]
     key = f"{labels.replica_name(Role.WORKER, 0)}.cert.pem"
-    assert now[key] != made["data"][key]
+    assert now[key] != secret["data"][key]
     assert base64.b64decode(now["ca.pem"]).count(b"BEGIN CERTIFICATE") == 2
     assert "CertificatesRenewed" in trainings.kubectl("describe", "dt", "lasting")

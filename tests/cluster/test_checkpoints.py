@@ -1,4 +1,4 @@
-"""Trainings that save checkpoints on a volume: what is taken away in the middle goes on, to the same weights."""
+"""Trainings with checkpoints on a volume resume after a disruption and end with the same weights."""
 
 import json
 import re
@@ -48,16 +48,14 @@ def volume(trainings: Trainings) -> Iterator[None]:
 
 
 def restarts(trainings: Trainings) -> list[str]:
-    """What was said when the training restarted."""
+    """Return the messages of the training's PodDeleted events."""
     about = f"involvedObject.name={NAME},reason=PodDeleted"
     events = json.loads(trainings.kubectl("get", "events", "--field-selector", about, "-o", "json"))["items"]
     return [e["message"] for e in events]
 
 
 @pytest.mark.sweep
-def test_a_server_that_is_taken_in_the_middle_goes_on_to_the_same_weights(
-    trainings: Trainings, volume: None, tmp_path: Path
-) -> None:
+def test_deleted_server_resumes_to_the_same_weights(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     pod = "ps-0"
     manifest = a_training(epochs=EPOCHS, steps=40, servers=2, resume="Never")
     trainings.apply(manifest)
@@ -67,12 +65,12 @@ def test_a_server_that_is_taken_in_the_middle_goes_on_to_the_same_weights(
     status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"]) == (1, 0)
-    went_on = status["checkpoint"]["resumedFrom"]
-    assert before <= went_on < status["totalSteps"] == status["step"]
-    (said,) = restarts(trainings)
-    assert f"{pod}: its pod was deleted. The training resumes from the checkpoint at step" in said
-    again_made = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", said)
-    explained({"reason": "PodDeleted", "message": again_made.replace(pod, "ps-1")})
+    resumed_from = status["checkpoint"]["resumedFrom"]
+    assert before <= resumed_from < status["totalSteps"] == status["step"]
+    (message,) = restarts(trainings)
+    assert f"{pod}: its pod was deleted. The training resumes from the checkpoint at step" in message
+    normalized = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", message)
+    explained({"reason": "PodDeleted", "message": normalized.replace(pod, "ps-1")})
     assert "resumed" not in trainings.kubectl("logs", f"{NAME}-worker-0")
     assert sha(trainings) == undisturbed(manifest, tmp_path)
 
@@ -92,9 +90,7 @@ for process in pathlib.Path("/proc").glob("[0-9]*"):
 
 @OWN_ONLY
 @pytest.mark.sweep
-def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
-    trainings: Trainings, volume: None, tmp_path: Path
-) -> None:
+def test_killed_server_resumes_from_its_shard_replica(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     plain = a_training(epochs=EPOCHS, steps=100_000, servers=2, resume="Never")
     manifest = deepcopy(plain)
     manifest["spec"]["parameterServer"]["replication"] = 1
@@ -109,7 +105,7 @@ def test_a_server_that_is_killed_costs_no_update_where_another_holds_its_shard(
 
 
 def unplugged(trainings: Trainings) -> None:
-    """As when its machine has vanished: its pod is there, and nothing comes from it or reaches it."""
+    """Take worker 1's network link down, as if its machine had vanished."""
     number = trainings.kubectl("exec", f"{NAME}-worker-1", "--", "cat", "/sys/class/net/eth0/iflink").strip()
     links = subprocess.run(inside("ip", "-o", "link"), capture_output=True, text=True, check=True).stdout
     (link,) = re.findall(rf"^{number}: (\w+)@", links, re.MULTILINE)
@@ -130,7 +126,7 @@ def unplugged(trainings: Trainings) -> None:
         pytest.param(out_of_memory, 1, True, marks=pytest.mark.sweep),
     ],
 )
-def test_a_worker_that_is_taken_goes_on_where_it_was(
+def test_lost_worker_is_replaced_and_weights_match(
     trainings: Trainings, volume: None, tmp_path: Path, take: Callable[[Trainings], None], counted: int, ring: bool
 ) -> None:
     manifest = a_training(epochs=EPOCHS, steps=100_000, resume="Never")
@@ -155,7 +151,7 @@ def test_a_worker_that_is_taken_goes_on_where_it_was(
 
 @pytest.mark.parametrize("deleted", [False, True])
 @pytest.mark.sweep
-def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
+def test_lost_coordinator_is_replaced_while_workers_run(
     trainings: Trainings, volume: None, tmp_path: Path, deleted: bool
 ) -> None:
     manifest, coordinator = as_ring(a_training(epochs=EPOCHS, steps=100_000, resume="Never")), f"{NAME}-coordinator-0"
@@ -169,7 +165,7 @@ def test_a_lost_coordinator_is_replaced_while_the_workers_go_on(
     another = wait_for(
         lambda: {p["metadata"]["uid"] for p in trainings.pods(NAME, "coordinator")} - set(before.values()),
         "another coordinator",
-    )  # fmt: skip
+    )
     assert len(another) == 1
     status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
@@ -192,7 +188,7 @@ if os.environ["PACELINE_ORDINAL"] == "1":
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("take", [taken_by_a_user, killed])
-def test_a_worker_that_is_taken_after_its_end_has_lost_nothing(
+def test_worker_lost_after_finishing_causes_no_restart(
     trainings: Trainings, volume: None, take: Callable[[Trainings], None]
 ) -> None:
     manifest = a_training(epochs=2, steps=100_000, resume="Never")
@@ -208,13 +204,13 @@ def test_a_worker_that_is_taken_after_its_end_has_lost_nothing(
 
 
 def drained(trainings: Trainings) -> None:
-    """All pods of a node, as `kubectl drain` takes them; the cordon would keep the next ones off the only node."""
+    """Evict all pods like `kubectl drain`, but without the cordon, because there is only one node."""
     for pod in trainings.pods(NAME):
         evict(trainings, pod["metadata"]["name"])
 
 
 @pytest.mark.sweep
-def test_what_is_told_to_end_saves_first(trainings: Trainings, volume: None, tmp_path: Path) -> None:
+def test_drained_training_saves_a_checkpoint_and_resumes(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=EPOCHS, steps=100_000, resume="Never")  # none but because of the signal
     trainings.apply(manifest)
     before = wait_for(lambda: trainings.status(NAME).get("step", 0), "a step")
@@ -228,7 +224,7 @@ def test_what_is_told_to_end_saves_first(trainings: Trainings, volume: None, tmp
 
 
 @pytest.mark.sweep
-def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, volume: None, tmp_path: Path) -> None:
+def test_suspended_training_resumes_from_its_checkpoint(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=EPOCHS, steps=40, resume="Never")
     trainings.apply(manifest)
     before = wait_for(lambda: saved(trainings), "a checkpoint")
@@ -249,7 +245,7 @@ def test_a_suspended_training_goes_on_from_its_checkpoint(trainings: Trainings, 
     [("Synchronous", (1,)), ("Synchronous", (3, 1)), ("AllReduce", (3, 1)), ("Asynchronous", (3, 1))],
 )
 @pytest.mark.sweep
-def test_the_number_of_workers_is_changed_while_it_trains(
+def test_scaling_workers_resumes_from_a_checkpoint(
     trainings: Trainings, volume: None, mode: str, sizes: tuple[int, ...]
 ) -> None:
     manifest = a_training(epochs=4 * len(sizes), steps=100_000, resume="Never")
@@ -280,9 +276,7 @@ def test_the_number_of_workers_is_changed_while_it_trains(
 @pytest.mark.exclusive
 @pytest.mark.sweep
 @pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
-def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
-    trainings: Trainings, volume: None, ring: bool
-) -> None:
+def test_training_continues_while_replacement_is_unschedulable(trainings: Trainings, volume: None, ring: bool) -> None:
     manifest = a_training(epochs=12, steps=100_000, resume="Never")
     manifest = as_ring(manifest) if ring else manifest
     first = f"{NAME}-coordinator-0" if ring else f"{NAME}-ps-0"
@@ -292,8 +286,8 @@ def test_the_others_go_on_while_no_node_is_free_for_a_lost_worker(
     kubectl("cordon", "node0")
     try:
         trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--grace-period=1", "--wait=false")
-        said = "the others continue without it until its replacement joins"
-        wait_for(lambda: said in trainings.kubectl("logs", first), "the others to go on")
+        message = "the others continue without it until its replacement joins"
+        wait_for(lambda: message in trainings.kubectl("logs", first), "the others to go on")
         before = wait_for(lambda: trainings.updates(first), "an answer")
         wait_for(lambda: trainings.updates(first) > before + 20, "updates without it")
         wait_for(lambda: trainings.status(NAME)["reason"] == "Unschedulable", "the reason")
@@ -312,9 +306,7 @@ def trains(trainings: Trainings, attempt: int) -> dict[str, Any] | None:
 
 
 @pytest.mark.sweep
-def test_a_new_training_of_the_name_goes_on_if_it_is_asked_to_and_else_keeps_its_hands_off(
-    trainings: Trainings, volume: None, tmp_path: Path
-) -> None:
+def test_recreated_training_resumes_unless_resume_is_never(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=3, steps=50)
     trainings.apply(manifest)
     first = trainings.wait(NAME)
@@ -343,7 +335,7 @@ def again(trainings: Trainings, manifest: dict[str, Any]) -> None:
     trainings.apply(manifest)
 
 
-def test_a_folder_that_is_on_no_volume_is_refused_in_words(trainings: Trainings) -> None:
+def test_checkpoint_folder_without_a_volume_is_rejected(trainings: Trainings) -> None:
     manifest = example(NAME)
     del manifest["spec"]["parameterServer"]["template"]
     trainings.apply(manifest)

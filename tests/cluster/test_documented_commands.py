@@ -1,4 +1,4 @@
-"""The commands for a cluster that pages tell a user to type: each of them runs, while a training does."""
+"""Every cluster command in the docs works against a running training."""
 
 import re
 import subprocess
@@ -59,14 +59,14 @@ spec:
 
 
 def lines(page: Path) -> list[str]:
-    """What is to be typed for the cluster, but for what does not end by itself."""
+    """Return a page's cluster commands, without the options that keep a command running."""
     blocks = "\n".join(re.findall(r"```sh\n(.*?) *```", page.read_text(), re.DOTALL)).replace("\\\n", " ")
     typed = [line.strip().replace(" --watch", "") for line in blocks.splitlines() if ".venv/bin/" not in line]
     return [re.sub(r"(port-forward .* (\d+) &)$", r"\1 listening \2", line) for line in typed]
 
 
 def run(typed: list[str], namespace: str, folder: Path = ROOT) -> str:
-    """One shell, in the cluster's network; what it prints, with each line before its answer."""
+    """Run the commands in one shell in the cluster's network, and return the trace and output."""
     shell = SHELL.format(namespace=namespace, paceline=ROOT / ".venv/bin/paceline")
     called = inside("bash", "-c", shell + "\n".join(typed))
     done = subprocess.run(called, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=600)
@@ -76,7 +76,7 @@ def run(typed: list[str], namespace: str, folder: Path = ROOT) -> str:
 
 @pytest.fixture(scope="module")
 def prometheus_operator(cluster: None) -> Iterator[None]:
-    """Its definitions, and a Prometheus as kube-prometheus-stack has it."""
+    """Install the Prometheus Operator's CRDs and a Prometheus like kube-prometheus-stack's."""
     kinds = ("podmonitors", "servicemonitors", "prometheusrules", "prometheuses")
     definitions = [f"--filename={HOME}/definitions/monitoring.coreos.com_{kind}.yaml" for kind in kinds]
     kubectl("apply", "--server-side", *definitions)
@@ -105,35 +105,35 @@ def running(prometheus_operator: None) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", [page for page in RUNBOOKS if lines(page)], ids=lambda p: p.stem)
-def test_the_commands_of_a_runbook(running: str, page: Path, tmp_path: Path) -> None:
+def test_runbook_commands_run(running: str, page: Path, tmp_path: Path) -> None:
     namespace = SYSTEM if "Operator" in page.stem else running
     run([line.replace("NAMESPACE", namespace).replace("NAME", NAME) for line in lines(page)], namespace, tmp_path)
 
 
-def test_how_to_look_at_what_is_protected(running: str) -> None:
+def test_security_page_commands_show_tls_in_effect(running: str) -> None:
     typed = "\n".join(lines(ROOT / "docs/security.md")).replace("NAME", NAME)
     typed = typed.replace("grep -i alert", "grep -i alert || true")  # OpenSSL, too, fails when it is refused
-    said = run([typed], running)
+    output = run([typed], running)
     for words in (r"ca\.pem: +\d+ bytes", "notAfter=", "certificate required", r"peers_rejected_total\{.*\} [1-9]"):
-        assert re.search(words, said), said
+        assert re.search(words, output), output
 
 
-def test_how_to_take_a_training_away(running: str) -> None:
-    """The last one that needs it running."""
-    said = run([line.replace("NAME", NAME) for line in lines(ROOT / "docs/operations.md")], running)
-    assert f"{NAME} condition met" in said, said
+def test_operations_page_commands_run(running: str) -> None:
+    """This must be the last test that needs the running training."""
+    output = run([line.replace("NAME", NAME) for line in lines(ROOT / "docs/operations.md")], running)
+    assert f"{NAME} condition met" in output, output
 
 
 @pytest.mark.exclusive
-def test_monitoring_with_the_prometheus_operator(prometheus_operator: None, tmp_path: Path) -> None:
+def test_monitoring_page_commands_install_the_monitors(prometheus_operator: None, tmp_path: Path) -> None:
     (tmp_path / "charts").symlink_to(ROOT / "charts")
     (tmp_path / "values.yaml").write_text(yaml.safe_dump(snippet("values", "prometheus-operator")))
     try:
-        said = run(lines(ROOT / "docs/monitoring.md"), "default", tmp_path)
-        assert re.search("podMonitorSelector:\n +matchLabels:\n +release: kube-prometheus-stack", said), said
+        output = run(lines(ROOT / "docs/monitoring.md"), "default", tmp_path)
+        assert re.search("podMonitorSelector:\n +matchLabels:\n +release: kube-prometheus-stack", output), output
         selected = ("-n", SYSTEM, "-l", "release=kube-prometheus-stack", "-o", "name")
-        made = kubectl("get", "podmonitor,servicemonitor,prometheusrule", *selected).split()
-        assert len(made) == 3, made
+        monitors = kubectl("get", "podmonitor,servicemonitor,prometheusrule", *selected).split()
+        assert len(monitors) == 3, monitors
     finally:
         install(SETTINGS)
 
@@ -142,12 +142,12 @@ def test_monitoring_with_the_prometheus_operator(prometheus_operator: None, tmp_
 @pytest.mark.scalable  # The sweep runs it with the full trainer image.
 @pytest.mark.timeout(1800)
 @pytest.mark.sweep
-def test_from_images_to_a_finished_training(trainings: Trainings) -> None:
-    """With the images of this project's names, and with the same under others."""
+def test_kubernetes_page_commands_build_install_and_train(trainings: Trainings) -> None:
+    """Run them with the project's image names, and with the same images under another registry."""
     typed = lines(ROOT / "docs/kubernetes.md")
     for line in (line for line in typed if "make images" in line):
-        made = line.replace("make images", "tests/cluster/images build")  # the same, with this machine's base image
-        subprocess.run(["bash", "-c", made], cwd=ROOT, check=True, timeout=600)
+        build = line.replace("make images", "tests/cluster/images build")  # the same, with this machine's base image
+        subprocess.run(["bash", "-c", build], cwd=ROOT, check=True, timeout=600)
     for name in ("operator", "trainer"):  # there is no registry to push them to
         tagged = (f"localhost/paceline/{name}:0.1.0", f"{OTHERS}/{name}:0.1.0")
         subprocess.run(
@@ -157,8 +157,8 @@ def test_from_images_to_a_finished_training(trainings: Trainings) -> None:
             check=True,
         )
     try:
-        said = run([line for line in typed if "make images" not in line], trainings.namespace)
-        (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", said)
+        output = run([line for line in typed if "make images" not in line], trainings.namespace)
+        (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", output)
         assert float(accuracy) >= 97
         assert f"{OTHERS}/operator" in kubectl("get", "deploy", "-n", SYSTEM, "-o", "yaml")
     finally:

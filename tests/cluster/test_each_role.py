@@ -1,4 +1,4 @@
-"""Pods of each role, in each mode, are deleted, run out of memory or are frozen: what test_checkpoints.py leaves out."""
+"""The disruptions that test_checkpoints.py omits: pods of each role are deleted, run out of memory or freeze."""
 
 import re
 from collections.abc import Callable
@@ -23,15 +23,21 @@ from tests.support.cluster_checkpoints import (
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.sweep]
 Take = Callable[[Trainings, str], None]
 ROWS = [
-    *((mode, replica, take) for mode, replica in (("Synchronous", "ps-1"), ("AllReduce", "coordinator-0"))
-      for take in (out_of_memory, stopped)),
-    *(("Asynchronous", replica, take) for replica in ("worker-1", "ps-0")
-      for take in (taken_by_a_user, out_of_memory, stopped)),
-]  # fmt: skip
+    *(
+        (mode, replica, take)
+        for mode, replica in (("Synchronous", "ps-1"), ("AllReduce", "coordinator-0"))
+        for take in (out_of_memory, stopped)
+    ),
+    *(
+        ("Asynchronous", replica, take)
+        for replica in ("worker-1", "ps-0")
+        for take in (taken_by_a_user, out_of_memory, stopped)
+    ),
+]
 
 
 def within_a_gibibyte(mode: str) -> dict[str, Any]:
-    """A training of which each pod can run out of memory."""
+    """Return a training in which every pod has a memory limit of 1 GiB."""
     manifest = a_training(epochs=15, steps=40, servers=2, resume="Never")
     servers = manifest["spec"]["parameterServer"]
     for container in (container_of(manifest), *servers["template"]["spec"]["containers"]):
@@ -45,18 +51,20 @@ def within_a_gibibyte(mode: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("mode", "replica", "take"), ROWS)
-def test_the_training_ends_right(trainings: Trainings, tmp_path: Path, mode: str, replica: str, take: Take) -> None:
-    manifest, all_begin_anew = within_a_gibibyte(mode), replica.startswith("ps")
+def test_training_recovers_from_losing_each_role(
+    trainings: Trainings, tmp_path: Path, mode: str, replica: str, take: Take
+) -> None:
+    manifest, restarts_all = within_a_gibibyte(mode), replica.startswith("ps")
     with checkpoint_volume(trainings):
         trainings.apply(manifest)
         before = wait_for(lambda: saved(trainings), "a checkpoint")
         take(trainings, replica)
         status = trainings.wait(NAME)
         assert status["phase"] == "Succeeded", status
-        assert [it["replica"] for it in status["failures"]] == [replica], status
-        assert (status["attempt"], status["restarts"]) == (all_begin_anew, take is not taken_by_a_user), status
+        assert [failure["replica"] for failure in status["failures"]] == [replica], status
+        assert (status["attempt"], status["restarts"]) == (restarts_all, take is not taken_by_a_user), status
         assert (status["failures"][0]["reason"] == "OutOfMemory") == (take is out_of_memory), status
-        assert status["checkpoint"].get("resumedFrom", 0) >= before * all_begin_anew
+        assert status["checkpoint"].get("resumedFrom", 0) >= before * restarts_all
         if mode == "Asynchronous":
             (accuracy,) = re.findall(r"test accuracy ([\d.]+)%", trainings.kubectl("logs", f"{NAME}-worker-0"))
             assert float(accuracy) > 97

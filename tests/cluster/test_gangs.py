@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, OWN_ONLY]
     ],
     ids=["Volcano", "Coscheduling", "KAI"],
 )
-def test_each_attempt_has_a_pod_group_until_it_is_suspended(trainings, gang, scheduler_name, spec):
+def test_pod_group_is_created_and_deleted_on_suspend(trainings, gang, scheduler_name, spec):
     resource = schedulers.install_pod_groups(gang["scheduler"])
 
     def groups():
@@ -39,7 +39,7 @@ def test_each_attempt_has_a_pod_group_until_it_is_suspended(trainings, gang, sch
     wait_for(lambda: not groups(), "its PodGroup to be deleted")
 
 
-def test_a_cluster_without_the_scheduler_is_named_as_the_cause(trainings):
+def test_missing_gang_scheduler_is_reported(trainings):
     manifest = training("gang", ["sleep", "300"])
     manifest["spec"]["gang"] = {"scheduler": "Kubernetes"}
     trainings.apply(manifest)
@@ -51,7 +51,7 @@ def test_a_cluster_without_the_scheduler_is_named_as_the_cause(trainings):
 
 @pytest.mark.sweep
 @pytest.mark.timeout(1800)
-def test_two_gangs_that_each_need_all_gpus_finish_in_turn(trainings, tmp_path):
+def test_two_gangs_needing_all_gpus_run_in_turn(trainings, tmp_path):
     gpu = "gang.example/gpu"
     with schedulers.coscheduler(tmp_path):
         for name in ("first", "second"):

@@ -1,4 +1,4 @@
-"""The chart's own life, and the images."""
+"""Installing, testing and uninstalling the chart, and the images."""
 
 import json
 import re
@@ -31,13 +31,13 @@ OWN_IMAGE = "registry.example.com/team/mine:1"
 
 
 @pytest.mark.sweep
-def test_helm_test_trains_for_real(cluster: None) -> None:
+def test_helm_test_runs_a_real_training(cluster: None) -> None:
     helm("test", "paceline")
     assert "Succeeded" in kubectl("get", "pod", "-n", SYSTEM, "paceline-test", "-o", "jsonpath={.status.phase}")
     assert "all workers have finished their scripts" in kubectl("logs", "-n", SYSTEM, "paceline-test")
 
 
-def test_the_operators_image_is_small_and_confined(cluster: None) -> None:
+def test_operator_image_is_small_and_non_root(cluster: None) -> None:
     def sizes() -> set[int]:
         nodes = json.loads(kubectl("get", "nodes", "-o", "json"))["items"]
         listed = [image for node in nodes for image in node["status"].get("images", ())]
@@ -54,7 +54,7 @@ def test_the_operators_image_is_small_and_confined(cluster: None) -> None:
 
 @OWN_ONLY
 @pytest.mark.sweep
-def test_an_image_of_ones_own_is_three_lines(trainings: Trainings, tmp_path: Path) -> None:
+def test_documented_dockerfile_builds_a_working_image(trainings: Trainings, tmp_path: Path) -> None:
     lines = re.search(r"```dockerfile\n(.*?)```", (ROOT / "docs/kubernetes.md").read_text(), re.S)
     assert lines is not None
     (tmp_path / "Dockerfile").write_text(lines[1])
@@ -76,7 +76,7 @@ def test_an_image_of_ones_own_is_three_lines(trainings: Trainings, tmp_path: Pat
 
 
 @pytest.mark.exclusive
-def test_trainings_outlive_an_uninstallation(trainings: Trainings) -> None:
+def test_trainings_survive_helm_uninstall(trainings: Trainings) -> None:
     trainings.apply(training("kept", ["sleep", "300"]))
     wait_for(lambda: trainings.pods("kept"), "pods")
     helm("uninstall", "paceline", "--wait")
@@ -94,7 +94,7 @@ ALONE = {**SETTINGS, "rbac": {"scope": "Namespace"}, "crds": {"enabled": False, 
 
 @pytest.fixture
 def alone(trainings: Trainings) -> Iterator[Trainings]:
-    """A namespace whose operator is its own; the one for all namespaces rests."""
+    """Yield a namespace with its own operator, while the cluster-wide operator is scaled to zero."""
     out = Trainings("paceline-alone")
     scale = ("scale", "-n", SYSTEM, "deploy/paceline")
     try:
@@ -111,7 +111,7 @@ def alone(trainings: Trainings) -> Iterator[Trainings]:
 
 @pytest.mark.exclusive
 @pytest.mark.sweep
-def test_an_operator_of_one_namespace_needs_no_right_elsewhere(alone: Trainings, trainings: Trainings) -> None:
+def test_namespaced_operator_needs_no_rights_elsewhere(alone: Trainings, trainings: Trainings) -> None:
     trainings.apply(training("elsewhere", ["sleep", "1"]))
     alone.apply(training("here", ["python", "-c", "print('no training')"]))
     alone.apply(training("digits", ["python", "-m", "paceline.examples.digits", "--epochs", "1"]))

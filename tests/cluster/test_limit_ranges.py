@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
         pytest.param({"default": {"memory": "4Gi"}, "maxLimitRequestRatio": {"memory": 2}}, "4Gi", id="ratio"),
     ],
 )
-def test_a_server_is_created_under_a_limit_range(trainings, limits, memory):
+def test_server_requests_adapt_to_a_limit_range(trainings, limits, memory):
     spec = {"limits": [{"type": "Container", **limits}]}
     trainings.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "limits"}, "spec": spec})
     manifest = training("limited", ["sleep", "300"])

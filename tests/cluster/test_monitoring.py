@@ -1,4 +1,4 @@
-"""A Prometheus in the cluster, set up as the page says: it finds every process, and shows who is slow."""
+"""An in-cluster Prometheus, set up as documented, finds every process and shows the straggler."""
 
 import json
 import os
@@ -90,12 +90,12 @@ def labels_of(pod: dict[str, Any]) -> tuple[str, ...]:
     return pod["metadata"]["namespace"], pod["metadata"]["name"], pod["spec"]["nodeName"]
 
 
-def test_a_running_training_lets_in_whom_the_upgraded_chart_names(watched: Watched) -> None:
+def test_chart_upgrade_opens_network_policy_to_prometheus(watched: Watched) -> None:
     peers = ("get", "networkpolicy", "waits", "-o", "jsonpath={.spec.ingress[1].from}")
     wait_for(lambda: "prometheus" in watched.trainings.kubectl(*peers), "the new peer")
 
 
-def test_promtool_accepts_what_the_operator_exports(watched: Watched) -> None:
+def test_operator_metrics_pass_promtool(watched: Watched) -> None:
     (pod,) = operator_pods()
     page = kubectl("get", "--raw", f"/api/v1/namespaces/{SYSTEM}/pods/{pod['metadata']['name']}:8080/proxy/metrics")
     assert 'training="waits"' in page
@@ -103,7 +103,7 @@ def test_promtool_accepts_what_the_operator_exports(watched: Watched) -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
-def test_every_process_is_found_with_namespace_pod_and_node(watched: Watched) -> None:
+def test_every_process_is_scraped_with_pod_and_node_labels(watched: Watched) -> None:
     wanted = {labels_of(pod) for name in MODES for pod in watched.trainings.pods(name)}
     assert len(wanted) == len(MODES) * (WORKERS + 1)
 
@@ -115,24 +115,24 @@ def test_every_process_is_found_with_namespace_pod_and_node(watched: Watched) ->
     wait_for(lambda: seen() == wanted, "every process to be scraped")
 
 
-def test_the_operator_is_found(watched: Watched) -> None:
+def test_operator_is_scraped(watched: Watched) -> None:
     ((labels, up),) = wait_for(lambda: watched.api.ask('up{job="paceline-operator"} == 1'), "the operator")
     assert up == 1
     assert labels["namespace"] == SYSTEM
     assert labels["pod"].startswith("paceline-")
 
 
-def test_what_the_operator_says_of_a_training_carries_the_trainings_namespace(watched: Watched) -> None:
+def test_operator_series_carry_the_trainings_namespace(watched: Watched) -> None:
     def running() -> set[str]:
-        said = watched.api.ask('paceline_training_phase{job="paceline-operator",phase="Running"} == 1')
-        return {labels["training"] for labels, _ in said if labels["namespace"] == watched.trainings.namespace}
+        samples = watched.api.ask('paceline_training_phase{job="paceline-operator",phase="Running"} == 1')
+        return {labels["training"] for labels, _ in samples if labels["namespace"] == watched.trainings.namespace}
 
     wait_for(lambda: running() == set(MODES), "the operator's series of every training")
     assert watched.api.ask('{exported_namespace!=""}') == []
 
 
 @pytest.mark.parametrize("name", MODES)
-def test_every_query_about_a_training_has_an_answer(watched: Watched, name: str) -> None:
+def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> None:
     def wanted(presence: Presence) -> bool:
         return MODES[name] in presence.modes or (presence is Presence.STRAGGLER and name in ROUNDS)
 
@@ -140,13 +140,13 @@ def test_every_query_about_a_training_has_an_answer(watched: Watched, name: str)
 
 
 @pytest.mark.parametrize("name", ["fleet", "operator"])
-def test_every_query_about_all_has_an_answer(watched: Watched, name: str) -> None:
+def test_fleet_and_operator_dashboard_queries_return_data(watched: Watched, name: str) -> None:
     wanted = lambda presence: bool(presence.modes) or presence is Presence.STRAGGLER  # noqa: E731
     grafana.until_answered(lambda: grafana.opened(watched.api, name, watched.since).unanswered(wanted))
 
 
 @pytest.mark.parametrize("name", ROUNDS)
-def test_the_slow_worker_is_on_top_with_its_node(watched: Watched, name: str) -> None:
+def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, name: str) -> None:
     page, table = watched.training(name), "Who makes the others wait"
     worker, share, _ = page.shown(table, "Share of all waiting")[0]
     assert worker == SLOW
@@ -158,7 +158,7 @@ def test_the_slow_worker_is_on_top_with_its_node(watched: Watched, name: str) ->
     assert nodes[SLOW] == pod["spec"]["nodeName"]
 
 
-def test_the_slow_worker_is_slow_and_stale_where_nobody_waits(watched: Watched) -> None:
+def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> None:
     page = watched.training("goes-on")
     assert page.shown("Own seconds per step")[0][0] == SLOW
     assert page.shown("Staleness by worker", "worker {{worker}}")[0][0] == SLOW
@@ -166,14 +166,14 @@ def test_the_slow_worker_is_slow_and_stale_where_nobody_waits(watched: Watched) 
 
 @browser.NEEDED
 @pytest.mark.parametrize("name", ["fleet", "operator"])
-def test_a_dashboard_of_all_can_be_looked_at(watched: Watched, name: str, tmp_path: Path) -> None:
+def test_fleet_and_operator_dashboards_render(watched: Watched, name: str, tmp_path: Path) -> None:
     picture = Path(PICTURES or tmp_path, f"dashboard-{name}.png")
     Page(grafana.opened(watched.api, name, watched.since), time.time()).picture(picture)
     assert picture.stat().st_size > 50_000
 
 
 def paceline(*arguments: str) -> str:
-    """What the command prints that a user types."""
+    """Run the CLI and return its output."""
     done = subprocess.run(
         inside(str(ROOT / ".venv/bin/paceline"), *arguments), capture_output=True, text=True, timeout=60
     )
@@ -182,20 +182,20 @@ def paceline(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", MODES)
-def test_without_any_prometheus_the_command_line_names_it_too(watched: Watched, name: str, tmp_path: Path) -> None:
+def test_top_and_trace_work_without_prometheus(watched: Watched, name: str, tmp_path: Path) -> None:
     where = (name, "-n", watched.trainings.namespace)
     page = paceline("top", *where)
     assert f"{f'worker-{SLOW}' if name in ROUNDS else 'nobody'} makes the others wait" in page, page
     status = json.loads(paceline("top", *where, "-o", "json"))["status"]
-    said = {w["worker"]: w["verdicts"] for w in status["workers"] if w["verdicts"]}
-    assert list(said) == [int(SLOW)]
-    assert said[int(SLOW)][0] == ("makes the others wait" if name in ROUNDS else "slow")
+    verdicts = {w["worker"]: w["verdicts"] for w in status["workers"] if w["verdicts"]}
+    assert list(verdicts) == [int(SLOW)]
+    assert verdicts[int(SLOW)][0] == ("makes the others wait" if name in ROUNDS else "slow")
     file = tmp_path / "trace.json"
     assert f"{WORKERS + 1} processes" in paceline("trace", *where, "-o", str(file))
     assert json.loads(file.read_text())["traceEvents"]
 
 
-def test_a_browser_watches_it_through_a_forwarded_port(watched: Watched) -> None:
+def test_top_web_serves_the_page_through_a_port_forward(watched: Watched) -> None:
     where = ("waits", "-n", watched.trainings.namespace)
     command = inside(str(ROOT / ".venv/bin/paceline"), "top", "--web", *where)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as forwarding:
@@ -209,12 +209,12 @@ def test_a_browser_watches_it_through_a_forwarded_port(watched: Watched) -> None
         assert f"worker-{SLOW} makes the others wait" in page
 
 
-def test_every_rule_is_healthy_and_tells_of_these_trainings(watched: Watched) -> None:
+def test_rules_are_healthy_and_record_series(watched: Watched) -> None:
     rules = [rule for group in watched.api.get("rules")["groups"] for rule in group["rules"]]
     assert [rule for rule in rules if rule["health"] != "ok"] == []
-    said = lambda record: watched.api.ask(f'{record}{{namespace="{watched.trainings.namespace}"}}')  # noqa: E731
-    assert {record for record in RECORDED if not said(record)} <= UNSEEN
+    samples_of = lambda record: watched.api.ask(f'{record}{{namespace="{watched.trainings.namespace}"}}')  # noqa: E731
+    assert {record for record in RECORDED if not samples_of(record)} <= UNSEEN
 
 
-def test_prometheus_needs_no_more_rights(watched: Watched) -> None:
+def test_prometheus_logs_no_permission_errors(watched: Watched) -> None:
     assert "forbidden" not in kubectl("logs", "-n", monitoring.NAMESPACE, monitoring.NAME)

@@ -1,4 +1,4 @@
-"""A pod whose gradients alone are not finite: it is refused, another is made, and the cluster's status says so."""
+"""A pod whose gradients alone are not finite is quarantined, replaced and reported in the status."""
 
 import pytest
 
@@ -23,14 +23,14 @@ for step in range(1, 600):
 
 
 @pytest.mark.sweep
-def test_another_pod_takes_its_place(trainings: Trainings) -> None:
-    """The first pod, made within 20 s of the beginning, computes nonsense 25 s after its own; a later one is well."""
+def test_quarantined_pod_is_replaced(trainings: Trainings) -> None:
+    """Only the first pod, created within 20 s of the start, produces NaN gradients."""
     trainings.apply(training("odd", ["python", "-c", SCRIPT], workers=2, strategy="Asynchronous"))
     trainings.until("odd", reason="Training")
     status = trainings.wait("odd")
     assert (status["phase"], status["attempt"]) == ("Succeeded", 0)
     assert status["restartsByReason"] == {"worker": {"quarantine": 1}}
-    (told,) = (c for c in status["conditions"] if c["type"] == "Quarantined")
-    assert told["status"] == "True"
-    assert "worker-1 was quarantined" in told["message"]
+    (condition,) = (c for c in status["conditions"] if c["type"] == "Quarantined")
+    assert condition["status"] == "True"
+    assert "worker-1 was quarantined" in condition["message"]
     assert "WorkerQuarantined" in trainings.kubectl("describe", "dt", "odd")

@@ -63,7 +63,7 @@ def holds(team, condition):
     return next((each["reason"] for each in conditions if (each["type"], each["status"]) == (condition, "True")), None)
 
 
-def test_a_preempted_training_resumes_and_ends_with_the_undisturbed_weights(trainings, tmp_path):
+def test_preempted_training_resumes_to_the_same_weights(trainings, tmp_path):
     with temporary_namespace("other-team") as others, checkpoint_volume(trainings):
         share([trainings, others], {"pods": "3"}, nodeLabels=NODE, tolerations=[TOLERATION])
         apply(kueue_object("WorkloadPriorityClass", "urgent", value=100))
@@ -92,7 +92,7 @@ def test_a_preempted_training_resumes_and_ends_with_the_undisturbed_weights(trai
         assert [workload["metadata"]["name"] for workload in workloads(trainings)] == [status["workload"]]
 
 
-def test_two_trainings_that_each_need_all_gpus_finish_in_turn(trainings):
+def test_two_trainings_needing_all_gpus_run_in_turn(trainings):
     gpu = "queued.example/gpu"
     apply(kueue_object("Topology", "hosts", spec={"levels": [{"nodeLabel": "kubernetes.io/hostname"}]}))
     with schedulers.gpus(gpu, 2):
@@ -104,7 +104,7 @@ def test_two_trainings_that_each_need_all_gpus_finish_in_turn(trainings):
         schedulers.check_ran_in_turn(trainings, ["first", "second"])
 
 
-def test_a_waiting_training_says_why_and_follows_its_labels(trainings):
+def test_queued_training_reports_why_and_follows_its_labels(trainings):
     def says(words):
         wait_for(lambda: words in trainings.status("waits").get("message", ""), words)
 

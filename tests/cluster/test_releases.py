@@ -97,7 +97,7 @@ def replace_a_worker_and_finish(trainings: Trainings) -> None:
 
 
 @pytest.mark.parametrize("ring", [False, pytest.param(True, marks=pytest.mark.sweep)], ids=["servers", "ring"])
-def test_the_released_trainer_runs_under_this_operator(trainings: Trainings, ring: bool) -> None:
+def test_released_trainer_runs_under_this_operator(trainings: Trainings, ring: bool) -> None:
     with checkpoint_volume(trainings):
         trainings.apply(as_ring(released_training()) if ring else released_training())
         wait_for_a_new_checkpoint(trainings)
@@ -105,7 +105,7 @@ def test_the_released_trainer_runs_under_this_operator(trainings: Trainings, rin
 
 
 @pytest.mark.exclusive
-def test_a_training_keeps_running_through_an_upgrade_from_the_released_chart(released_chart: None) -> None:
+def test_training_survives_upgrade_from_the_released_chart(released_chart: None) -> None:
     with temporary_namespace("upgrade") as trainings, checkpoint_volume(trainings):
         trainings.apply(released_training())
         wait_for_a_new_checkpoint(trainings)

@@ -25,7 +25,7 @@ FETCH = 'test "$(cat /etc/hostname)" != "$0" || until test -e /tmp/fetched; do s
         pytest.param("AllReduce", ["python", "-c", NATIVE], "worker-1", id="native", marks=pytest.mark.sweep),
     ],
 )
-def test_a_slow_init_container_costs_no_restart(
+def test_slow_init_container_causes_no_restart(
     trainings: Trainings, strategy: str, command: list[str], slow: str
 ) -> None:
     name = f"fetching-{slow}"

@@ -101,7 +101,7 @@ def code_secrets(trainings: Trainings) -> list[str]:
     return re.findall(r"\S+-code-\S+", trainings.kubectl("get", "secrets", "-o", "name"))
 
 
-def test_a_folder_is_submitted_followed_changed_and_submitted_again(trainings: Trainings, user: User) -> None:
+def test_submit_follow_and_replace_a_project_folder(trainings: Trainings, user: User) -> None:
     helper = user.folder / "helper.py"
     helper.write_text(HELPER + "import tiny\nGREETING += f' {tiny.ANSWER}'\n")
     write_requirements(user.folder, "torch")  # pip must find the image's: there is no index.
@@ -146,7 +146,7 @@ def page_commands() -> list[str]:
 
 
 @OWN_ONLY
-def test_a_training_checkpoints_to_s3_resumes_and_leaves_a_report(
+def test_submit_with_s3_checkpoints_resume_and_report(
     trainings: Trainings, user: User, store: dict[str, str], tmp_path: Path
 ) -> None:
     user.variables |= store
@@ -199,9 +199,7 @@ def with_volume(manifest: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.sweep
-def test_a_volume_holds_large_code_and_the_report_and_servers_get_the_optimizer(
-    trainings: Trainings, user: User
-) -> None:
+def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, user: User) -> None:
     (user.folder / "helper.py").write_text(HELPER + "class Mine(Optimizer): pass\nOptimizer = Mine\n")
     (user.folder / "table.bin").write_bytes(os.urandom(3_000_000))
     manifest = with_volume(training("train", ["python", "train.py"], backoffLimit=0))
@@ -222,7 +220,7 @@ def test_a_volume_holds_large_code_and_the_report_and_servers_get_the_optimizer(
         user.is_refused("report pvc://checkpoints/other", "pvc://checkpoints/other: has no saved report")
 
 
-def test_following_ends_with_the_failure_of_a_requirement(user: User) -> None:
+def test_follow_reports_a_failed_requirement(user: User) -> None:
     write_requirements(user.folder, "no-such-package")
     manifest = training("train", ["python", "train.py"], strategy="AllReduce", backoffLimit=0)
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
@@ -231,7 +229,7 @@ def test_following_ends_with_the_failure_of_a_requirement(user: User) -> None:
     assert output.splitlines()[-1].startswith("Failed: ")
 
 
-def test_bad_input_gets_one_line_with_the_cause(trainings: Trainings, user: User, tmp_path: Path) -> None:
+def test_bad_input_gets_a_one_line_error(trainings: Trainings, user: User, tmp_path: Path) -> None:
     viewer = a_user(trainings, tmp_path, "carol", "--clusterrole=view")
     assert "Forbidden" not in viewer.run("kubectl", "get", "all")
     viewer.is_refused("submit train.py", "you may not create distributedtrainings in namespace")

@@ -22,7 +22,7 @@ STORM_SECONDS = int(os.environ.get("PACELINE_STORM_SECONDS", "60"))  # `make swe
 DIGITS = ["python", "-m", "paceline.examples.digits"]
 
 
-def test_synchronous_pods_give_the_weights_of_a_local_run(trainings: Trainings, tmp_path: Path) -> None:
+def test_synchronous_pods_match_a_local_runs_weights(trainings: Trainings, tmp_path: Path) -> None:
     manifest = example("digits")
     manifest["spec"]["workers"]["replicas"] = 2
     manifest["spec"]["parameterServer"]["replicas"] = 1
@@ -33,9 +33,9 @@ def test_synchronous_pods_give_the_weights_of_a_local_run(trainings: Trainings, 
     assert status["reported"]["accuracy"] > 0.5
     assert status["step"] == status["totalSteps"]
     log = trainings.kubectl("logs", "digits-worker-0")
-    found = re.search(r"SHA-256 ([0-9a-f]{64})", log)
-    assert found is not None, log
-    assert found[1] == local_sha(manifest, tmp_path)
+    match = re.search(r"SHA-256 ([0-9a-f]{64})", log)
+    assert match is not None, log
+    assert match[1] == local_sha(manifest, tmp_path)
     wait_for(lambda: not trainings.pods("digits", "ps"), "the servers to be removed")
     assert len(trainings.pods("digits", "worker")) == 2, "finished workers stay for their logs"
     trainings.kubectl("delete", "dt", "digits")
@@ -48,7 +48,7 @@ def nothing_left(trainings: Trainings) -> bool:
 
 
 @pytest.mark.sweep
-def test_which_pods_are_left_is_for_the_user_to_say(trainings: Trainings) -> None:
+def test_clean_pod_policy_decides_which_pods_remain(trainings: Trainings) -> None:
     left = {"All": set(), "None": {"ps", "worker"}}  # what does not happen is looked for last
     for policy in left:
         trainings.apply(training(policy.lower(), [*DIGITS, "--epochs", "1"], cleanPodPolicy=policy))
@@ -64,7 +64,7 @@ def has(trainings: Trainings, name: str, roles: set[str]) -> bool:
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("name", "least"), [("digits-async", 0.9), ("digits-allreduce", 0.97)])
-def test_other_modes_learn_digits(trainings: Trainings, name: str, least: float) -> None:
+def test_asynchronous_and_all_reduce_learn_digits(trainings: Trainings, name: str, least: float) -> None:
     trainings.apply(example(name))
     status = trainings.wait(name)
     assert status["phase"] == "Succeeded", status
@@ -73,15 +73,15 @@ def test_other_modes_learn_digits(trainings: Trainings, name: str, least: float)
 
 
 @pytest.mark.sweep
-def test_the_language_model_trains_as_with_the_local_runner(trainings: Trainings) -> None:
+def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
     manifest = example("language")
     container_of(manifest)["command"] += ["--steps", "10", "--save", "weights.safetensors"]
     trainings.apply(manifest)
     status = trainings.wait("language")
     assert status["phase"] == "Succeeded", status
-    found = re.search(r"SHA-256 ([0-9a-f]{64})", trainings.kubectl("logs", "language-worker-0"))
-    assert found is not None
-    assert found[1] in run_in_a_pod(trainings, manifest), "its text is the standard library of the image's Python"
+    match = re.search(r"SHA-256 ([0-9a-f]{64})", trainings.kubectl("logs", "language-worker-0"))
+    assert match is not None
+    assert match[1] in run_in_a_pod(trainings, manifest), "its text is the standard library of the image's Python"
 
 
 def run_in_a_pod(trainings: Trainings, manifest: dict[str, Any]) -> str:
@@ -111,7 +111,7 @@ def delete(trainings: Trainings, pod: str) -> None:
 
 @pytest.mark.parametrize(("take", "reason"), [(delete, "PodDeleted"), (evict, "Evicted")])
 @pytest.mark.sweep
-def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
+def test_removed_asynchronous_worker_is_replaced_alone(
     trainings: Trainings, take: Callable[[Trainings, str], None], reason: str
 ) -> None:
     command = ["python", "-c", paced(0.1), "--epochs", "6", "--lr", "0.02"]
@@ -130,11 +130,11 @@ def test_a_worker_taken_from_an_asynchronous_training_is_replaced_alone(
 
 @pytest.mark.sweep
 @pytest.mark.timeout(900 + 3 * STORM_SECONDS)
-def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings) -> None:
-    """Of four workers one that trains, as long as two others do: somebody makes steps all the time."""
+def test_local_steps_survive_random_pod_deletions(trainings: Trainings) -> None:
+    """At most two of the four workers are away at a time, so updates never stop."""
     seed = chosen_seed()
     print(f"PACELINE_SEED={seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     manifest = training("storm", ["python", "-c", paced(), "--epochs", "2000"], workers=4, strategy="LocalSteps")
     updates = 2 * STORM_SECONDS  # of 0.6 s at least
     manifest["spec"]["parameterServer"]["localSteps"] = {"steps": 20, "quorum": 1, "updates": updates}
@@ -142,11 +142,11 @@ def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings
     wait_for(lambda: trainings.status("storm").get("step", 0) > 20, "the first updates")
     until, deleted, longest, away = time.monotonic() + STORM_SECONDS, 0, 0.0, dict[int, int]()
     while time.monotonic() < until or deleted < 2:
-        told, at = trainings.told("storm-ps-0"), time.monotonic()
-        steps, before = {it["worker"]: it["step"] for it in told["workers"]}, told["version"]
+        response, at = trainings.told("storm-ps-0"), time.monotonic()
+        steps, before = {entry["worker"]: entry["step"] for entry in response["workers"]}, response["version"]
         away = {w: left for w, left in away.items() if not 0 < steps[w] < left}  # else another trains in its place
         if len(away) < 2:
-            worker = chance.choice([w for w in steps if w not in away])
+            worker = rng.choice([w for w in steps if w not in away])
             trainings.kubectl("delete", "pod", f"storm-worker-{worker}", "--wait=false", "--ignore-not-found")
             away[worker], deleted = steps[worker], deleted + 1
         wait_for(lambda: trainings.updates("storm-ps-0") > before, "an update")  # noqa: B023 - of this round
@@ -160,7 +160,7 @@ def test_local_steps_go_on_while_pods_are_deleted_at_random(trainings: Trainings
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trainings, strategy: str) -> None:
+def test_deleted_synchronous_worker_restarts_the_training(trainings: Trainings, strategy: str) -> None:
     trainings.apply(training("restart", ["python", "-c", paced(0.1), "--epochs", "3"], workers=2, strategy=strategy))
     wait_for(lambda: trainings.status("restart").get("reason") == "Training", "training")
     trainings.kubectl("delete", "pod", "restart-worker-1", "--wait=false")
@@ -172,7 +172,7 @@ def test_a_deleted_worker_of_the_other_modes_restarts_everything(trainings: Trai
 
 @pytest.mark.exclusive
 @pytest.mark.sweep
-def test_the_operator_may_restart_at_any_moment(trainings: Trainings) -> None:
+def test_operator_restart_does_not_disturb_a_training(trainings: Trainings) -> None:
     trainings.apply(training("steady", [*DIGITS, "--epochs", "6"], workers=2))
     wait_for(lambda: len(trainings.pods("steady")) == 3, "the pods")
     before = {p["metadata"]["uid"] for p in trainings.pods("steady", "worker")}

@@ -1,6 +1,6 @@
-"""What goes wrong, on a real cluster: what people then see says what happened and what to do.
+"""Failures on a real cluster produce a status that says what happened and what to do.
 
-Each message is in docs/troubleshooting.md or expected_output.txt, word for word but for names and numbers.
+Each message is in docs/troubleshooting.md or expected_output.txt, word for word except for names and numbers.
 """
 
 import json
@@ -27,7 +27,7 @@ DIGITS = ["python", "-m", "paceline.examples.digits"]
 SLEEP = ["sleep", "3600"]
 
 
-def test_a_script_that_fails_at_once(trainings: Trainings) -> None:
+def test_crashing_script_fails_after_backoff_limit(trainings: Trainings) -> None:
     script = "import paceline, torch; raise ValueError('no such data set: imagenet')"
     trainings.apply(training("broken", ["python", "-c", script], backoffLimit=1))
     status = trainings.wait("broken")
@@ -37,7 +37,7 @@ def test_a_script_that_fails_at_once(trainings: Trainings) -> None:
     assert "BackoffLimit" in trainings.kubectl("describe", "dt", "broken").replace("backoffLimit", "BackoffLimit")
 
 
-def test_an_error_in_training_is_told_with_its_message(trainings: Trainings) -> None:
+def test_script_exception_appears_in_the_status(trainings: Trainings) -> None:
     script = (
         "import torch, paceline; m = torch.nn.Linear(2, 2); o = torch.optim.SGD(m.parameters(), lr=1.0)\n"
         "m, o = paceline.distribute(m, o)\nraise RuntimeError('loss is nan')"
@@ -50,7 +50,7 @@ def test_an_error_in_training_is_told_with_its_message(trainings: Trainings) -> 
 
 
 @pytest.mark.sweep
-def test_a_script_that_fails_twice_and_then_works(trainings: Trainings) -> None:
+def test_script_succeeds_on_the_third_attempt(trainings: Trainings) -> None:
     manifest = training("third", ["sh", "-c", f'test "$ATTEMPT" = 2 && exec {" ".join(DIGITS)} --epochs 1; exit 7'])
     label = {"fieldRef": {"fieldPath": "metadata.labels['paceline.dev/attempt']"}}
     container_of(manifest)["env"] = [{"name": "ATTEMPT", "valueFrom": label}]
@@ -67,7 +67,7 @@ def test_a_script_that_fails_twice_and_then_works(trainings: Trainings) -> None:
     documented(trainings, "third")
 
 
-def test_an_image_that_does_not_exist(trainings: Trainings) -> None:
+def test_missing_image_is_reported(trainings: Trainings) -> None:
     manifest = training("image", DIGITS)
     container_of(manifest)["image"] = "127.0.0.1:1/team/missing:1"  # refused at once, in the same words everywhere
     trainings.apply(manifest)
@@ -76,7 +76,7 @@ def test_an_image_that_does_not_exist(trainings: Trainings) -> None:
     documented(trainings, "image")
 
 
-def test_a_pod_that_cannot_be_scheduled(trainings: Trainings) -> None:
+def test_unschedulable_pod_is_reported(trainings: Trainings) -> None:
     manifest = training("large", DIGITS, workers=2)
     container_of(manifest)["resources"] = {"requests": {"cpu": "500"}}
     trainings.apply(manifest)
@@ -85,7 +85,7 @@ def test_a_pod_that_cannot_be_scheduled(trainings: Trainings) -> None:
     documented(trainings, "large")
 
 
-def test_a_volume_that_is_not_there(trainings: Trainings) -> None:
+def test_missing_volume_is_reported(trainings: Trainings) -> None:
     manifest = training("volume", DIGITS)
     container_of(manifest)["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     manifest["spec"]["workers"]["template"]["spec"]["volumes"] = [{"name": "data", "configMap": {"name": "missing"}}]
@@ -95,7 +95,7 @@ def test_a_volume_that_is_not_there(trainings: Trainings) -> None:
     documented(trainings, "volume")
 
 
-def test_an_init_container_that_fails(trainings: Trainings) -> None:
+def test_failing_init_container_fails_the_training(trainings: Trainings) -> None:
     manifest = training("fetch", DIGITS, backoffLimit=0)
     fetch = {"name": "fetch", "image": IMAGE, "command": ["sh", "-c", "exit 3"]}
     manifest["spec"]["workers"]["template"]["spec"]["initContainers"] = [fetch]
@@ -106,7 +106,7 @@ def test_an_init_container_that_fails(trainings: Trainings) -> None:
 
 
 @pytest.mark.sweep
-def test_a_sidecar_that_runs_on(trainings: Trainings) -> None:
+def test_running_sidecar_does_not_block_success(trainings: Trainings) -> None:
     manifest = training("sidecar", [*DIGITS, "--epochs", "1"], workers=2)
     pod = manifest["spec"]["workers"]["template"]["spec"]
     pod["containers"].append({"name": "proxy", "image": IMAGE, "command": SLEEP})
@@ -117,7 +117,7 @@ def test_a_sidecar_that_runs_on(trainings: Trainings) -> None:
     assert trainings.status("sidecar")["workers"]["summary"] == "2/2"
 
 
-def test_a_name_that_is_taken(trainings: Trainings) -> None:
+def test_taken_service_name_is_reported_until_freed(trainings: Trainings) -> None:
     trainings.kubectl("create", "service", "clusterip", "taken", "--tcp=80")
     trainings.apply(training("taken", SLEEP))
     trainings.until("taken", reason="NameTaken")
@@ -133,7 +133,7 @@ def test_a_name_that_is_taken(trainings: Trainings) -> None:
     wait_for(lambda: trainings.pods("taken"), "the pods")
 
 
-def test_a_worker_that_runs_out_of_memory(trainings: Trainings) -> None:
+def test_out_of_memory_worker_is_reported(trainings: Trainings) -> None:
     manifest = training("memory", ["python", "-c", "x = b'1' * (1 << 30)"], backoffLimit=0)
     container_of(manifest)["resources"] = {"limits": {"memory": "64Mi"}}
     trainings.apply(manifest)
@@ -142,7 +142,7 @@ def test_a_worker_that_runs_out_of_memory(trainings: Trainings) -> None:
     documented(trainings, "memory")
 
 
-def test_a_program_that_is_not_in_the_image(trainings: Trainings) -> None:
+def test_missing_program_is_reported(trainings: Trainings) -> None:
     trainings.apply(training("typo", ["pyhton", "train.py"], backoffLimit=0))
     status = trainings.wait("typo")
     assert (status["phase"], status["reason"]) == ("Failed", "ExitCode")
@@ -152,14 +152,14 @@ def test_a_program_that_is_not_in_the_image(trainings: Trainings) -> None:
 
 
 @pytest.mark.sweep
-def test_a_script_that_never_joins(trainings: Trainings) -> None:
+def test_script_that_never_joins_fails_the_training(trainings: Trainings) -> None:
     trainings.apply(training("alone", ["true"]))
     status = trainings.wait("alone")
     assert (status["phase"], status["reason"]) == ("Failed", "NeverJoined")
     documented(trainings, "alone")
 
 
-def test_a_deadline_that_passes(trainings: Trainings) -> None:
+def test_exceeded_deadline_fails_the_training(trainings: Trainings) -> None:
     trainings.apply(training("late", SLEEP, activeDeadlineSeconds=5))
     status = trainings.wait("late")
     assert (status["phase"], status["reason"]) == ("Failed", "DeadlineExceeded")
@@ -169,7 +169,7 @@ def test_a_deadline_that_passes(trainings: Trainings) -> None:
 
 
 @pytest.mark.sweep
-def test_a_training_that_is_suspended_and_resumed(trainings: Trainings) -> None:
+def test_suspend_deletes_pods_and_resume_recreates_them(trainings: Trainings) -> None:
     trainings.apply(training("pause", [*DIGITS, "--epochs", "2"], suspend=True))
     trainings.until("pause", phase="Suspended")
     documented(trainings, "pause")
@@ -182,7 +182,7 @@ def test_a_training_that_is_suspended_and_resumed(trainings: Trainings) -> None:
     assert trainings.wait("pause")["phase"] == "Succeeded"
 
 
-def test_a_finished_training_is_deleted_after_its_time(trainings: Trainings) -> None:
+def test_finished_training_is_deleted_after_its_ttl(trainings: Trainings) -> None:
     trainings.apply(training("short", [*DIGITS, "--epochs", "1"], ttlSecondsAfterFinished=3600))
     trainings.wait("short")
     documented(trainings, "short")
@@ -192,14 +192,14 @@ def test_a_finished_training_is_deleted_after_its_time(trainings: Trainings) -> 
     wait_for(lambda: not trainings.pods("short"), "its pods to go")
 
 
-def test_a_running_training_takes_a_new_deadline(trainings: Trainings) -> None:
+def test_deadline_can_be_added_to_a_running_training(trainings: Trainings) -> None:
     trainings.apply(training("soon", SLEEP))
     wait_for(lambda: trainings.pods("soon"), "pods")
     trainings.kubectl("patch", "dt", "soon", "--type=merge", "-p", '{"spec":{"runPolicy":{"activeDeadlineSeconds":1}}}')
     assert trainings.wait("soon")["reason"] == "DeadlineExceeded"
 
 
-def test_a_training_that_another_controller_manages_is_left_alone(trainings: Trainings) -> None:
+def test_training_managed_by_another_controller_is_ignored(trainings: Trainings) -> None:
     trainings.apply(training("other", SLEEP, managedBy="example.com/queue"))
     trainings.apply(training("ours", SLEEP))
     wait_for(lambda: trainings.pods("ours"), "the pods of one that is its own")
@@ -207,7 +207,7 @@ def test_a_training_that_another_controller_manages_is_left_alone(trainings: Tra
     assert trainings.pods("other") == []
 
 
-def test_what_only_the_operator_can_find_wrong_is_told_and_can_be_seen(trainings: Trainings) -> None:
+def test_errors_found_after_admission_appear_in_the_status(trainings: Trainings) -> None:
     manifest = training("reserved", SLEEP)
     container_of(manifest)["env"] = [{"name": "PACELINE_ROLE", "value": "boss"}]
     trainings.apply(manifest)
@@ -229,7 +229,7 @@ def test_what_only_the_operator_can_find_wrong_is_told_and_can_be_seen(trainings
     wait_for(lambda: not trainings.pods("newer"), "the pods that could be made to be removed")
 
 
-def test_what_people_take_away_or_change_is_made_again(trainings: Trainings) -> None:
+def test_deleted_or_edited_service_and_policy_are_restored(trainings: Trainings) -> None:
     names, policy, before = ("taken", "changed"), ("get", "networkpolicy", "-o", "jsonpath={.spec}"), {}
     for name in names:
         trainings.apply(training(name, SLEEP))
@@ -249,7 +249,7 @@ def test_what_people_take_away_or_change_is_made_again(trainings: Trainings) -> 
 
 
 @pytest.mark.sweep
-def test_gpus_are_passed_on_counted_and_waited_for(trainings: Trainings) -> None:
+def test_gpu_pods_are_scheduled_and_get_one_rank_per_gpu(trainings: Trainings) -> None:
     node = kubectl("get", "nodes", "-o", "name").split()[0]
     patch = '[{"op": "add", "path": "/status/capacity/nvidia.com~1gpu", "value": "8"}]'
     kubectl("patch", node, "--subresource=status", "--type=json", "-p", patch)
@@ -260,8 +260,8 @@ def test_gpus_are_passed_on_counted_and_waited_for(trainings: Trainings) -> None
         container_of(manifest)["resources"] = {"limits": {"nvidia.com/gpu": 1}}
         trainings.apply(manifest)
         only_one = re.compile(r"^worker-\d: .*Insufficient nvidia.com/gpu")
-        told = lambda: only_one.search(trainings.status("gpus").get("message", ""))  # noqa: E731
-        wait_for(told, "the ninth alone to wait")
+        only_one_waits = lambda: only_one.search(trainings.status("gpus").get("message", ""))  # noqa: E731
+        wait_for(only_one_waits, "the ninth alone to wait")
         wait_for(lambda: trainings.status("gpus")["workers"]["summary"] == "8/9", "the others to run")
         documented(trainings, "gpus")
         trainings.kubectl("delete", "dt", "gpus", "--cascade=foreground")
@@ -279,7 +279,7 @@ def test_gpus_are_passed_on_counted_and_waited_for(trainings: Trainings) -> None
 
 @OWN_ONLY
 @pytest.mark.exclusive
-def test_a_pod_that_hangs_on_a_lost_node_is_deleted_by_force(trainings: Trainings) -> None:
+def test_pod_stuck_on_a_lost_node_is_force_deleted(trainings: Trainings) -> None:
     trainings.apply(training("hang", SLEEP, strategy="Asynchronous"))
     wait_for(lambda: any(p["status"]["phase"] == "Running" for p in trainings.pods("hang", "worker")), "a worker")
     old = trainings.pods("hang", "worker")[0]["metadata"]["uid"]

@@ -1,4 +1,4 @@
-"""Last of all: what the operator did in all these tests is exactly what it may do."""
+"""Runs last, to check that the operator used exactly the RBAC rights it has during the other tests."""
 
 import os
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.exclusive, OWN_ONLY]
 ACCOUNT = "system:serviceaccount:paceline-system:paceline"
 
 
-def test_no_right_is_missing_and_none_is_unused(cluster: None) -> None:
+def test_no_rbac_right_is_missing_or_unused(cluster: None) -> None:
     used, forbidden = audit.asked(ACCOUNT, render())
     # Admission refuses these whatever the rights are. The last is a LimitRange's answer in test_limit_ranges.py.
     meant = ("PriorityClass with name", "because it is being terminated", " per Container is ")
