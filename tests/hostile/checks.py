@@ -1,4 +1,4 @@
-"""What holds whatever is handed in: little memory, one clear line, nothing that a terminal obeys."""
+"""Checks that hold for any input: bounded memory, no traceback and no terminal control characters."""
 
 import os
 import re
@@ -15,8 +15,8 @@ OBEYED = re.compile(  # U+FFFD stands for bytes that are no text, and is shown a
 def check_output(text: str) -> None:
     """No traceback, and no character that a terminal obeys."""
     assert "Traceback" not in text
-    found = OBEYED.search(text)
-    assert not found, ascii(text[max(0, found.start() - 50) : found.end() + 50])
+    match = OBEYED.search(text)
+    assert not match, ascii(text[max(0, match.start() - 50) : match.end() + 50])
 
 
 COMMAND = """
@@ -33,9 +33,14 @@ sys.exit(code)
 def limited(*arguments: str, cwd: Path, codes: tuple[int, ...] = (2,)) -> str:
     """Run the command as a user does; gives its output."""
     done = subprocess.run(
-        [sys.executable, "-c", COMMAND, *arguments], cwd=cwd, text=True, timeout=120,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env={**os.environ, "COLUMNS": "200"},
-    )  # fmt: skip
+        [sys.executable, "-c", COMMAND, *arguments],
+        cwd=cwd,
+        text=True,
+        timeout=120,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env={**os.environ, "COLUMNS": "200"},
+    )
     assert done.returncode in codes, done.stdout
     kib, torch = map(int, (cwd / "used").read_text().split())
     assert kib / 1024 < MOST_MIB

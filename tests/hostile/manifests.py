@@ -1,4 +1,4 @@
-"""Manifests that somebody hostile, or a broken tool, may hand in: each is refused, or works, within limits."""
+"""Manifests as an attacker or a broken tool might write them."""
 
 import os
 from collections.abc import Callable

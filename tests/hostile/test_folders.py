@@ -1,4 +1,4 @@
-"""Hostile run folders: `report`, `top`, `trace` and `--replay` say what is wrong, or show what there is, within limits."""
+"""`report`, `top`, `trace` and `--replay` reject a hostile run folder or show it safely, within limits."""
 
 import io
 import os
@@ -21,24 +21,32 @@ from .checks import check_output, limited
 from .folders import FOLDERS, SECRET
 
 REAL = [
-    ("time=inf", "report"), ("a line of 10 MB", "report"), ("100,000 workers", "report"), ("deep JSON", "top"),
-    ("JSON of 10 million lists", "report"), ("150,000 workers", "top"), ("a trace of 10 million lists", "trace"), ("a log of 1 GB", "report"),
-]  # fmt: skip
+    ("time=inf", "report"),
+    ("a line of 10 MB", "report"),
+    ("100,000 workers", "report"),
+    ("deep JSON", "top"),
+    ("JSON of 10 million lists", "report"),
+    ("150,000 workers", "top"),
+    ("a trace of 10 million lists", "trace"),
+    ("a log of 1 GB", "report"),
+]
 
 
 def seen(folder: Path) -> dict[str, str]:
-    """What lies outside of the run folder."""
+    """Return the contents of all files under a folder."""
     return {str(p): p.read_text() for p in folder.rglob("*") if p.is_file()}
 
 
 @pytest.mark.parametrize(("name", "command"), ROWS)
-def test_a_hostile_run_folder(name: str, command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    it, run = FOLDERS[name], folders.make(tmp_path, name)
+def test_hostile_run_folder_is_rejected_or_shown_safely(
+    name: str, command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    case, run = FOLDERS[name], folders.make(tmp_path, name)
     before, words = seen(tmp_path / "outside"), arguments(command, run)
     code = cli.main(words)
     out, err = capsys.readouterr()
-    assert code == (it.code if it.message else 0), err
-    assert it.message in err
+    assert code == (case.code if case.message else 0), err
+    assert case.message in err
     assert len(out + err) < 30_000
     check_output(out + err)
     assert seen(tmp_path / "outside") == before
@@ -48,7 +56,7 @@ def test_a_hostile_run_folder(name: str, command: str, tmp_path: Path, capsys: p
 
 
 def check_written(run: Path) -> None:
-    """The page and the trace are new files, and show nothing of what lies elsewhere."""
+    """Check that the report and trace are private new files that leak nothing from outside the run folder."""
     for path in (run / "report.html", run / "trace.json"):
         if path.is_file() and not path.is_symlink():
             assert path.stat().st_mode & 0o777 == 0o600
@@ -63,11 +71,11 @@ def check_written(run: Path) -> None:
 @pytest.mark.sweep_except(
     "time=inf-report", "100,000 workers-report", "JSON of 10 million lists-report", "a trace of 10 million lists-trace"
 )
-def test_a_hostile_run_folder_takes_little_memory(name: str, command: str, tmp_path: Path) -> None:
+def test_hostile_run_folder_uses_little_memory(name: str, command: str, tmp_path: Path) -> None:
     limited(*arguments(command, folders.make(tmp_path, name)), cwd=tmp_path, codes=(0, 2))
 
 
-def test_a_page_may_go_where_the_user_says(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_output_handles_symlinks_and_devices(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folders.a_good_run(tmp_path / "run")
     (tmp_path / "link.html").symlink_to("target.html")
     (tmp_path / "target.html").write_text("as it was")
@@ -84,7 +92,7 @@ def test_a_page_may_go_where_the_user_says(tmp_path: Path, capsys: pytest.Captur
     assert shown == linked
 
 
-def test_a_broken_run_is_not_in_the_way_of_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_run_folder_does_not_break_top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     folders.a_good_run(tmp_path / "runs/good")
     folders.a_good_run(tmp_path / "runs/broken")
@@ -96,13 +104,44 @@ def test_a_broken_run_is_not_in_the_way_of_another(tmp_path: Path, monkeypatch: 
 
 FILES = ("result.json", "status.json", "steps.csv", "traces/worker-0.json", "manifest.yaml", "arrivals-ps-0.csv")
 PIECES = st.sampled_from(
-    ["inf", "nan", "NaN", "Infinity", "-1", "1e300", "1e999", "9" * 30, "9" * 5000, "null", "[]", "{}", '"', ",", "\n", "\x00", "\x1b[31m",
-     "²", "\\ud800", "[" * 2000, "true", "-0.0", "5e-324", "1e-9", "0", "\r", "<b>", "\u202e", ":", "x" * 70_000]
-)  # fmt: skip
+    [
+        "inf",
+        "nan",
+        "NaN",
+        "Infinity",
+        "-1",
+        "1e300",
+        "1e999",
+        "9" * 30,
+        "9" * 5000,
+        "null",
+        "[]",
+        "{}",
+        '"',
+        ",",
+        "\n",
+        "\x00",
+        "\x1b[31m",
+        "²",
+        "\\ud800",
+        "[" * 2000,
+        "true",
+        "-0.0",
+        "5e-324",
+        "1e-9",
+        "0",
+        "\r",
+        "<b>",
+        "\u202e",
+        ":",
+        "x" * 70_000,
+    ]
+)
 EDITS = st.lists(
     st.tuples(st.sampled_from(FILES), st.floats(0, 1), st.integers(0, 8), PIECES | st.binary(max_size=4)),
-    min_size=1, max_size=6,
-)  # fmt: skip
+    min_size=1,
+    max_size=6,
+)
 
 
 @pytest.fixture(scope="module")
@@ -115,14 +154,14 @@ def good(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @settings(deadline=None, max_examples=examples(100))
 @example([("status.json", 0.5, 0, b"\xff")])
 @given(EDITS)
-def test_any_run_folder_is_shown_or_refused(good: Path, edits: list[tuple[str, float, int, str | bytes]]) -> None:
+def test_fuzzed_run_folder_is_shown_or_rejected(good: Path, edits: list[tuple[str, float, int, str | bytes]]) -> None:
     before = {name: (good / name).read_bytes() for name in FILES}
     try:
         for name, at, gone, new in edits:
             data = (good / name).read_bytes()
-            place = int(at * len(data))
+            offset = int(at * len(data))
             new = new.encode("utf-8", errors="surrogatepass") if isinstance(new, str) else new
-            (good / name).write_bytes(data[:place] + new + data[place + gone :])
+            (good / name).write_bytes(data[:offset] + new + data[offset + gone :])
         shown = io.StringIO()
         with redirect_stdout(shown), redirect_stderr(shown):
             for words in (["report"], ["trace"], ["top"], ["top", "-o", "json"]):

@@ -25,7 +25,7 @@ REAL = ("billion laughs", "billion merges", "1 GB", "9,000 unknown fields", "a c
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_hostile_manifest_is_refused(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_validate_rejects_hostile_manifests(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = manifests.a_file(tmp_path, name)
     assert cli.main(["validate", str(file)]) == 2
     out, err = capsys.readouterr()
@@ -37,7 +37,7 @@ def test_a_hostile_manifest_is_refused(name: str, tmp_path: Path, capsys: pytest
 
 
 @pytest.mark.parametrize("name", ["a recursive alias", "an escape character", "a variable's name with =", "a set"])
-def test_a_hostile_manifest_is_not_run(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_rejects_hostile_manifests(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = manifests.a_file(tmp_path, name)
     assert cli.main(["run", str(file), "--run-dir", str(tmp_path / "run")]) == 2
     assert REFUSED[name][1] in capsys.readouterr().err
@@ -45,7 +45,7 @@ def test_a_hostile_manifest_is_not_run(name: str, tmp_path: Path, capsys: pytest
 
 
 @pytest.mark.parametrize("name", SPECIAL)
-def test_what_is_no_file(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_special_files_are_rejected_as_manifests(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make, message = SPECIAL[name]
     assert cli.main(["validate", str(make(tmp_path / "x"))]) == 2
     err = capsys.readouterr().err
@@ -55,11 +55,11 @@ def test_what_is_no_file(name: str, tmp_path: Path, capsys: pytest.CaptureFixtur
 
 @pytest.mark.parametrize("name", REAL)
 @pytest.mark.real_start
-def test_a_hostile_manifest_takes_little_memory(name: str, tmp_path: Path) -> None:
+def test_hostile_manifest_uses_little_memory(name: str, tmp_path: Path) -> None:
     limited("validate", str(manifests.a_file(tmp_path, name)), cwd=tmp_path)
 
 
-def test_a_manifest_may_come_from_a_pipe(tmp_path: Path) -> None:
+def test_manifest_can_be_read_from_stdin(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "paceline.cli", "validate", "/dev/stdin"],
         input=a_manifest(),
@@ -69,7 +69,7 @@ def test_a_manifest_may_come_from_a_pipe(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout) == (0, "/dev/stdin: t is valid\n")
 
 
-def test_a_pipe_may_take_its_time(tmp_path: Path) -> None:
+def test_manifest_can_be_read_from_a_slow_pipe(tmp_path: Path) -> None:
     pipe = manifests.a_pipe(tmp_path / "pipe")
 
     def write() -> None:
@@ -85,26 +85,67 @@ def test_a_pipe_may_take_its_time(tmp_path: Path) -> None:
     writer.join()
 
 
-def test_a_right_manifest_is_left_in_peace(tmp_path: Path) -> None:
+def test_unusual_but_valid_yaml_is_accepted(tmp_path: Path) -> None:
     free = "{date: 2024-02-29, time: 12:30, text: \u202eb, base: &b {x: 1}, merged: {<<: *b}, again: *b, '1': on}"
     text = a_manifest(template=f", metadata: {{annotations: {free}}}", spec=", gradients: {maxNorm: 1.0e+10}")
-    found = manifest.one("\ufeff".encode().decode("utf-8-sig") + text, Path("x"))
-    assert found.spec.workers.template.metadata["annotations"] == {
-        "date": "2024-02-29", "time": 750, "text": "\u202eb", "base": {"x": 1}, "merged": {"x": 1},
-        "again": {"x": 1}, "1": True,
-    }  # fmt: skip
+    training = manifest.one("\ufeff".encode().decode("utf-8-sig") + text, Path("x"))
+    assert training.spec.workers.template.metadata["annotations"] == {
+        "date": "2024-02-29",
+        "time": 750,
+        "text": "\u202eb",
+        "base": {"x": 1},
+        "merged": {"x": 1},
+        "again": {"x": 1},
+        "1": True,
+    }
 
 
-def test_a_mark_of_the_byte_order_is_no_character(tmp_path: Path) -> None:
+def test_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "x.yaml").write_bytes(b"\xef\xbb\xbf" + a_manifest(end="kind: x\n").encode())
     with pytest.raises(SpecError, match=":5: duplicate key `kind`"):
         manifest.read(tmp_path / "x.yaml")
 
 
 PIECES = st.sampled_from(
-    ["&a ", "*a", "<<: *a", "[", "]", "{", "}", "? ", ": ", "- ", "\t", "\n", "\n  ", "---\n", "|\n", ">", "'", '"', "!!set ", "!x ",
-     "#", "~", ".inf", "2024-02-31", "0x", "1:1:1", "\\e", "\x1b", "\x00", "\ufeff", "=", "%YAML 1.2\n", "\u2028", "²", "1e999", "@"]
-)  # fmt: skip
+    [
+        "&a ",
+        "*a",
+        "<<: *a",
+        "[",
+        "]",
+        "{",
+        "}",
+        "? ",
+        ": ",
+        "- ",
+        "\t",
+        "\n",
+        "\n  ",
+        "---\n",
+        "|\n",
+        ">",
+        "'",
+        '"',
+        "!!set ",
+        "!x ",
+        "#",
+        "~",
+        ".inf",
+        "2024-02-31",
+        "0x",
+        "1:1:1",
+        "\\e",
+        "\x1b",
+        "\x00",
+        "\ufeff",
+        "=",
+        "%YAML 1.2\n",
+        "\u2028",
+        "²",
+        "1e999",
+        "@",
+    ]
+)
 EDITS = st.lists(
     st.tuples(st.integers(0, 600), st.integers(0, 5), PIECES | st.text(max_size=5)), min_size=1, max_size=8
 )
@@ -116,7 +157,7 @@ SEED = a_manifest(
 
 @settings(deadline=None, max_examples=examples(300))
 @given(EDITS)
-def test_any_text_is_a_manifest_or_is_refused(edits: list[tuple[int, int, str]]) -> None:
+def test_fuzzed_text_is_parsed_or_rejected(edits: list[tuple[int, int, str]]) -> None:
     text = SEED
     for at, gone, new in edits:
         text = text[:at] + new + text[at + gone :]
@@ -125,7 +166,7 @@ def test_any_text_is_a_manifest_or_is_refused(edits: list[tuple[int, int, str]])
 
 @settings(deadline=None, max_examples=examples(300))
 @given(st.binary(max_size=200), st.integers(0, len(SEED)))
-def test_any_bytes_are_a_manifest_or_are_refused(some: bytes, at: int) -> None:
+def test_fuzzed_bytes_are_parsed_or_rejected(some: bytes, at: int) -> None:
     _read(some)
     _read(SEED.encode()[:at] + some + SEED.encode()[at:])
 
@@ -139,7 +180,7 @@ ANY = st.recursive(
 
 @settings(deadline=None, max_examples=examples(300))
 @given(st.lists(st.tuples(st.lists(st.integers(0, 9), max_size=8), ANY), min_size=1, max_size=3))
-def test_any_values_are_a_manifest_or_are_refused(changes: list[tuple[list[int], object]]) -> None:
+def test_fuzzed_values_are_parsed_or_rejected(changes: list[tuple[list[int], object]]) -> None:
     data = copy.deepcopy(yaml.safe_load(SEED))
     for way, value in changes:
         at = data
@@ -155,16 +196,16 @@ def test_any_values_are_a_manifest_or_are_refused(changes: list[tuple[list[int],
 
 
 def _read(data: bytes) -> None:
-    """Everything that is no manifest is a SpecError, and nothing that is one goes on without an end."""
+    """Check that the data either parses and serializes, or raises a SpecError that names the file."""
     path = Path("x.yaml")
     try:
-        found = manifest.every(manifest.decoded(data, path), path)
+        trainings = manifest.every(manifest.decoded(data, path), path)
     except SpecError as error:
-        found, problems = [], error.problems
+        trainings, problems = [], error.problems
         assert [p for p in problems if not p.startswith("x.yaml")] == []
-    for training in found:
+    for training in trainings:
         training.model_dump_json()
 
 
-def test_the_fast_reader_of_yaml_is_there() -> None:
+def test_c_yaml_loader_is_used() -> None:
     assert nodes._Loader is yaml.CSafeLoader

@@ -1,4 +1,4 @@
-"""A run folder is for its owner alone, and the copy of the manifest in it holds no secret."""
+"""A run folder is private to its owner, and its copy of the manifest holds no secrets."""
 
 import os
 import stat
@@ -60,23 +60,30 @@ spec:
 """
 
 
-def test_the_copy_of_a_manifest_holds_no_secret() -> None:
+def test_manifest_copy_masks_secrets() -> None:
     out = masked(TEXT)
     assert "hunter" not in out
     assert "# a comment" in out
     assert "{name: TOKEN, value: (not shown)} # why" in out
-    found = manifest.one(out, Path("x")).spec.workers.template.spec.containers[0]
-    values = {v.name: v.value for v in found.env}
+    container = manifest.one(out, Path("x")).spec.workers.template.spec.containers[0]
+    values = {v.name: v.value for v in container.env}
     assert values["LEARNING_RATE"] == "0.1"
     assert values["C_TOKEN"] == values["D_TOKEN"] == ""
     assert {name for name, value in values.items() if value == HIDDEN} == {
-        "TOKEN", "A_KEY", "CERTIFICATE", "PASSWORD", "AGAIN_SECRET", "URL", "B_TOKEN", "E_TOKEN"
-    }  # fmt: skip
+        "TOKEN",
+        "A_KEY",
+        "CERTIFICATE",
+        "PASSWORD",
+        "AGAIN_SECRET",
+        "URL",
+        "B_TOKEN",
+        "E_TOKEN",
+    }
     assert masked(out) == out
     assert "hunter" not in redacted(TEXT)
 
 
-def test_a_manifest_without_secrets_is_copied_as_it_is() -> None:
+def test_manifest_without_secrets_is_copied_unchanged() -> None:
     text = with_container("env: [{name: EPOCHS, value: '3'}]").replace("\n", "   # why\n", 1)
     assert masked(text) == text
 
@@ -84,13 +91,24 @@ def test_a_manifest_without_secrets_is_copied_as_it_is() -> None:
 @pytest.mark.parametrize(
     ("name", "value", "looks"),
     [
-        ("HF_TOKEN", "x", True), ("AWS_SECRET_ACCESS_KEY", "x", True), ("WANDB_API_KEY", "x", True), ("dbPassword", "x", True),
-        ("KEY", "x", True), ("PASS", "x", True), ("DATABASE", "mysql://u:p@h/d", True), ("A", "-----BEGIN PRIVATE KEY-----", True),
-        ("A", "ghp_0123456789abcdef", True), ("EPOCHS", "3", False), ("DATA", "https://example.org/x", False), ("PATH", "/usr/bin", False),
-        ("BATCH", "64", False), ("OMP_NUM_THREADS", "1", False), ("PYTHONPATH", "src:lib", False),
+        ("HF_TOKEN", "x", True),
+        ("AWS_SECRET_ACCESS_KEY", "x", True),
+        ("WANDB_API_KEY", "x", True),
+        ("dbPassword", "x", True),
+        ("KEY", "x", True),
+        ("PASS", "x", True),
+        ("DATABASE", "mysql://u:p@h/d", True),
+        ("A", "-----BEGIN PRIVATE KEY-----", True),
+        ("A", "ghp_0123456789abcdef", True),
+        ("EPOCHS", "3", False),
+        ("DATA", "https://example.org/x", False),
+        ("PATH", "/usr/bin", False),
+        ("BATCH", "64", False),
+        ("OMP_NUM_THREADS", "1", False),
+        ("PYTHONPATH", "src:lib", False),
     ],
-)  # fmt: skip
-def test_what_looks_like_a_secret(name: str, value: str, looks: bool) -> None:
+)
+def test_secrets_are_recognized_by_name_or_value(name: str, value: str, looks: bool) -> None:
     assert secret(name, value) is looks
 
 
@@ -111,7 +129,7 @@ SPACE = st.sampled_from([" ", "   ", " # hunter0 is no value\n          "])
 
 @settings(deadline=None, max_examples=examples(200))
 @given(st.lists(st.tuples(st.booleans(), SPACE, VALUE), min_size=1, max_size=4))
-def test_however_a_value_is_written_it_is_not_in_the_copy(variables: list[tuple[bool, str, str]]) -> None:
+def test_secrets_are_masked_in_any_yaml_style(variables: list[tuple[bool, str, str]]) -> None:
     rows = ""
     for number, (first, space, value) in enumerate(variables):
         value = value.replace("&a", f"&a{number}")
@@ -124,7 +142,7 @@ def test_however_a_value_is_written_it_is_not_in_the_copy(variables: list[tuple[
     assert {v.value for v in manifest.one(out, Path("x")).spec.workers.template.spec.containers[0].env} == {HIDDEN}
 
 
-def test_a_problem_does_not_tell_the_value_of_a_variable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_validation_errors_omit_variable_values(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for number, env in enumerate(
         ("[{name: PIN, value: 4711}]", "{PIN: 4711}", "'PIN=4711'", "[4711]", "[{value: '4711'}]")
     ):
@@ -136,7 +154,7 @@ def test_a_problem_does_not_tell_the_value_of_a_variable(tmp_path: Path, capsys:
         assert "4711" not in err
 
 
-def test_the_copy_is_not_run_as_if_it_were_whole(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_redacted_manifest_copy_cannot_be_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "m.yaml").write_text(masked(with_container("env: [{name: TOKEN, value: hunter2}]")))
     assert cli.main(["run", str(tmp_path / "m.yaml"), "--run-dir", str(tmp_path / "run")]) == 2
     assert "env: the value of TOKEN was redacted from this copy of the manifest" in capsys.readouterr().err
@@ -155,7 +173,7 @@ def test_the_copy_is_not_run_as_if_it_were_whole(tmp_path: Path, capsys: pytest.
     ],
 )
 @pytest.mark.parametrize("copied", [masked, str], ids=["masked", "by an older version"])
-def test_a_replay_compares_all_but_secrets(
+def test_replay_compares_specs_except_for_secrets(
     copied: object, given: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert callable(copied)
@@ -176,7 +194,7 @@ def test_a_replay_compares_all_but_secrets(
     assert message in capsys.readouterr().err
 
 
-def test_files_for_the_owner_alone(tmp_path: Path) -> None:
+def test_private_writing_sets_owner_only_permissions(tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
         with private_writing.owner_only() as umask:
@@ -205,16 +223,22 @@ for _ in range(3):
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_a_run_folder_is_private_and_the_scripts_files_are_not(strategy: str, tmp_path: Path) -> None:
+def test_run_folder_is_private_but_script_files_are_not(strategy: str, tmp_path: Path) -> None:
     data = a_training(["python", "train.py"], strategy)
     data["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [
-        {"name": "MY_TOKEN", "value": "hunter2"}, {"name": "OUT", "value": str(tmp_path / "out.txt")},
-    ]  # fmt: skip
+        {"name": "MY_TOKEN", "value": "hunter2"},
+        {"name": "OUT", "value": str(tmp_path / "out.txt")},
+    ]
     file = write(tmp_path, SCRIPT, data)
     done = subprocess.run(
         ["sh", "-c", 'umask 022; exec "$@"', "sh", *command(file, tmp_path / "run")],
-        cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=110,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env=environment(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=110,
+    )
     assert done.returncode == 0, done.stdout
     assert "hunter2" not in done.stdout
     assert (tmp_path / "out.txt").read_text() == "hunter2"

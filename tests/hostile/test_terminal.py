@@ -1,4 +1,4 @@
-"""Nothing that comes from outside and is shown can make the terminal do anything; a script's own lines may."""
+"""Untrusted text cannot send control sequences to the terminal, although a script's own output can."""
 
 import json
 import threading
@@ -29,18 +29,28 @@ FAILURE = {"replica": ESCAPE, "message": ESCAPE, "traceback": f"a\tb\n{ESCAPE}",
         ("x" * 600, "x" * 500),
     ],
 )
-def test_what_a_terminal_would_obey_is_replaced(text: str, shown: str) -> None:
+def test_control_characters_are_replaced(text: str, shown: str) -> None:
     assert printable(text) == shown
 
 
-def test_of_a_longer_text_the_last_lines_are_shown() -> None:
+def test_printable_lines_keeps_the_last_lines() -> None:
     assert printable_lines("a\nb\x0bc\n\td\x1b\n", 2) == "b?c\n    d?"
 
 
-def test_a_run_shows_only_its_script_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_script_output_is_printed_unescaped(capsys: pytest.CaptureFixture[str]) -> None:
     display = TextDisplay()
-    display.start({"training": "t", "summary": "one", "folder": f"[red]{ESCAPE}", "watch": "", "status": "", "metrics": {},
-                   "resumed_from": f"[red]{ESCAPE}", "resumed_step": 4})  # fmt: skip
+    display.start(
+        {
+            "training": "t",
+            "summary": "one",
+            "folder": f"[red]{ESCAPE}",
+            "watch": "",
+            "status": "",
+            "metrics": {},
+            "resumed_from": f"[red]{ESCAPE}",
+            "resumed_step": 4,
+        }
+    )
     display.note(ESCAPE)
     display.progress(a_status([a_worker(0, state=ESCAPE, reported={ESCAPE: 1.0})], training=ESCAPE))
     display.failure(FAILURE)
@@ -53,7 +63,7 @@ def test_a_run_shows_only_its_script_as_it_is(capsys: pytest.CaptureFixture[str]
     assert "\x1b[32mgreen" in capsys.readouterr().out
 
 
-def test_an_answer_that_is_no_status_does_not_end_the_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_status_does_not_crash_the_display(capsys: pytest.CaptureFixture[str]) -> None:
     TextDisplay().progress({"workers": []})
     assert capsys.readouterr().out == ""
 
@@ -69,7 +79,7 @@ def test_an_answer_that_is_no_status_does_not_end_the_run(capsys: pytest.Capture
     ],
 )
 @pytest.mark.parametrize("words", [["top", "--once"], ["top", "-o", "json"], ["report"], ["trace"]])
-def test_an_answer_of_a_process(
+def test_hostile_http_responses_are_shown_safely(
     page: tuple[int, str], words: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with serving({"/status": page, "/trace": page}) as address:
@@ -79,18 +89,18 @@ def test_an_answer_of_a_process(
     check_output(out + err)
 
 
-def test_nobody_is_sent_elsewhere() -> None:
+def test_http_redirects_are_not_followed() -> None:
     class Elsewhere(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(302)
             self.send_header("Location", "/other")
             self.end_headers()
-            asked.append(self.path)
+            paths.append(self.path)
 
         def log_message(self, *_: object) -> None:
             pass
 
-    asked: list[str] = []
+    paths: list[str] = []
     with HTTPServer(("127.0.0.1", 0), Elsewhere) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
@@ -98,7 +108,7 @@ def test_nobody_is_sent_elsewhere() -> None:
             local_process.get(f"http://127.0.0.1:{server.server_port}/status")
         server.shutdown()
         thread.join()
-    assert asked == ["/status"]
+    assert paths == ["/status"]
 
 
 @pytest.mark.parametrize(
@@ -111,14 +121,14 @@ def test_nobody_is_sent_elsewhere() -> None:
         "",
     ],
 )
-def test_nobody_else_is_asked(url: str) -> None:
+def test_only_local_process_urls_are_fetched(url: str) -> None:
     with pytest.raises(local_process.NoAnswer, match="is not the address of a process of a run"):
         local_process.get(url)
 
 
-def test_a_folder_with_a_strange_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    found = a_status()
-    run = a_run(tmp_path / "\x1b[31mrun", result=a_result(found), status=found)
+def test_escape_codes_in_a_folder_name_are_sanitized(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run_status = a_status()
+    run = a_run(tmp_path / "\x1b[31mrun", result=a_result(run_status), status=run_status)
     for words in (["top"], ["report"], ["trace"]):
         cli.main([*words, str(run.folder)])
         out, err = capsys.readouterr()
