@@ -1,4 +1,4 @@
-"""Trainings in all modes, all at once, and a Prometheus that watches them."""
+"""Fixtures that run a training in each mode at once, with a Prometheus that scrapes them."""
 
 import shutil
 import time
@@ -58,7 +58,7 @@ def watched(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     with ExitStack() as stack:
         running: list[Training] = []
         stack.callback(end, running)
-        running.extend(Training(folder / asked.name, asked) for asked in RUNS)
+        running.extend(Training(folder / plan.name, plan) for plan in RUNS)
         wait_for(lambda: all(each.ready for each in running), "all workers to be ready")
         addresses = [urlsplit(url).netloc for each in running for url in each.metrics.values()]
         api = stack.enter_context(prometheus(folder, configured(folder, addresses)))

@@ -1,6 +1,6 @@
-"""A dashboard as a picture: what Grafana would ask of Prometheus, drawn with the charts of Paceline's own pages.
+"""Renders a dashboard as a picture, from Grafana's queries and the charts of Paceline's own pages.
 
-It is not Grafana: panels are below one another, areas are lines, and colours of values are left out.
+Unlike in Grafana, panels are stacked, areas are drawn as lines, and values are not coloured.
 """
 
 import os
@@ -55,22 +55,26 @@ class Page:
 
     def marks(self) -> dict[str, float]:
         """What happened, by its text, and after how many seconds it was seen first."""
-        found = {}
+        times = {}
         for mark in self.viewer.dashboard.marks:
             for labels, points in self._asked(mark.target.expr):
-                found[_legend(mark.title, labels)] = points[0].time
-        return found
+                times[_legend(mark.title, labels)] = points[0].time
+        return times
 
     def html(self) -> str:
         """The whole page."""
         rows = [row for row in self.viewer.dashboard.rows if not row.collapsed]
         stats = [panel for row in rows for panel in row.panels if panel.kind == "stat"]
         text = rendering.render(
-            "page.html", name=self.viewer.dashboard.title, kind="drawn from Prometheus, not by Grafana", phase="dashboard",
-            tone="plain", headline=self._headline(),
+            "page.html",
+            name=self.viewer.dashboard.title,
+            kind="drawn from Prometheus, not by Grafana",
+            phase="dashboard",
+            tone="plain",
+            headline=self._headline(),
             tiles=[(panel.title, self._stat(panel)) for panel in stats],
             sections=[section for row in rows for section in self._sections(row)],
-        )  # fmt: skip
+        )
         return text.replace("</head>", TWO_COLUMNS)
 
     def _headline(self) -> list[str]:
@@ -94,11 +98,11 @@ class Page:
         return [*tables, *([Section(row.title, charts=charts)] if charts else [])]
 
     def _curves(self, panel: Panel) -> Curves:
-        found: Curves = {}
+        curves: Curves = {}
         for target in panel.targets:
             for labels, points in self._asked(target.expr):
-                found[_legend(filled(target.legend, **self.values), labels)] = points
-        return found
+                curves[_legend(filled(target.legend, **self.values), labels)] = points
+        return curves
 
     def _asked(self, expr: str) -> list[tuple[dict[str, str], list[Point]]]:
         series = self.viewer.api.curves(filled(expr, **self.values), self.viewer.since, self.until, STEP_SECONDS)
@@ -120,14 +124,16 @@ class Page:
         return [Line(text, "w7", [Point(at, end, end, end) for end in ends]) for text, at in self.marks().items()]
 
     def _stat(self, panel: Panel) -> str:
-        found = [it for target in panel.targets for it in self._now(target.expr, target.legend)]
+        samples = [sample for target in panel.targets for sample in self._now(target.expr, target.legend)]
         if panel.options["textMode"] == "name":
-            return ", ".join(name for name, _ in found) or panel.presence.otherwise
+            return ", ".join(name for name, _ in samples) or panel.presence.otherwise
         if panel.unit == "dateTimeFromNow":
-            return f"in {formatting.duration(found[0][1] / 1000 - time.time())}" if found else panel.presence.otherwise
-        named = len(found) > 1 or any("{{" in target.legend for target in panel.targets)
-        told = [f"{name} {_tell(panel.unit)(value)}" if named else _tell(panel.unit)(value) for name, value in found]
-        return ", ".join(told) or panel.presence.otherwise
+            return (
+                f"in {formatting.duration(samples[0][1] / 1000 - time.time())}" if samples else panel.presence.otherwise
+            )
+        named = len(samples) > 1 or any("{{" in target.legend for target in panel.targets)
+        texts = [f"{name} {_tell(panel.unit)(value)}" if named else _tell(panel.unit)(value) for name, value in samples]
+        return ", ".join(texts) or panel.presence.otherwise
 
     def _now(self, expr: str, legend: str) -> list[tuple[str, float]]:
         return [(_legend(legend, labels), value) for labels, value in self.viewer.api.ask(filled(expr, **self.values))]
@@ -146,12 +152,12 @@ class Page:
         names = [heading if name.startswith("Value") else name for name, heading in headings.items()]
         text = "" if rows else panel.presence.otherwise
         return Section(
-            panel.title, text, head=[*headings.values()], rows=[[it.get(n, "") for n in names] for it in rows]
+            panel.title, text, head=[*headings.values()], rows=[[cells.get(n, "") for n in names] for cells in rows]
         )
 
 
 def _legend(text: str, labels: dict[str, str]) -> str:
-    return re.sub(r"\{\{(\w+)\}\}", lambda found: labels.get(found[1], ""), text)
+    return re.sub(r"\{\{(\w+)\}\}", lambda match: labels.get(match[1], ""), text)
 
 
 def _style(name: str, at: int) -> str:

@@ -1,4 +1,4 @@
-"""What Grafana would ask of Prometheus for the dashboards, and with which values of their variables."""
+"""Runs the dashboards' queries against Prometheus, with the variable values that Grafana would use."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -24,15 +24,15 @@ class Viewer:
 
     def unanswered(self, wanted: Wanted) -> list[str]:
         """Asks everything, which must be without an error, and tells what of the wanted has no answer."""
-        found = [(query, self._asked(query)) for query in queries() if query.dashboard == self.dashboard.name]
-        return [f"{q.dashboard}, {q.panel}: {q.expr}" for q, answered in found if wanted(q.presence) and not answered]
+        results = [(query, self._asked(query)) for query in queries() if query.dashboard == self.dashboard.name]
+        return [f"{q.dashboard}, {q.panel}: {q.expr}" for q, answered in results if wanted(q.presence) and not answered]
 
     def shown(self, panel: str, legend: str | None = None) -> list[tuple[str, float, dict[str, str]]]:
         """Worker, value and labels of each series of a panel's query, which has this legend or is the only one."""
         targets = PANELS[self.dashboard.name, panel].targets
         (target,) = [t for t in targets if legend in (None, t.legend)]
-        found = self.api.ask(filled(target.expr, **self.values))
-        rows = [(labels.get("worker", ""), value, labels) for labels, value in found]
+        samples = self.api.ask(filled(target.expr, **self.values))
+        rows = [(labels.get("worker", ""), value, labels) for labels, value in samples]
         return sorted(rows, key=lambda row: row[1], reverse=True)  # the greatest first
 
     def _asked(self, query: Query) -> bool:
@@ -51,8 +51,10 @@ def opened(api: Api, name: str, since: float, **chosen: str) -> Viewer:
     for variable in dashboard.variables:
         if variable.name in values:
             continue
-        found = list(_labels(api, filled(variable.target.expr, **values), variable.label))
-        values[variable.name] = "|".join(found) if variable.hidden else ".*" if variable.every else "".join(found[:1])
+        choices = list(_labels(api, filled(variable.target.expr, **values), variable.label))
+        values[variable.name] = (
+            "|".join(choices) if variable.hidden else ".*" if variable.every else "".join(choices[:1])
+        )
     return Viewer(api, dashboard, values, since)
 
 

@@ -1,4 +1,4 @@
-"""Prometheus for tests: its HTTP API, and Debian's program with the page's configuration for a run on this machine."""
+"""A client for Prometheus' HTTP API, and a local Prometheus with the documented configuration."""
 
 import http.client
 import json
@@ -49,9 +49,9 @@ class Api:
     def ask(self, expr: str) -> list[Sample]:
         """What an expression is now: labels and value of each series, without those that are not finite numbers."""
         data = self.get("query", query=expr)
-        found = [data["result"]] if data["resultType"] == "scalar" else [s["value"] for s in data["result"]]
+        results = [data["result"]] if data["resultType"] == "scalar" else [s["value"] for s in data["result"]]
         labels = [{}] if data["resultType"] == "scalar" else [s["metric"] for s in data["result"]]
-        values = [float(value) for _, value in found]
+        values = [float(value) for _, value in results]
         return [(label, value) for label, value in zip(labels, values, strict=True) if math.isfinite(value)]
 
     def graph(self, expr: str, since: float) -> list[Sample]:

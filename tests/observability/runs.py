@@ -1,4 +1,4 @@
-"""Real trainings on this machine, which go on until the test ends them."""
+"""Real local trainings that run until the test stops them."""
 
 import json
 import signal
@@ -58,13 +58,13 @@ class Asked:
 class Training:
     """One that runs."""
 
-    def __init__(self, folder: Path, asked: Asked, text: str = "", *options: str) -> None:
-        self.asked, self._folder = asked, folder
+    def __init__(self, folder: Path, plan: Asked, text: str = "", *options: str) -> None:
+        self.asked, self._folder = plan, folder
         policy = {"startTimeoutSeconds": 300}
-        whole = manifest(["python", "train.py"], asked.mode, WORKERS, asked.servers, runPolicy=policy, **asked.more)
-        whole["metadata"]["name"] = asked.name
+        whole = manifest(["python", "train.py"], plan.mode, WORKERS, plan.servers, runPolicy=policy, **plan.more)
+        whole["metadata"]["name"] = plan.name
         folder.mkdir()
-        slow = ["--slow", f"worker-{SLOW}={asked.slow}:{LATE * 1000:g}ms"] if asked.slow else []
+        slow = ["--slow", f"worker-{SLOW}={plan.slow}:{LATE * 1000:g}ms"] if plan.slow else []
         file = write(folder, text or script(TOGETHER), whole)
         with (folder / "output.txt").open("w") as output:
             self.process = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""Everything observable of real trainings, through Debian's Prometheus: queries, rules, and who is named."""
+"""Dashboard queries, rules and straggler attribution for real trainings, through a real Prometheus."""
 
 import subprocess
 import urllib.request
@@ -14,7 +14,7 @@ from tests.observability.runs import LATE, PAUSE, SLOW, WORKERS
 from tests.support.charts_chart import CHART
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-MODES = {asked.name: asked.mode for asked in RUNS}
+MODES = {plan.name: plan.mode for plan in RUNS}
 each_training = pytest.mark.parametrize("name", MODES)
 GROUPS = yaml.safe_load((CHART / "rules/paceline.yaml").read_text())["groups"]
 RECORDED = {rule["record"]: rule["expr"] for group in GROUPS for rule in group["rules"] if "record" in rule}
@@ -42,37 +42,37 @@ def local(presence: Presence) -> bool:
 
 
 @each_training
-def test_every_query_about_a_training_has_an_answer(watched: Watched, name: str) -> None:
-    (asked,) = (asked for asked in RUNS if asked.name == name)
+def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> None:
+    (plan,) = (plan for plan in RUNS if plan.name == name)
     special = {
-        Presence.STRAGGLER: bool(asked.slow) and asked.mode in ROUNDS,
-        Presence.SAVES: "checkpoint" in asked.more,
+        Presence.STRAGGLER: bool(plan.slow) and plan.mode in ROUNDS,
+        Presence.SAVES: "checkpoint" in plan.more,
     }
 
     def wanted(presence: Presence) -> bool:
-        return (asked.mode in presence.modes and local(presence)) or special.get(presence, False)
+        return (plan.mode in presence.modes and local(presence)) or special.get(presence, False)
 
     grafana.until_answered(lambda: watched.dashboard(name).unanswered(wanted))
 
 
 @pytest.mark.parametrize("name", ["fleet", "operator"])
-def test_every_query_about_all_trainings_has_an_answer(watched: Watched, name: str) -> None:
+def test_fleet_and_operator_dashboard_queries_succeed(watched: Watched, name: str) -> None:
     wanted = lambda presence: name == "fleet" and (local(presence) or presence is Presence.STRAGGLER)  # noqa: E731
     grafana.until_answered(lambda: grafana.opened(watched.prometheus, name, watched.since).unanswered(wanted))
 
 
 def test_every_rule_is_healthy(watched: Watched) -> None:
     def rules() -> list[dict[str, str]]:
-        found = [rule for group in watched.prometheus.get("rules")["groups"] for rule in group["rules"]]
-        return [] if any(rule["health"] == "unknown" for rule in found) else found
+        loaded = [rule for group in watched.prometheus.get("rules")["groups"] for rule in group["rules"]]
+        return [] if any(rule["health"] == "unknown" for rule in loaded) else loaded
 
-    found = wait_for(rules, "all rules to be evaluated")
-    assert {rule["name"] for rule in found} == {*RECORDED, *ALERTS}
-    assert [rule for rule in found if (rule["health"], rule.get("lastError", "")) != ("ok", "")] == []
+    evaluated = wait_for(rules, "all rules to be evaluated")
+    assert {rule["name"] for rule in evaluated} == {*RECORDED, *ALERTS}
+    assert [rule for rule in evaluated if (rule["health"], rule.get("lastError", "")) != ("ok", "")] == []
 
 
 @pytest.mark.parametrize("record", RECORDED)
-def test_a_recording_rule_tells_of_every_training_that_it_is_for(watched: Watched, record: str) -> None:
+def test_recording_rule_covers_every_applicable_training(watched: Watched, record: str) -> None:
     wanted = {name for name, mode in MODES.items() if mode in RECORDED_IN.get(record, EVERY)}
     about = lambda expr: {labels["training"] for labels, _ in watched.prometheus.ask(expr)}  # noqa: E731
     wait_for(lambda: about(record) == wanted, f"{record} of {wanted}")
@@ -80,23 +80,23 @@ def test_a_recording_rule_tells_of_every_training_that_it_is_for(watched: Watche
 
 
 @pytest.mark.parametrize("alert", ALERTS)
-def test_an_alert_is_about_those_with_a_straggler_and_nobody_else(watched: Watched, alert: str) -> None:
+def test_only_the_straggler_alert_fires(watched: Watched, alert: str) -> None:
     slow = {("waits", SLOW), ("ring", SLOW)} if alert == "PacelineWorkerStraggling" else set()
-    about = lambda: {(it["training"], it.get("worker")) for it, _ in watched.prometheus.ask(ALERTS[alert])}  # noqa: E731
+    about = lambda: {(labels["training"], labels.get("worker")) for labels, _ in watched.prometheus.ask(ALERTS[alert])}  # noqa: E731
     wait_for(lambda: about() == slow, f"{alert} to be about {slow or 'nobody'}")
 
 
-def test_the_alert_names_the_worker_in_its_words(watched: Watched) -> None:
+def test_straggler_alert_names_the_worker(watched: Watched) -> None:
     alerts = lambda: watched.prometheus.get("alerts")["alerts"]  # noqa: E731
     wait_for(lambda: len(alerts()) == 2, "both alerts")
-    found = {alert["labels"]["training"]: alert["annotations"]["summary"] for alert in alerts()}
+    summaries = {alert["labels"]["training"]: alert["annotations"]["summary"] for alert in alerts()}
     for name in ("waits", "ring"):
-        assert found[name].startswith(f"Worker {SLOW} of local/{name} causes"), found
-        assert "late in each round of" in found[name], found
+        assert summaries[name].startswith(f"Worker {SLOW} of local/{name} causes"), summaries
+        assert "late in each round of" in summaries[name], summaries
 
 
 @pytest.mark.parametrize(("name", "cause"), [("waits", "compute"), ("ring", "data")])
-def test_the_straggler_is_on_top_with_its_cause(watched: Watched, name: str, cause: str) -> None:
+def test_dashboard_lists_the_straggler_first_with_its_cause(watched: Watched, name: str, cause: str) -> None:
     page, table = watched.dashboard(name), "Who makes the others wait"
     worker, share, _ = page.shown(table, "Share of all waiting")[0]
     assert worker == SLOW
@@ -112,7 +112,7 @@ def test_the_straggler_is_on_top_with_its_cause(watched: Watched, name: str, cau
     assert page.values["lagging"].split("|")[0] == SLOW
 
 
-def test_the_straggler_is_slow_and_stale_where_nobody_waits(watched: Watched) -> None:
+def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> None:
     page = watched.dashboard("goes-on")
     (worker, own, _), (_, others, _), *_ = page.shown("Own seconds per step")
     assert worker == SLOW
@@ -124,7 +124,7 @@ def test_the_straggler_is_slow_and_stale_where_nobody_waits(watched: Watched) ->
     assert page.shown("Cost of the straggler") == []
 
 
-def test_nobody_is_named_without_a_straggler(watched: Watched) -> None:
+def test_healthy_training_has_no_straggler(watched: Watched) -> None:
     ever = 'max_over_time(paceline_server_straggler_cost_ratio{training="clean"}[1h])'
     rounds = 'paceline_server_round_duration_seconds_count{training="clean"} > 200'
     wait_for(lambda: watched.prometheus.ask(rounds), "rounds enough for a verdict")
@@ -133,14 +133,14 @@ def test_nobody_is_named_without_a_straggler(watched: Watched) -> None:
 
 
 def test_every_process_is_scraped(watched: Watched) -> None:
-    servers = sum(asked.servers for asked in RUNS)
+    servers = sum(plan.servers for plan in RUNS)
     wait_for(lambda: watched.prometheus.all_up(servers + WORKERS * len(RUNS)), "every target to be up")
 
 
 @pytest.mark.parametrize(
     ("name", "process"), [("waits", "ps-1"), ("waits", "worker-0"), ("goes-on", "ps-0"), ("ring", "coordinator-0")]
 )
-def test_promtool_finds_nothing_wrong_with_what_a_process_exports(watched: Watched, name: str, process: str) -> None:
+def test_process_metrics_pass_promtool(watched: Watched, name: str, process: str) -> None:
     with urllib.request.urlopen(watched.trainings[name].metrics[process], timeout=10) as answer:
         page = answer.read()
     done = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True, check=False)

@@ -1,4 +1,4 @@
-"""Where the time went, of steps and of whole trainings: the parts add up to what other clocks show."""
+"""The measured phases of steps and of whole trainings add up to the time on an independent clock."""
 
 import csv
 import json
@@ -55,7 +55,7 @@ def exported(page: str, name: str) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_parts_add_up_to_the_whole(run: Run, tmp_path: Path, mode: str) -> None:
+def test_phases_and_goodput_add_up_to_wall_time(run: Run, tmp_path: Path, mode: str) -> None:
     outcome = run(SCRIPT, "--slow", "worker-1=send:20ms", strategy=mode, workers=WORKERS)
     assert outcome.code == 0, outcome.output
     for worker in range(WORKERS):
@@ -77,8 +77,8 @@ def check_steps(rows: list[dict[str, float]], seen: dict[str, Any]) -> None:
 
 
 def check_goodput(outcome: Outcome) -> None:
-    told, whole = outcome.result["goodput"], outcome.result["duration_seconds"]
-    assert set(told["lost"]) <= set(Loss)
-    assert told["productive"] + sum(told["lost"].values()) == pytest.approx(whole, rel=0.02)
-    assert told["seconds"] == pytest.approx(whole, rel=0.02)
-    assert 0.03 * STEPS * 0.7 < told["productive"] < whole
+    goodput, whole = outcome.result["goodput"], outcome.result["duration_seconds"]
+    assert set(goodput["lost"]) <= set(Loss)
+    assert goodput["productive"] + sum(goodput["lost"].values()) == pytest.approx(whole, rel=0.02)
+    assert goodput["seconds"] == pytest.approx(whole, rel=0.02)
+    assert 0.03 * STEPS * 0.7 < goodput["productive"] < whole
