@@ -1,4 +1,4 @@
-"""The rules of Prometheus, by promtool: valid, right in value, and each alert fires, is silent, and has its page."""
+"""The Prometheus rules are valid and compute the right values, and each alert has tests and a runbook."""
 
 import re
 from collections.abc import Iterator
@@ -23,12 +23,12 @@ def cases(kind: str, *files: str) -> Iterator[dict[str, Any]]:
             yield from group.get(kind, ())
 
 
-def test_the_rules_are_valid() -> None:
+def test_rules_pass_promtool_lint() -> None:
     promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda f: f.stem)
-def test_the_rules_do_as_they_should(file: Path) -> None:
+def test_rules_pass_their_promtool_unit_tests(file: Path) -> None:
     promtool("test", "rules", file)
 
 
@@ -37,7 +37,7 @@ def test_rules_run_every_30_seconds() -> None:
 
 
 @pytest.mark.parametrize("name", ALERTS)
-def test_an_alert_says_what_is_wrong_and_leads_to_its_page(name: str) -> None:
+def test_alert_has_severity_summary_and_runbook(name: str) -> None:
     alert = ALERTS[name]
     assert re.fullmatch(r"Paceline[A-Z]\w+", name)
     assert alert["labels"]["severity"] in ("critical", "warning", "info")
@@ -48,29 +48,29 @@ def test_an_alert_says_what_is_wrong_and_leads_to_its_page(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ALERTS)
-def test_an_alert_is_seen_firing_and_silent(name: str) -> None:
+def test_alert_is_tested_both_firing_and_silent(name: str) -> None:
     own = [c for c in cases("alert_rule_test", name) if c["alertname"] == name]
     assert any(c["exp_alerts"] for c in own)
     assert not all(c["exp_alerts"] for c in own)
 
 
-def test_a_healthy_training_sets_off_no_alert() -> None:
+def test_healthy_training_fires_no_alert() -> None:
     silent = list(cases("alert_rule_test", "healthy"))
     assert {c["alertname"] for c in silent} == set(ALERTS)
     assert not any(c["exp_alerts"] for c in silent)
 
 
 @pytest.mark.parametrize("name", RECORDS)
-def test_a_recording_rule_has_a_known_value(name: str) -> None:
-    asked = [c for c in cases("promql_expr_test") if re.search(rf"(?<![\w:]){name}(?![\w:])", c["expr"])]
-    assert any(c["exp_samples"] for c in asked)
+def test_recording_rule_has_a_value_test(name: str) -> None:
+    matching = [c for c in cases("promql_expr_test") if re.search(rf"(?<![\w:]){name}(?![\w:])", c["expr"])]
+    assert any(c["exp_samples"] for c in matching)
 
 
 @pytest.mark.parametrize("name", [*ALERTS, *RECORDS])
-def test_what_a_rule_asks_for_is_exported(name: str) -> None:
-    asked = metrics((ALERTS | RECORDS)[name]["expr"])
-    assert asked <= {m.name for m in (*trainer.DECLARED, *operator.DECLARED)}
+def test_rules_use_only_exported_metrics(name: str) -> None:
+    used = metrics((ALERTS | RECORDS)[name]["expr"])
+    assert used <= {m.name for m in (*trainer.DECLARED, *operator.DECLARED)}
 
 
-def test_every_recorded_series_that_is_asked_for_is_recorded() -> None:
+def test_rules_use_only_defined_recorded_series() -> None:
     assert recorded(RULES.read_text()) == set(RECORDS)

@@ -1,4 +1,4 @@
-"""The pages about alerts: of one form, with queries that Prometheus takes and panels that the dashboards have."""
+"""The runbooks share one layout, and their queries and dashboard panels exist."""
 
 import json
 import re
@@ -27,21 +27,21 @@ def titles(panels: list[dict[str, Any]]) -> Iterator[str]:
         yield from titles(panel.get("panels", []))
 
 
-def test_every_page_has_its_alert_and_is_in_the_index() -> None:
+def test_every_runbook_has_an_alert_and_an_index_row() -> None:
     assert {p.stem for p in PAGES} - {"README"} == set(ALERTS)
     rows = re.findall(r"^\| \[(\w+)\]\((\w+)\.md\) \| (\w+) \|", (RUNBOOKS / "README.md").read_text(), re.MULTILINE)
     assert rows == [(name, name, alert["labels"]["severity"]) for name, alert in ALERTS.items()]
 
 
 @pytest.mark.parametrize("name", ALERTS)
-def test_a_page_has_its_parts(name: str) -> None:
+def test_runbook_has_the_standard_sections(name: str) -> None:
     text = (RUNBOOKS / f"{name}.md").read_text()
     assert text.startswith(f"# {name}\n")
     assert re.findall(r"^## (.*)$", text, re.MULTILINE) == PARTS
     assert "```promql" in text
 
 
-def test_queries_are_valid(tmp_path: Path) -> None:
+def test_runbook_queries_are_valid(tmp_path: Path) -> None:
     rules = [{"record": f"query{i}", "expr": q} for i, q in enumerate(q for p in PAGES for q in queries(p))]
     assert len(rules) >= len(PAGES)
     file = tmp_path / "rules.yaml"
@@ -50,14 +50,14 @@ def test_queries_are_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.stem)
-def test_queries_ask_for_what_there_is(page: Path) -> None:
+def test_runbook_queries_use_only_existing_series(page: Path) -> None:
     for query in queries(page):
         assert metrics(query) <= {m.name for m in (*trainer.DECLARED, *operator.DECLARED)}
         assert recorded(query) <= set(RECORDS)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.stem)
-def test_panels_are_on_a_dashboard(page: Path) -> None:
+def test_panels_named_in_runbooks_exist(page: Path) -> None:
     files = (ROOT / "charts/paceline/dashboards").glob("*.json")
     known = {title for file in files for title in titles(json.loads(file.read_text())["panels"])}
     sentences = re.findall(r"\bpanels? ((?:\*[^*]+\*(?:, | and )?)+)", page.read_text())
