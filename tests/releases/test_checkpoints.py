@@ -14,7 +14,7 @@ pytestmark = pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
 
 
 @pytest.mark.slow
-def test_a_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) -> None:
+def test_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) -> None:
     stored = copy_run(release, name, tmp_path)
     resumed = run_again(stored, tmp_path / "resumed", "--resume", str(stored))
     workers = len(resumed.result["workers"])
@@ -22,7 +22,7 @@ def test_a_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) 
     assert weights(resumed.folder) == weights(FIXTURES / release / "resumed" / name)
 
 
-def test_a_released_checkpoint_opens_in_the_checkpoint_commands(tmp_path: Path, release: str, name: str) -> None:
+def test_checkpoint_commands_read_a_released_checkpoint(tmp_path: Path, release: str, name: str) -> None:
     stored = copy_run(release, name, tmp_path)
     for action in ("list", "verify", "show"):
         assert cli.main(["checkpoint", action, str(stored)]) == 0

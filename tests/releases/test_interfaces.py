@@ -20,18 +20,18 @@ def released(interface: str) -> set[str]:
 
 
 @pytest.mark.parametrize("interface", INTERFACES)
-def test_nothing_released_is_missing(interface: str) -> None:
+def test_no_released_interface_is_missing(interface: str) -> None:
     assert released(interface)
     assert sorted(released(interface) - set(INTERFACES[interface](ROOT))) == []
 
 
-def test_the_script_uses_every_released_function_and_exception() -> None:
+def test_api_script_uses_every_released_name() -> None:
     names = {line.split()[0] for line in released("python_api")}
     assert names <= set(re.findall(r"\b(?:paceline|errors)\.\w+", PUBLIC_API))
 
 
 @pytest.mark.slow
-def test_a_script_that_uses_the_whole_public_api_runs(run: Run) -> None:  # noqa: F811
+def test_script_using_the_whole_public_api_runs(run: Run) -> None:  # noqa: F811
     outcome = run(PUBLIC_API)
     assert outcome.code == 0, outcome.output
     assert outcome.result["reported"]["answer"] == 42

@@ -19,7 +19,7 @@ from tests.support.sessions import NobodyElse
         pytest.param([[0], [1], [2], [3], [4]], [[1], [3]], id="list of batches"),
     ],
 )
-def test_the_batches_of_the_second_of_two_workers(loader: Any, expected: list[list[int]]) -> None:
+def test_legacy_sharding_gives_rank_1_the_released_batches(loader: Any, expected: list[list[int]]) -> None:
     source = legacy_batch_source(loader, DataSets(NobodyElse()), rank=1, world_size=2)
     assert list(source.batches(0)) == expected
     assert len(source) == len(expected)

@@ -10,7 +10,7 @@ from tests.releases.stored_runs import copy_run, run_again, weights
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_released_run_replays_to_the_same_weights(tmp_path: Path, release: str) -> None:
+def test_released_run_replays_to_the_same_weights(tmp_path: Path, release: str) -> None:
     stored = copy_run(release, "Asynchronous", tmp_path)
     replayed = run_again(stored, tmp_path / "replayed", "--replay", str(stored)).folder
     assert weights(replayed) == weights(stored)

@@ -38,7 +38,9 @@ def pod_uids(api: Api) -> dict[str, str]:
 def lost(before: Any, after: Any, path: str = "status") -> list[str]:
     """Return the paths of values that are gone or changed. New fields are allowed."""
     if isinstance(before, dict) and isinstance(after, dict):
-        return [found for key, value in before.items() for found in lost(value, after.get(key), f"{path}.{key}")]
+        return [
+            difference for key, value in before.items() for difference in lost(value, after.get(key), f"{path}.{key}")
+        ]
     if isinstance(before, list) and isinstance(after, list):
         return lost(dict(enumerate(before)), dict(enumerate(after)), path)
     return [] if before == after else [f"{path}: {before!r} became {after!r}"]
@@ -50,7 +52,7 @@ def conditions(status: dict[str, Any]) -> set[tuple[str, str, str]]:
 
 @pytest.mark.parametrize("phase", ["Running", "Succeeded", "Failed"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_status_and_the_pods_are_kept(release: str, phase: str) -> None:
+def test_upgrade_keeps_the_status_and_the_pods(release: str, phase: str) -> None:
     async def test(api: Api, connection: client.ApiClient) -> None:
         before = restore(api, release, phase)
         pods = pod_uids(api)
@@ -71,7 +73,7 @@ def test_the_status_and_the_pods_are_kept(release: str, phase: str) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_running_training_succeeds(release: str) -> None:
+def test_running_training_succeeds_after_an_upgrade(release: str) -> None:
     async def test(api: Api, connection: client.ApiClient) -> None:
         restore(api, release, "Running")
         await finished(api, Operator(connection))

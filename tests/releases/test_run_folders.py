@@ -25,7 +25,7 @@ def output_of(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> str
     return output
 
 
-def test_report(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_reads_a_released_run(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
     output_of(capsys, "report", stored)
     page = (stored / "report.html").read_text()
     result = json.loads((stored / "result.json").read_text())
@@ -33,11 +33,11 @@ def test_report(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
         assert text in page
 
 
-def test_explain(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_explain_reads_a_released_run(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "Asynchronous" in output_of(capsys, "explain", stored)
 
 
-def test_top(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_reads_a_released_run(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = output_of(capsys, "top", stored, "--once")
     assert all(worker in table for worker in WORKERS)
     shown = json.loads(output_of(capsys, "top", stored, "--output", "json"))["status"]
@@ -46,7 +46,7 @@ def test_top(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
         assert [worker[field] for worker in shown["workers"]] == [worker[field] for worker in recorded["workers"]]
 
 
-def test_trace(stored: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_trace_reads_a_released_run(stored: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     output_of(capsys, "trace", stored, "--output", tmp_path / "trace.json")
     events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
     processes = {event["args"]["name"]: event["pid"] for event in events if event["name"] == "process_name"}

@@ -26,7 +26,7 @@ def test_submitted_code_unpacks_where_its_pod_expects_it(stored: Path, tmp_path:
     assert "paceline.distribute(" in (tmp_path / working_folder / "train.py").read_text()
 
 
-def test_a_saved_report_opens(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_saved_by_a_release_opens(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert cli.main(["report", str(stored)]) == 0
     (run,) = tmp_path.glob("runs/*")
