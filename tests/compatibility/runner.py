@@ -189,9 +189,15 @@ def _task(row: Row, mode: str, environment: dict[str, str], folder: Path, rank: 
     place.mkdir()
     leaves = row.pairs if mode == "Asynchronous" and rank > 0 else 0
     return {
-        "mode": mode, "script": row.script, "environment": environment, "weights": str(place), "dtype": row.dtype,
-        "leaves_after": leaves, "folder": str(place), "is_refused": mode in row.refused,
-    }  # fmt: skip
+        "mode": mode,
+        "script": row.script,
+        "environment": environment,
+        "weights": str(place),
+        "dtype": row.dtype,
+        "leaves_after": leaves,
+        "folder": str(place),
+        "is_refused": mode in row.refused,
+    }
 
 
 def _spec(row: Row, mode: str, servers: dict[str, Any] | None = None) -> TrainingSpec:

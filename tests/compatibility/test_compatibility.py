@@ -1,4 +1,4 @@
-"""Every row of the table in every mode: one process' weights, or refused in words."""
+"""Every row of the compatibility table, in every mode, matches single-process training or is rejected clearly."""
 
 import re
 from collections.abc import Iterator
@@ -24,9 +24,9 @@ DEVICE_ROWS = [
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Hosts]:
-    it = Hosts()
-    yield it
-    it.close()
+    pool = Hosts()
+    yield pool
+    pool.close()
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +43,13 @@ def cell(row: Row, mode: str):
 
 
 @pytest.mark.parametrize(("row", "mode"), [cell(row, mode) for row in ROWS for mode in MODES])
-def test_a_script_means_the_same(hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
+def test_script_matches_single_process_training(hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
     check_row(hosts, row, mode, tmp_path)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("row", DEVICE_ROWS)
-def test_a_script_means_the_same_on_a_device(device_hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
+def test_script_matches_single_process_on_a_device(device_hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
     check_row(device_hosts, row, mode, tmp_path)
 
 
@@ -70,24 +70,24 @@ def check_row(hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
 
 
 def check_workers(row: Row, mode: str, ran: Ran) -> None:
-    """No run in which workers end with different weights says Succeeded, and what is saved is what they have."""
+    """Check that the workers end with the same weights, and that those are the saved ones."""
     if row.alike and mode != "Asynchronous":
         for model, other in zip(*ran.of_workers, strict=True):
             assert [k for k in model if not torch.equal(model[k], other[k])] == []
     if row.saved:
         assert len(ran.saved) >= len(ran.of_workers[0])
-        for found, model in zip(ran.saved, ran.of_workers[0], strict=False):
-            assert [k for k in model if not torch.equal(model[k], found[k])] == []
+        for saved, model in zip(ran.saved, ran.of_workers[0], strict=False):
+            assert [k for k in model if not torch.equal(model[k], saved[k])] == []
 
 
 def check_same(alone: Weights, ours: Weights, row: Row) -> None:
-    for expected, found in zip(alone, ours, strict=True):
+    for expected, actual in zip(alone, ours, strict=True):
         for name, tensor in expected.items():
-            assert found[name].dtype is tensor.dtype
+            assert actual[name].dtype is tensor.dtype
             if not tensor.is_floating_point():
-                assert torch.equal(found[name], tensor), name
+                assert torch.equal(actual[name], tensor), name
             else:
-                difference = (found[name].double() - tensor.double()).abs().max() if tensor.numel() else 0.0
+                difference = (actual[name].double() - tensor.double()).abs().max() if tensor.numel() else 0.0
                 assert difference <= row.tolerance * max(1e-3, float(tensor.abs().max())), f"{name}: {difference}"
 
 
@@ -101,7 +101,7 @@ def device_server_hosts() -> Iterator[Hosts]:
 @pytest.mark.sweep
 @pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous"])
 @pytest.mark.parametrize("row", DEVICE_ROWS)
-def test_a_script_means_the_same_with_the_server_on_a_device(
+def test_script_matches_single_process_with_server_on_a_device(
     device_server_hosts: Hosts, row: Row, mode: str, tmp_path: Path
 ) -> None:
     check_row(device_server_hosts, row, mode, tmp_path)

@@ -44,10 +44,10 @@ def train(folder, integration, mode, *arguments, workers=2, **variables):
     """Run the script under Paceline, or alone if `mode` is None."""
     folder.mkdir(exist_ok=True)
     shutil.copy(SCRIPTS / "common.py", folder)
-    asked = manifest(["python", "train.py"], mode or "Synchronous", workers, servers=2, checkpoint=CHECKPOINT)
+    document = manifest(["python", "train.py"], mode or "Synchronous", workers, servers=2, checkpoint=CHECKPOINT)
     if mode == "LocalSteps":
-        asked["spec"]["parameterServer"]["localSteps"] = {"steps": 2}
-    file = write(folder, (SCRIPTS / f"{integration.name}_script.py").read_text(), asked)
+        document["spec"]["parameterServer"]["localSteps"] = {"steps": 2}
+    file = write(folder, (SCRIPTS / f"{integration.name}_script.py").read_text(), document)
     done = subprocess.run(
         command(file, folder / "run", *arguments) if mode else [sys.executable, "train.py"],
         cwd=folder,
@@ -84,14 +84,14 @@ def check_same(trained, expected, tolerance=0.0):
 
 
 def middle_checkpoint(trained):
-    found = sorted((trained.folder / "run/checkpoints").glob("step-*"))
-    assert len(found) > 2
-    return found[len(found) // 2]
+    checkpoints = sorted((trained.folder / "run/checkpoints").glob("step-*"))
+    assert len(checkpoints) > 2
+    return checkpoints[len(checkpoints) // 2]
 
 
 @pytest.mark.parametrize("mode", AVERAGES_EACH_STEP)
 @pytest.mark.sweep_except("Synchronous-trainer", "AllReduce-accelerate")
-def test_a_killed_worker_is_replaced_and_the_weights_are_those_of_one_process(tmp_path, integration, mode, undisturbed):
+def test_run_with_a_killed_worker_matches_one_process(tmp_path, integration, mode, undisturbed):
     trained = train(tmp_path, integration, mode, KILL="1")
     assert "worker-1 rejoined" in trained.output
     assert not (tmp_path / "run/attempt-1").exists()
@@ -106,7 +106,7 @@ def test_a_killed_worker_is_replaced_and_the_weights_are_those_of_one_process(tm
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep
-def test_a_killed_worker_changes_no_bit(tmp_path, integration, mode, undisturbed):
+def test_killed_worker_gives_bit_identical_weights(tmp_path, integration, mode, undisturbed):
     trained = train(tmp_path, integration, mode, KILL="1")
     assert (tmp_path / "killed").exists()
     assert "(restart 2 of" not in trained.output
@@ -116,7 +116,7 @@ def test_a_killed_worker_changes_no_bit(tmp_path, integration, mode, undisturbed
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep
-def test_a_restart_of_all_changes_no_bit(tmp_path, integration, mode, undisturbed):
+def test_full_restart_gives_bit_identical_weights(tmp_path, integration, mode, undisturbed):
     expected = undisturbed(mode)
     trained = train(tmp_path, integration, mode, "--resume", str(middle_checkpoint(expected)))
     check_complete(trained, integration)
@@ -125,7 +125,7 @@ def test_a_restart_of_all_changes_no_bit(tmp_path, integration, mode, undisturbe
 
 @pytest.mark.parametrize("mode", AVERAGES_EACH_STEP)
 @pytest.mark.sweep
-def test_the_frameworks_own_checkpoint_resumes_and_survives_a_kill(tmp_path, integration, mode, undisturbed):
+def test_framework_checkpoint_resumes_and_survives_a_kill(tmp_path, integration, mode, undisturbed):
     expected = undisturbed(mode)
     own = str(expected.folder / integration.own_checkpoint)
     trained = train(tmp_path / "whole", integration, mode, OWN_CHECKPOINT=own)
@@ -144,7 +144,7 @@ def test_local_steps_with_one_worker_equal_one_process(tmp_path, integration, un
 
 @pytest.mark.parametrize("mode", sorted({*STRATEGIES} - {*MODES}))
 @pytest.mark.sweep
-def test_the_other_strategies_train_replace_and_resume(tmp_path, integration, mode):
+def test_other_strategies_train_replace_and_resume(tmp_path, integration, mode):
     trained = train(tmp_path / "first", integration, mode, "--slow", "worker-0=20ms", KILL="1")
     check_complete(trained, integration)
     check_complete(

@@ -3,13 +3,18 @@
 from tests.compatibility.table import SERVERS, Row, refused
 
 MODELS = [
-    Row("an ordinary model", """
+    Row(
+        "an ordinary model",
+        """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("`distribute` gives back the objects that went in", """
+""",
+    ),
+    Row(
+        "`distribute` gives back the objects that went in",
+        """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 same = paceline.distribute(model, optimizer)
@@ -17,8 +22,12 @@ assert same[0] is model and same[1] is optimizer
 assert type(model) is nn.Sequential and isinstance(optimizer, torch.optim.SGD)
 assert len(model) == 3 and model[0] is list(model)[0]
 train(model, optimizer)
-""", title="`distribute` returns the same objects"),
-    Row("a method of the model that calls it (`model.loss(x, y)`)", """
+""",
+        title="`distribute` returns the same objects",
+    ),
+    Row(
+        "a method of the model that calls it (`model.loss(x, y)`)",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -34,8 +43,11 @@ for step in range(STEPS):
     optimizer.zero_grad()
     model.loss(*batch(step)).backward()
     optimizer.step()
-"""),
-    Row("an attribute set after `distribute`, read by `forward`", """
+""",
+    ),
+    Row(
+        "an attribute set after `distribute`, read by `forward`",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -47,8 +59,11 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 model.scale = 3.0
 train(model, optimizer)
-"""),
-    Row("parts of the model called by themselves", """
+""",
+    ),
+    Row(
+        "parts of the model called by themselves",
+        """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -57,8 +72,12 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model[2](torch.tanh(model[0](x))), y).backward()
     optimizer.step()
-""", title="submodules called directly"),
-    Row("a layer unfrozen after some steps (`requires_grad_(True)`)", """
+""",
+        title="submodules called directly",
+    ),
+    Row(
+        "a layer unfrozen after some steps (`requires_grad_(True)`)",
+        """
 model = net()
 model[0].requires_grad_(False)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -67,8 +86,11 @@ def after(step):
     if step == 2:
         model[0].requires_grad_(True)
 train(model, optimizer, after=after)
-"""),
-    Row("a layer frozen after some steps", """
+""",
+    ),
+    Row(
+        "a layer frozen after some steps",
+        """
 model = net()
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -76,15 +98,21 @@ def after(step):
     if step == 2:
         model[0].requires_grad_(False)
 train(model, optimizer, after=after)
-"""),
-    Row("frozen layers that no optimizer has", """
+""",
+    ),
+    Row(
+        "frozen layers that no optimizer has",
+        """
 model = net()
 model[0].requires_grad_(False)
 optimizer = torch.optim.SGD(model[2].parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("a parameter that only the optimizer has", """
+""",
+    ),
+    Row(
+        "a parameter that only the optimizer has",
+        """
 model, temperature = net(), nn.Parameter(torch.ones(()))
 optimizer = torch.optim.SGD([*model.parameters(), temperature], lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -94,8 +122,11 @@ for step in range(STEPS):
     F.cross_entropy(model(x) * temperature, y).backward()
     optimizer.step()
 result = temperature.item()
-"""),
-    Row("layers used by turns", """
+""",
+    ),
+    Row(
+        "layers used by turns",
+        """
 model = seeded(lambda: nn.ModuleList([nn.Linear(6, 3) for _ in range(3)]))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -104,8 +135,12 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model[step % 3](x), y).backward()
     optimizer.step()
-""", title="layers used on alternate steps"),
-    Row("other layers on each worker, by its data", """
+""",
+        title="layers used on alternate steps",
+    ),
+    Row(
+        "other layers on each worker, by its data",
+        """
 model = seeded(lambda: nn.ModuleList([nn.Linear(6, 3) for _ in range(3)]))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -116,8 +151,12 @@ for step in range(STEPS):
     loss = sum(F.cross_entropy(model[(step + r) % 3](whole[0][r::2]), whole[1][r::2]) for r in parts) / len(parts)
     loss.backward()
     optimizer.step()
-""", title="data-dependent layers on each worker"),
-    Row("tied weights", """
+""",
+        title="data-dependent layers on each worker",
+    ),
+    Row(
+        "tied weights",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -134,8 +173,11 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model(x), (x + 1) % 11).backward()
     optimizer.step()
-"""),
-    Row("an embedding with sparse gradients", """
+""",
+    ),
+    Row(
+        "an embedding with sparse gradients",
+        """
 model = seeded(lambda: nn.Sequential(nn.Embedding(50, 6, sparse=True), nn.Linear(6, 3)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -145,8 +187,12 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model(x), y).backward()
     optimizer.step()
-""", refused=refused(r"0\.weight .*sparse.*AllReduce", *SERVERS)),
-    Row("activation checkpointing", """
+""",
+        refused=refused(r"0\.weight .*sparse.*AllReduce", *SERVERS),
+    ),
+    Row(
+        "activation checkpointing",
+        """
 from torch.utils.checkpoint import checkpoint
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -156,8 +202,11 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(checkpoint(model, x, use_reentrant=False), y).backward()
     optimizer.step()
-"""),
-    Row("activation checkpointing, reentrant", """
+""",
+    ),
+    Row(
+        "activation checkpointing, reentrant",
+        """
 from torch.utils.checkpoint import checkpoint
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -168,21 +217,30 @@ for step in range(STEPS):
     h = checkpoint(model[0], x.requires_grad_(), use_reentrant=True)
     F.cross_entropy(checkpoint(model[1:], h, use_reentrant=True), y).backward()
     optimizer.step()
-"""),
-    Row("`torch.compile` before `distribute`", """
+""",
+    ),
+    Row(
+        "`torch.compile` before `distribute`",
+        """
 model = torch.compile(net(), backend="eager")
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("`torch.compile` after `distribute`", """
+""",
+    ),
+    Row(
+        "`torch.compile` after `distribute`",
+        """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 model = torch.compile(model, backend="aot_eager")
 train(model, optimizer)
-"""),
-    Row("channels-last memory", """
+""",
+    ),
+    Row(
+        "channels-last memory",
+        """
 model = seeded(lambda: nn.Sequential(nn.Conv2d(3, 8, 3), nn.ReLU(), nn.Conv2d(8, 4, 3), nn.Flatten(), nn.Linear(16, 3)))
 model = model.to(memory_format=torch.channels_last)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -193,15 +251,21 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(model(x), y).backward()
     optimizer.step()
-"""),
-    Row("parametrized weights (`weight_norm`)", """
+""",
+    ),
+    Row(
+        "parametrized weights (`weight_norm`)",
+        """
 from torch.nn.utils.parametrizations import weight_norm
 model = seeded(lambda: nn.Sequential(weight_norm(nn.Linear(6, 16)), nn.Tanh(), nn.Linear(16, 3)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("a recurrent network", """
+""",
+    ),
+    Row(
+        "a recurrent network",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -212,8 +276,11 @@ model = seeded(Net)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("a transformer's layer", """
+""",
+    ),
+    Row(
+        "a transformer's layer",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -224,24 +291,36 @@ model = seeded(Net)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-"""),
-    Row("BatchNorm: its buffers are the lowest worker's", """
+""",
+    ),
+    Row(
+        "BatchNorm: its buffers are the lowest worker's",
+        """
 model = seeded(lambda: nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Linear(16, 3)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-""", compared={"Synchronous": False, "AllReduce": False},
+""",
+        compared={"Synchronous": False, "AllReduce": False},
         note="each worker normalizes over its own shard, as in DistributedDataParallel",
-        title="BatchNorm (buffers from the lowest rank)"),
-    Row("SyncBatchNorm", """
+        title="BatchNorm (buffers from the lowest rank)",
+    ),
+    Row(
+        "SyncBatchNorm",
+        """
 model = nn.SyncBatchNorm.convert_sync_batchnorm(
     seeded(lambda: nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Linear(16, 3))))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
-""", refused=refused("SyncBatchNorm.*AllReduce", *SERVERS) | refused("SyncBatchNorm expected input tensor to be on", "AllReduce"),
-        note="AllReduce: GPUs only; torch raises an error on CPUs"),
-    Row("a buffer assigned anew in `forward`", """
+""",
+        refused=refused("SyncBatchNorm.*AllReduce", *SERVERS)
+        | refused("SyncBatchNorm expected input tensor to be on", "AllReduce"),
+        note="AllReduce: GPUs only; torch raises an error on CPUs",
+    ),
+    Row(
+        "a buffer assigned anew in `forward`",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -255,8 +334,12 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
 result = model.calls.item()
-""", title="a buffer reassigned in `forward`"),
-    Row("a frozen copy that the script moves (a target network)", """
+""",
+        title="a buffer reassigned in `forward`",
+    ),
+    Row(
+        "a frozen copy that the script moves (a target network)",
+        """
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -271,9 +354,14 @@ def after(step):
         for target, online in zip(model.target.parameters(), model.online.parameters()):
             target.lerp_(online, 0.2)
 train(model, optimizer, after=after)
-""", saved=False, note="changes after the last step are saved from worker 0",
-        title="a frozen copy that the script updates (a target network)"),
-    Row("`torch.func.functional_call`", """
+""",
+        saved=False,
+        note="changes after the last step are saved from worker 0",
+        title="a frozen copy that the script updates (a target network)",
+    ),
+    Row(
+        "`torch.func.functional_call`",
+        """
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = paceline.distribute(model, optimizer)
@@ -282,5 +370,6 @@ for step in range(STEPS):
     optimizer.zero_grad()
     F.cross_entropy(torch.func.functional_call(model, dict(model.named_parameters()), (x,)), y).backward()
     optimizer.step()
-"""),
-]  # fmt: skip
+""",
+    ),
+]
