@@ -19,13 +19,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.parametrize("name", LIBRARIES)
 @pytest.mark.sweep_except("accelerate_loop-Asynchronous")
-def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
+def test_framework_trains_without_its_own_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
     shutil.copy(HERE / "data.py", tmp_path)
     file = HERE / (f"{name}.py" if strategy == "AllReduce" else f"{name}_servers.py")
     saved = {} if strategy == "AllReduce" else {"checkpoint": {"everySteps": 100}}
     outcome = run(file.read_text(), strategy=strategy, **saved)
     assert outcome.code == 0, outcome.output
-    results = [float(found) for found in re.findall(r"RESULT ([\d.]+)", outcome.output)]
+    results = [float(text) for text in re.findall(r"RESULT ([\d.]+)", outcome.output)]
     assert len(results) == 2
     assert min(results) > 0.95
     assert "worker-1" in outcome.output
@@ -40,7 +40,7 @@ def test_a_library_trains_without_a_launcher(run: Run, tmp_path: Path, name: str
         ("accelerate_loop", "optim.SGD", "optim.AdamW", "paceline.integrations.accelerate.Accelerator"),
     ],
 )
-def test_a_recipe_that_cannot_resume_names_the_integration(run, tmp_path, name, old, new, advice):
+def test_resume_error_names_the_integration_to_use(run, tmp_path, name, old, new, advice):
     shutil.copy(HERE / "data.py", tmp_path)
     script = (HERE / f"{name}_servers.py").read_text().replace(old, new)
     first = run(script, checkpoint={"everySteps": 50})
@@ -52,7 +52,7 @@ def test_a_recipe_that_cannot_resume_names_the_integration(run, tmp_path, name, 
 
 
 @pytest.mark.sweep
-def test_the_trainer_recipe_is_refused_in_a_ring_where_the_trainer_shards_the_data_itself(run, tmp_path):
+def test_trainer_recipe_is_rejected_with_all_reduce(run, tmp_path):
     shutil.copy(HERE / "data.py", tmp_path)
     outcome = run((HERE / "trainer_servers.py").read_text(), strategy="AllReduce")
     assert outcome.code == 1

@@ -1,4 +1,4 @@
-"""Scripts as they are published, with the lines of Paceline added: in every mode they learn what they learn alone."""
+"""Published scripts, with Paceline's lines added, learn as well in every mode as they do standalone."""
 
 import re
 import shutil
@@ -27,10 +27,10 @@ LEARNT = {  # what the script prints at its end, alone and with two workers
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.parametrize("name", LEARNT)
 @pytest.mark.sweep_except("adversarial-AllReduce", "image_classifier-Synchronous")
-def test_a_script_learns_in_every_mode(run: Run, name: str, strategy: str) -> None:
+def test_script_learns_in_every_mode(run: Run, name: str, strategy: str) -> None:
     outcome = run((HERE / f"{name}.py").read_text(), strategy=strategy, servers=2)
     assert outcome.code == 0, outcome.output
-    results = [float(found) for found in re.findall(r"RESULT ([\d.]+)", outcome.output)]
+    results = [float(text) for text in re.findall(r"RESULT ([\d.]+)", outcome.output)]
     assert len(results) == 2
     least, most = LEARNT[name]
     assert all(least <= result <= most for result in results), outcome.output
@@ -40,7 +40,7 @@ def test_a_script_learns_in_every_mode(run: Run, name: str, strategy: str) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LEARNT)
 @pytest.mark.sweep_except("autoencoder")
-def test_a_script_still_runs_alone(tmp_path: Path, name: str) -> None:
+def test_script_still_runs_standalone(tmp_path: Path, name: str) -> None:
     shutil.copy(HERE / f"{name}.py", tmp_path / "train.py")
     done = subprocess.run(
         [sys.executable, "train.py"], cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=110

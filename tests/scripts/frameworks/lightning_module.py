@@ -20,8 +20,14 @@ class Module(lightning.LightningModule):
 
 module = Module()
 trainer = lightning.Trainer(
-    accelerator="cpu", strategy="ddp", devices=1, num_nodes=int(os.environ["WORLD_SIZE"]), max_epochs=10,
-    logger=False, enable_checkpointing=False, enable_progress_bar=False,
-)  # fmt: skip
+    accelerator="cpu",
+    strategy="ddp",
+    devices=1,
+    num_nodes=int(os.environ["WORLD_SIZE"]),
+    max_epochs=10,
+    logger=False,
+    enable_checkpointing=False,
+    enable_progress_bar=False,
+)
 trainer.fit(module, torch.utils.data.DataLoader(DATA, batch_size=16, shuffle=True))
 print("RESULT", accuracy(module.network))

@@ -19,9 +19,15 @@ def batch(samples):
 
 
 arguments = transformers.TrainingArguments(
-    "out", use_cpu=True, num_train_epochs=10, per_device_train_batch_size=16, learning_rate=0.01, report_to=[],
-    save_strategy="no", disable_tqdm=True,
-)  # fmt: skip
+    "out",
+    use_cpu=True,
+    num_train_epochs=10,
+    per_device_train_batch_size=16,
+    learning_rate=0.01,
+    report_to=[],
+    save_strategy="no",
+    disable_tqdm=True,
+)
 model = Model()
 trainer = transformers.Trainer(model=model, args=arguments, train_dataset=DATA, data_collator=batch)
 trainer.train()

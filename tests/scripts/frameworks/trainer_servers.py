@@ -26,10 +26,16 @@ class Trainer(transformers.Trainer):
 
 
 arguments = transformers.TrainingArguments(
-    "out", use_cpu=True, num_train_epochs=10, per_device_train_batch_size=16, learning_rate=0.01, report_to=[],
-    disable_tqdm=True, max_grad_norm=0,
+    "out",
+    use_cpu=True,
+    num_train_epochs=10,
+    per_device_train_batch_size=16,
+    learning_rate=0.01,
+    report_to=[],
+    disable_tqdm=True,
+    max_grad_norm=0,
     save_strategy="epoch" if paceline.rank() == 0 else "no",
-)  # fmt: skip
+)
 model = Model()
 model, optimizer = paceline.distribute(model, torch.optim.AdamW(model.parameters(), lr=0.01))
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=1000)
