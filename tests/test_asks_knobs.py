@@ -1,4 +1,4 @@
-"""Nobody asks for a strategy or a topology by its name: what it does is in its knobs (paceline_core/knobs.py)."""
+"""Code never branches on a strategy's or topology's name, but on its knobs (paceline_core/knobs.py)."""
 
 import re
 import subprocess
@@ -20,20 +20,20 @@ NAMES = sorted({*MODES, *Topology})
 ASKED = re.compile(rf"\b({'|'.join(NAMES)}|Topology\.\w+|{'|'.join(t.name for t in Topology)})\b|\.(a?synchronous)\b")
 
 
-def test_a_strategy_s_name_is_in_its_file_the_table_and_the_specification_alone() -> None:
+def test_strategy_names_appear_only_where_they_are_defined() -> None:
     listed = subprocess.run(
         ["git", "ls-files", "trainer", "operator", "charts"], cwd=ROOT, capture_output=True, text=True, check=True
     )
-    found = [
+    violations = [
         f"{name}:{number}: {line.strip()}"
         for name in listed.stdout.split()
         if not ITS_OWN.fullmatch(name) and (ROOT / name).is_file()
         for number, line in enumerate((ROOT / name).read_text(errors="replace").splitlines(), start=1)
         if ASKED.search(line)
     ]
-    assert not found, "ask the knobs, or paceline_core.modes:\n" + "\n".join(found)
+    assert not violations, "ask the knobs, or paceline_core.modes:\n" + "\n".join(violations)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_rule_finds_each_name(name: str) -> None:
+def test_search_pattern_matches_every_strategy_name(name: str) -> None:
     assert ASKED.search(f'if strategy == "{name}":')

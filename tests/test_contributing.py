@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 class Copy:
-    """A copy of the repository, and what is run in it."""
+    """A copy of the repository in which commands can run."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -35,14 +35,18 @@ class Copy:
     def run(self, *command: str) -> str:
         path = os.pathsep.join(str(self.folder / part) for part in ("trainer", "operator", "."))
         done = subprocess.run(
-            [sys.executable, *command], cwd=self.folder, env=os.environ | {"PYTHONPATH": path},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            [sys.executable, *command],
+            cwd=self.folder,
+            env=os.environ | {"PYTHONPATH": path},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout + done.stderr
 
     def changed(self) -> set[str]:
-        """The files that are not as in the repository."""
+        """Return the files that differ from the repository's."""
         files = [p.relative_to(self.folder) for p in self.folder.rglob("*") if p.is_file()]
         kept = [
             f for f in files if "__pycache__" not in f.parts and not f.parts[0].startswith(".") and f.parts[0] != "run"
@@ -56,19 +60,19 @@ class Copy:
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Copy:
-    """With the strategy of the recipe added by its first two steps."""
-    it = Copy(tmp_path / "copy")
+    """Return a copy in which the recipe's first two steps have added the strategy."""
+    repository = Copy(tmp_path / "copy")
     code = re.findall(r"```python\n(.*?)```", RECIPE, flags=re.DOTALL)
     assert len(code) == 1
-    (it.folder / STRATEGIES / "share.py").write_text(code[0])
-    table = it.folder / STRATEGIES / "__init__.py"
+    (repository.folder / STRATEGIES / "share.py").write_text(code[0])
+    table = repository.folder / STRATEGIES / "__init__.py"
     text = table.read_text().replace("    )\n}", "        SHARE,\n    )\n}")
     text = text.replace("\nSTRATEGIES:", "\nfrom paceline_core.strategies.share import SHARE\n\nSTRATEGIES:")
     table.write_text(text)
-    return it
+    return repository
 
 
-def test_the_files_touched_are_those_that_it_names(copy: Copy) -> None:
+def test_recipe_names_every_file_that_changes(copy: Copy) -> None:
     makefile = (ROOT / "Makefile").read_text()
     for target in ("docs", "crd"):
         lines = re.search(rf"^{target}:.*\n((?:\t.*\n)+)", makefile, flags=re.MULTILINE)
@@ -86,17 +90,17 @@ def test_the_files_touched_are_those_that_it_names(copy: Copy) -> None:
     assert "or Share" in (copy.folder / "charts/paceline/dashboards/training.json").read_text()
 
 
-def test_it_keeps_the_contract_of_a_strategy(copy: Copy) -> None:
-    told = copy.run("-m", "pytest", "tests/core/test_strategy.py", "tests/core/test_replay.py", "-k", "Share")
-    assert "2 passed" in told, told
+def test_recipe_strategy_passes_the_contract_tests(copy: Copy) -> None:
+    output = copy.run("-m", "pytest", "tests/core/test_strategy.py", "tests/core/test_replay.py", "-k", "Share")
+    assert "2 passed" in output, output
 
 
 @pytest.mark.sweep
-def test_it_trains_and_names_the_slow_worker(copy: Copy) -> None:
+def test_recipe_strategy_trains_and_names_the_slow_worker(copy: Copy) -> None:
     (copy.folder / "train.py").write_text(script(80, 0.06))
-    asked = manifest([sys.executable, "train.py"], strategy="Share", workers=4)
-    asked["spec"]["parameterServer"]["share"] = {"percent": 70}
-    (copy.folder / "training.yaml").write_text(yaml.safe_dump(asked))
-    told = copy.run("-m", "paceline.cli", "run", "training.yaml", "--run-dir", "run", "--slow", "worker-1=10x")
-    rows = [line for line in told.splitlines() if "worker-" in line and "80/80" in line]
-    assert [("slow" in row) for row in sorted(rows)] == [False, True, False, False], told
+    document = manifest([sys.executable, "train.py"], strategy="Share", workers=4)
+    document["spec"]["parameterServer"]["share"] = {"percent": 70}
+    (copy.folder / "training.yaml").write_text(yaml.safe_dump(document))
+    output = copy.run("-m", "paceline.cli", "run", "training.yaml", "--run-dir", "run", "--slow", "worker-1=10x")
+    rows = [line for line in output.splitlines() if "worker-" in line and "80/80" in line]
+    assert [("slow" in row) for row in sorted(rows)] == [False, True, False, False], output

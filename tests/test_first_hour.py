@@ -1,4 +1,4 @@
-"""The pages of the first hour: their commands exist, and their script runs."""
+"""The commands in the getting-started pages exist, and the tutorial's script runs."""
 
 import json
 import re
@@ -20,13 +20,13 @@ TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MUL
 
 
 def commands(page: Path) -> list[list[str]]:
-    """The lines of a page that a user is to type, as words; lines that end in a backslash are one with the next."""
+    """Return a page's shell commands as lists of words, with continued lines joined."""
     text = "\n".join(re.findall(r"```sh\n(.*?)```", page.read_text(), re.DOTALL)).replace("\\\n", " ")
     return [words for line in text.splitlines() if (words := shlex.split(line, comments=True))]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.name)
-def test_the_commands_of_a_page_are_ones_that_there_are(page: Path) -> None:
+def test_documented_commands_and_make_targets_exist(page: Path) -> None:
     for words in commands(page):
         if Path(words[0]).name == "paceline":
             _parser().parse_args(words[1:])
@@ -34,8 +34,8 @@ def test_the_commands_of_a_page_are_ones_that_there_are(page: Path) -> None:
             assert {word for word in words[1:] if "=" not in word} <= TARGETS, words
 
 
-def test_every_pages_commands_are_run_by_a_test() -> None:
-    """Below, in tests/cluster/test_documented_commands.py, or for a release in tests/test_packaging.py."""
+def test_every_page_with_commands_has_a_test() -> None:
+    """The tests are below, in tests/cluster/test_documented_commands.py and in tests/test_packaging.py."""
     here = {"README", "tutorial", "stragglers", "monitoring"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     examples.add("gpus")  # In tests/trainer/doctor.
@@ -50,14 +50,14 @@ def test_every_pages_commands_are_run_by_a_test() -> None:
 
 
 def snippet(kind: str) -> str:
-    """The first of this kind in the part about one's own script."""
+    """Return the first code block of this kind in the tutorial's section "Your own script"."""
     own = TUTORIAL[TUTORIAL.index("## Your own script") :]
     (text,) = re.findall(rf"```{kind}\n(.*?)```", own, re.DOTALL)[:1]
     return str(text)
 
 
 @pytest.mark.slow
-def test_the_tutorials_script_trains_alone_and_with_its_file(tmp_path: Path) -> None:
+def test_tutorial_script_trains_standalone_and_distributed(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml"))
     for how in ([sys.executable, "train.py"], command(Path("mine.yaml"), tmp_path / "run")):
@@ -71,13 +71,17 @@ def test_the_tutorials_script_trains_alone_and_with_its_file(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.timeout(700)
 @pytest.mark.sweep
-def test_the_pages_commands_run_one_after_another(tmp_path: Path) -> None:
-    """All but one, which takes minutes and a model from elsewhere: tests/trainer/test_examples.py has it."""
+def test_documented_commands_run_in_order(tmp_path: Path) -> None:
+    """The slow fine-tuning example is skipped here, and covered by tests/trainer/test_examples.py."""
     (tmp_path / "manifests").symlink_to(ROOT / "manifests")
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml") + "  checkpoint: {everySteps: 50}\n")
-    typed = [tuple(words[1:]) for name in ("README.md", "docs/tutorial.md", "docs/stragglers.md", "docs/monitoring.md")
-             for words in commands(ROOT / name) if Path(words[0]).name == "paceline"]  # fmt: skip
+    typed = [
+        tuple(words[1:])
+        for name in ("README.md", "docs/tutorial.md", "docs/stragglers.md", "docs/monitoring.md")
+        for words in commands(ROOT / name)
+        if Path(words[0]).name == "paceline"
+    ]
     for arguments in dict.fromkeys(typed):
         if arguments == ("run", "manifests/examples/fine-tuning.yaml"):
             continue
@@ -90,11 +94,11 @@ def test_the_pages_commands_run_one_after_another(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_the_first_command(tmp_path: Path) -> None:
+def test_make_run_trains_the_digits_example(tmp_path: Path) -> None:
     for name in ("Makefile", "manifests", "pyproject.toml"):
         (tmp_path / name).symlink_to(ROOT / name)
-    made = ["make", "run", f"VENV={sys.prefix}", "--assume-old=pyproject.toml"]
-    done = subprocess.run(made, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
+    make_run = ["make", "run", f"VENV={sys.prefix}", "--assume-old=pyproject.toml"]
+    done = subprocess.run(make_run, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Succeeded" in done.stdout
     assert "try next:" in done.stdout

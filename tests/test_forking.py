@@ -32,7 +32,7 @@ def outcome(popen, arguments, **options):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_fork_ends_like_a_new_interpreter(tmp_path, name):
+def test_fork_behaves_like_a_new_interpreter(tmp_path, name):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     (tmp_path / "script.py").write_text(PROGRAMS[name])
     with (tmp_path / "script.py").open() as passed:
@@ -45,12 +45,12 @@ def test_a_fork_ends_like_a_new_interpreter(tmp_path, name):
 @pytest.mark.parametrize(
     ("variables", "forked"), [({}, True), ({"PYTHONPATH": "elsewhere"}, False), ({"LC_ALL": "POSIX"}, False)]
 )
-def test_variables_that_python_reads_at_its_start_need_a_new_interpreter(variables, forked):
+def test_startup_variables_force_a_new_interpreter(variables, forked):
     assert outcome(subprocess.Popen, ["-c", IS_FORKED], env=os.environ | variables) == (f"{forked}\n", "", 0)
 
 
 @pytest.mark.real_start
-def test_the_mark_starts_a_new_interpreter():
+def test_real_start_mark_forces_a_new_interpreter():
     assert outcome(subprocess.Popen, ["-c", IS_FORKED]) == ("False\n", "", 0)
 
 

@@ -1,4 +1,4 @@
-"""The package as people get it: its parts are in it, and it works where nothing of this repository is."""
+"""The built package is complete and works outside this repository."""
 
 import json
 import os
@@ -64,7 +64,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_both_distributions_are_in_order(built: Path) -> None:
+def test_wheel_and_sdist_pass_packaging_checks(built: Path) -> None:
     files = sorted(built.iterdir())
     assert [file.suffix for file in files] == [".whl", ".gz"]
     run(sys.executable, "-m", "twine", "check", "--strict", *files, cwd=built)
@@ -82,7 +82,7 @@ def test_every_package_declares_its_types(built: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_the_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path) -> None:
+def test_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path) -> None:
     venv.create(tmp_path / "new", symlinks=True)
     programs = tmp_path / "new/bin"
     pip = [sys.executable, "-m", "pip", "--python", programs / "python"]
@@ -111,7 +111,7 @@ def test_the_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path
 @pytest.mark.sweep
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("source", ["folder", "wheel", "git"])
-def test_the_readme_s_install_trains_the_digits(built: Path, tmp_path: Path, source: str) -> None:
+def test_readme_install_trains_the_digits_example(built: Path, tmp_path: Path, source: str) -> None:
     install, train = re.findall(r"^pip install '(.*?)'.*\n(paceline run .*)", README, re.MULTILINE)[0]
     requirement = {
         "folder": install.replace("/path/to/paceline", str(ROOT)),
@@ -132,18 +132,20 @@ def test_the_readme_s_install_trains_the_digits(built: Path, tmp_path: Path, sou
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_release_has_one_version_everywhere(tmp_path: Path) -> None:
+def test_make_release_sets_the_version_everywhere(tmp_path: Path) -> None:
     files = run("git", "ls-files", cwd=ROOT).splitlines()
     for name in files:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     run("git", "init", "--quiet", cwd=tmp_path)
     run("git", "add", "--all", cwd=tmp_path)
-    said = run("make", "release", "VERSION=7.8.9", f"VENV={sys.prefix}", "--assume-old=pyproject.toml", cwd=tmp_path)
-    assert "git tag v7.8.9" in said
+    output = run("make", "release", "VERSION=7.8.9", f"VENV={sys.prefix}", "--assume-old=pyproject.toml", cwd=tmp_path)
+    assert "git tag v7.8.9" in output
     assert {file.name for file in (tmp_path / "dist").iterdir()} == {
-        "paceline-7.8.9-py3-none-any.whl", "paceline-7.8.9.tar.gz", "paceline-7.8.9.tgz",
-    }  # fmt: skip
+        "paceline-7.8.9-py3-none-any.whl",
+        "paceline-7.8.9.tar.gz",
+        "paceline-7.8.9.tgz",
+    }
     assert "\n## 7.8.9, " in (tmp_path / "CHANGELOG.md").read_text()
     assert 'appVersion: "7.8.9"' in (tmp_path / "charts/paceline/Chart.yaml").read_text()
     search = ["git", "grep", "-lF", paceline.__version__, "--", ":!tests/releases/fixtures"]  # Those never change.

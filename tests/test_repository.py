@@ -1,4 +1,4 @@
-"""What the repository says about itself is true."""
+"""The documentation's manifests, links and generated pages are valid and up to date."""
 
 import re
 import subprocess
@@ -24,13 +24,13 @@ def test_manifests_in_the_documentation_are_valid(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", [*PAGES, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_documentation_links_have_existing_targets(page: Path) -> None:
     for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text()):
         assert (page.parent / target).exists(), target
 
 
 @pytest.mark.parametrize("file", sorted((ROOT / "manifests/examples").glob("*.yaml")), ids=lambda p: p.name)
-def test_examples_are_valid(file: Path) -> None:
+def test_example_manifests_are_valid(file: Path) -> None:
     manifest.read(file)
 
 

@@ -27,12 +27,12 @@ def suite(pytester):
         (("test_suite.py::test_table",), 2),
     ],
 )
-def test_selection(pytester, suite, arguments, passed):
+def test_marks_select_the_expected_tests(pytester, suite, arguments, passed):
     pytester.makepyfile(test_suite=SUITE, **{"control_plane/test_server": "def test_server(): pass"})
     suite(*arguments).assert_outcomes(passed=passed)
 
 
-def test_a_row_that_does_not_exist_is_refused(pytester, suite):
+def test_sweep_except_rejects_an_unknown_id(pytester, suite):
     pytester.makepyfile(SUITE.replace('"1"', '"3"'))
     suite().stderr.fnmatch_lines(["*sweep_except names *test_table?3?, which does not exist*"])
 
@@ -47,7 +47,7 @@ def test_a_row_that_does_not_exist_is_refused(pytester, suite):
         ("", "def test_a(): pytest.skip('promtool is missing')", {"skipped": 1}),
     ],
 )
-def test_skips(pytester, suite, monkeypatch, ci, source, outcome):
+def test_ci_allows_only_machine_skips(pytester, suite, monkeypatch, ci, source, outcome):
     monkeypatch.setenv("CI", ci)
     pytester.makepyfile(f"import pytest\n{source}")
     suite().assert_outcomes(**outcome)
