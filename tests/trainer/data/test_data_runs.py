@@ -1,4 +1,4 @@
-"""Scripts that read, compare and repeat their data, in every mode and in real processes."""
+"""Sharding, collectives and recomputed batches in real processes, in every mode."""
 
 import re
 from itertools import pairwise
@@ -57,15 +57,15 @@ if rank == 0:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_epochs_looks_and_seeds(run: Run, strategy: str) -> None:
-    found, asked = [], {"strategy": strategy}
+def test_sharding_survives_peeks_and_follows_the_seed(run: Run, strategy: str) -> None:
+    orders, spec = [], {"strategy": strategy}
     if strategy in PATIENT:
-        asked |= {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}}
+        spec |= {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}}
     for seed in (1, 1, 2):
-        outcome = run(EPOCHS.replace("SEED", str(seed)), **asked)
+        outcome = run(EPOCHS.replace("SEED", str(seed)), **spec)
         assert outcome.code == 0, outcome.output
-        found += re.findall("ORDER.*", outcome.output)
-    assert found[0] == found[1] != found[2]
+        orders += re.findall("ORDER.*", outcome.output)
+    assert orders[0] == orders[1] != orders[2]
 
 
 ACCUMULATED = (
@@ -92,7 +92,7 @@ if rank == 1:
 
 
 @pytest.mark.slow
-def test_all_batches_of_a_rejected_step_come_again(run: Run) -> None:
+def test_all_batches_of_a_stale_step_are_recomputed(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 1, "onStale": "Recompute"}}
     outcome = run(ACCUMULATED.replace("SEED", "0"), parameterServer=server)
     assert outcome.code == 0, outcome.output
@@ -125,9 +125,7 @@ TOLD = "all workers have reported the same loss for 20 steps: do they all read t
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize(("own", "averaged", "times"), [("0", "False", 1), ("rank", "False", 0), ("rank", "True", 0)])
 @pytest.mark.sweep_except("0-False-1-Synchronous", "rank-False-0-AllReduce", "rank-True-0-Synchronous")
-def test_workers_that_read_the_same_are_told_so_once(
-    run: Run, strategy: str, own: str, averaged: str, times: int
-) -> None:
+def test_identical_data_on_all_workers_warns_once(run: Run, strategy: str, own: str, averaged: str, times: int) -> None:
     script = SAME.replace("SEED", "0").replace("OWN", own).replace("AVERAGED", averaged)
     outcome = run(script, strategy=strategy)
     assert outcome.code == 0, outcome.output
@@ -149,7 +147,7 @@ EARLY = "import paceline\npaceline.all_gather(1)\nif paceline.rank() == 0:\n    
     ids=["other calls", "fewer calls"],
 )
 @pytest.mark.sweep_except("other calls-Synchronous", "fewer calls-Asynchronous")
-def test_calls_that_do_not_match_fail_in_words(run: Run, script: str, words: str, strategy: str) -> None:
+def test_mismatched_collectives_fail_with_a_clear_error(run: Run, script: str, words: str, strategy: str) -> None:
     outcome = run(script, strategy=strategy)
     assert outcome.code == 1
     assert words in outcome.output
@@ -158,7 +156,7 @@ def test_calls_that_do_not_match_fail_in_words(run: Run, script: str, words: str
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
-def test_a_script_that_only_gathers_ends_well(run: Run, strategy: str) -> None:
+def test_script_that_only_gathers_succeeds(run: Run, strategy: str) -> None:
     outcome = run("import paceline\nprint('SUM', sum(paceline.all_gather(paceline.rank() + 1)))\n", strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("SUM 3") == 2

@@ -47,7 +47,7 @@ def split(seed):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_only_a_split_without_a_common_seed_gets_a_warning(kind, caplog):
+def test_split_without_a_common_seed_warns(kind, caplog):
     for seeds, warnings in (((0, 0), 0), ((0, 1), 1)):
         for worker, seed in zip(workers(2), seeds, strict=True):
             batches = worker.shard(DataLoader(KINDS[kind](split(seed)), 4, shuffle=True))
@@ -56,7 +56,7 @@ def test_only_a_split_without_a_common_seed_gets_a_warning(kind, caplog):
         assert caplog.text.count(WARNING) == warnings
 
 
-def test_the_comparison_reads_no_sample():
+def test_dataset_comparison_reads_no_samples():
     dataset = Holder(split(0))
     worker, _ = workers(2)
     worker.epoch(worker.shard(DataLoader(dataset, 4)))
@@ -71,7 +71,7 @@ def test_data_behind_a_distributed_sampler_is_compared(caplog):
 
 
 @pytest.mark.parametrize("presharded", [True, False])
-def test_declared_data_is_not_compared(presharded, caplog):
+def test_explicit_presharded_skips_the_comparison(presharded, caplog):
     for worker in workers(2):
         worker.epoch(worker.shard(DataLoader(Holder(split(worker.rank)), 4), presharded))
     assert not caplog.text

@@ -1,4 +1,4 @@
-"""What is left of an epoch is divided anew: each sample is trained with once, whichever workers come and go."""
+"""When workers leave or join, the rest of the epoch is resharded so that each sample is used once."""
 
 import random
 from collections import Counter
@@ -17,7 +17,7 @@ WORKERS = 7
 SAMPLES, STREAMED = 1260, 252
 
 
-def test_what_each_has_been_given_is_the_beginning() -> None:
+def test_remainder_tracks_consumed_and_missed_items() -> None:
     rest = WHOLE.after(6, workers=3)
     assert (rest.base, rest.missed) == (18, ())
     rest = rest.after(4, workers=3, missed={1: 2})
@@ -37,17 +37,19 @@ class Numbers(IterableDataset[int]):
 KINDS = {
     "shuffled": lambda: loader(SAMPLES, size=4),
     "read by processes": lambda: loader(SAMPLES, size=30, num_workers=1),
-    "a sampler of its own": lambda: DataLoader(numbers(SAMPLES), 4, sampler=random.Random(3).sample(range(SAMPLES), SAMPLES)),
+    "a sampler of its own": lambda: DataLoader(
+        numbers(SAMPLES), 4, sampler=random.Random(3).sample(range(SAMPLES), SAMPLES)
+    ),
     "a stream": lambda: DataLoader(Numbers(), 1),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_sample_is_trained_with_once(kind: str) -> None:
+def test_each_sample_is_used_once_as_workers_come_and_go(kind: str) -> None:
     seed = chosen_seed()
     print("PACELINE_SEED", seed)
-    chance, said = random.Random(seed), dict[str, Any]()
-    here = {rank: start(Worker(rank, WORKERS, said), kind) for rank in range(WORKERS)}
+    rng, store = random.Random(seed), dict[str, Any]()
+    here = {rank: start(Worker(rank, WORKERS, store), kind) for rank in range(WORKERS)}
     members = sorted(here)
     trained, count = Counter[int](), STREAMED if kind == "a stream" else SAMPLES
     while True:
@@ -55,15 +57,15 @@ def test_each_sample_is_trained_with_once(kind: str) -> None:
         given = {rank: next(batches, None) for rank, (_, batches) in here.items()}
         if None in given.values():
             break
-        lost = chance.choice(members) if lasts and len(members) > 1 and chance.random() < 0.02 else None
+        lost = rng.choice(members) if lasts and len(members) > 1 and rng.random() < 0.02 else None
         for rank, batch in given.items():
             if rank != lost:
                 trained.update({*items(batch)})  # a single one stands twice in its batch
                 here[rank][0].step()
         away = sorted(set(range(WORKERS)) - set(members))
-        comes = chance.choice(away) if lasts and away and chance.random() < 0.05 else None
+        comes = rng.choice(away) if lasts and away and rng.random() < 0.05 else None
         if lost is not None or comes is not None:
-            members = divide(here, members, lost, None if comes is None else Worker(comes, WORKERS, said), kind)
+            members = divide(here, members, lost, None if comes is None else Worker(comes, WORKERS, store), kind)
     missed, more = (
         set(range(count)) - trained.keys(),
         trained.total() - len(trained),
@@ -75,7 +77,7 @@ def test_each_sample_is_trained_with_once(kind: str) -> None:
 
 
 class Drawing(Sampler[int]):
-    """Counts how often it is drawn from its beginning."""
+    """A sampler that counts how often it is iterated."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -89,12 +91,13 @@ class Drawing(Sampler[int]):
 
 
 @pytest.mark.parametrize(("kept", "times"), [(1024, 1), (1, 2)])
-def test_an_order_is_not_drawn_again_to_divide_the_rest(monkeypatch: pytest.MonkeyPatch, kept: int, times: int) -> None:
-    """Shuffling takes long, and all workers do it at once; where what is missing is not kept any more, they do."""
+def test_resharding_reuses_the_cached_shuffle_order(monkeypatch: pytest.MonkeyPatch, kept: int, times: int) -> None:
+    """Shuffling is slow, so the order is drawn again only if the missed items are no longer cached."""
     monkeypatch.setattr("paceline.data.drawn_items.KEPT_PARTS", kept)
     here, drawn = workers(2), [Drawing(), Drawing()]
     sources = [
-        iter(it.shard(DataLoader(numbers(SAMPLES), 300, sampler=each))) for it, each in zip(here, drawn, strict=True)
+        iter(worker.shard(DataLoader(numbers(SAMPLES), 300, sampler=each)))
+        for worker, each in zip(here, drawn, strict=True)
     ]
     given = [items(next(source)) for source in sources]
     for worker in here:
@@ -105,10 +108,10 @@ def test_an_order_is_not_drawn_again_to_divide_the_rest(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("samples", range(33, 41))
-def test_dividing_anew_makes_no_batch_of_one_sample(samples: int) -> None:
-    """BatchNorm refuses it, and a script whose own batches are larger would fail because another worker was lost."""
-    here = [Worker(rank, 3, said) for said in [dict[str, Any]()] for rank in range(3)]
-    sources = [iter(it.shard(loader(samples, size=4))) for it in here]
+def test_resharding_makes_no_single_sample_batch(samples: int) -> None:
+    """BatchNorm rejects a batch of one sample, so the loss of one worker would crash another."""
+    here = [Worker(rank, 3, store) for store in [dict[str, Any]()] for rank in range(3)]
+    sources = [iter(worker.shard(loader(samples, size=4))) for worker in here]
     given = [items(next(source)) for source in sources]
     for worker in here:
         worker.step()
@@ -120,7 +123,7 @@ def test_dividing_anew_makes_no_batch_of_one_sample(samples: int) -> None:
 
 
 def start(worker: Worker, kind: str) -> tuple[Worker, Iterator[Any]]:
-    """Its script begins to read."""
+    """Start iterating over this worker's shard."""
     torch.manual_seed(worker.rank)
     return worker, iter(worker.shard(KINDS[kind]()))
 
@@ -132,10 +135,13 @@ def items(batch: Any) -> list[int]:
 def divide(
     here: dict[int, tuple[Worker, Iterator[Any]]], members: list[int], lost: int | None, comes: Worker | None, kind: str
 ) -> list[int]:
-    """As in a ring: all know the same of each other."""
-    it = next(worker for rank, (worker, _) in here.items() if rank != lost).sets.open()
-    assert it is not None
-    position, counted = (it.epoch, it.given, it.rest), {} if lost is None else {members.index(lost): it.given - 1}
+    """Reshard among the remaining and joining workers, and return the new members."""
+    iteration = next(worker for rank, (worker, _) in here.items() if rank != lost).sets.open()
+    assert iteration is not None
+    position, counted = (
+        (iteration.epoch, iteration.given, iteration.rest),
+        {} if lost is None else {members.index(lost): iteration.given - 1},
+    )
     if lost is not None:
         del here[lost]
     if comes is not None:

@@ -1,4 +1,4 @@
-"""Which samples each worker gets: over an epoch all of them, whoever looks at the loader in between."""
+"""The workers together get every sample in each epoch, even if one of them peeks at the loader."""
 
 import copy
 import gc
@@ -28,7 +28,7 @@ from torch.utils.data import (
     default_collate,
     get_worker_info,
     random_split,
-)  # fmt: skip
+)
 
 import paceline
 from paceline.data import datasets
@@ -50,20 +50,23 @@ from tests.support.trainer.sampling import (
 )
 
 
-def test_each_epoch_has_its_own_order_whether_shard_is_called_once_or_each_time() -> None:
-    for anew in (False, True):
+def test_each_epoch_is_reshuffled_however_shard_is_called() -> None:
+    for shards_each_epoch in (False, True):
         a, b = workers(2)
         ours = [loader(), loader()]
-        kept = [w.shard(it) for w, it in zip((a, b), ours, strict=True)]
+        kept = [w.shard(own_loader) for w, own_loader in zip((a, b), ours, strict=True)]
         epochs = []
         for _ in range(3):
-            parts = [w.epoch(w.shard(it) if anew else k) for w, it, k in zip((a, b), ours, kept, strict=True)]
+            parts = [
+                w.epoch(w.shard(own_loader) if shards_each_epoch else k)
+                for w, own_loader, k in zip((a, b), ours, kept, strict=True)
+            ]
             epochs.append([flat(p) for p in parts])
             assert sorted(epochs[-1][0] + epochs[-1][1]) == list(range(40))
         assert len({tuple(first) for first, _ in epochs}) == 3
 
 
-def test_a_loader_made_anew_over_the_same_data_set_goes_on_with_its_epochs() -> None:
+def test_new_loader_on_the_same_dataset_continues_its_epochs() -> None:
     (a,) = workers(1)
     data = numbers(20)
     orders = {tuple(flat(a.epoch(a.shard(DataLoader(data, 4, shuffle=True))))) for _ in range(3)}
@@ -75,17 +78,17 @@ def test_a_loader_made_anew_over_the_same_data_set_goes_on_with_its_epochs() -> 
 
 def order_of(seed: int, generator: int | None = None) -> list[int]:
     torch.manual_seed(seed)
-    made = None if generator is None else torch.Generator().manual_seed(generator)
+    rng = None if generator is None else torch.Generator().manual_seed(generator)
     (a,) = workers(1)
-    return flat(a.epoch(a.shard(loader(generator=made))))
+    return flat(a.epoch(a.shard(loader(generator=rng))))
 
 
-def test_the_order_follows_from_the_seed_of_the_script_or_of_the_loader() -> None:
+def test_order_follows_the_script_or_loader_seed() -> None:
     assert order_of(1) == order_of(1) != order_of(2)
     assert order_of(1, 7) == order_of(2, 7) != order_of(1, 8)
 
 
-def test_worker_0s_seed_is_everyones() -> None:
+def test_all_workers_shuffle_with_rank_0s_seed() -> None:
     a, b = workers(2)
     parts = []
     for w in (a, b):
@@ -94,11 +97,11 @@ def test_worker_0s_seed_is_everyones() -> None:
     assert sorted(parts) == list(range(40))
 
 
-def test_the_scripts_own_random_numbers_are_as_with_an_ordinary_loader() -> None:
+def test_sharding_uses_the_rng_like_a_plain_loader() -> None:
     def after(wrapped: bool, generator: torch.Generator | None) -> list[Any]:
         torch.manual_seed(3), random.seed(3), np.random.seed(3)
-        it = loader(generator=generator, sampler=Python(), shuffle=None)
-        list(workers(1)[0].shard(it) if wrapped else range(1))
+        data_loader = loader(generator=generator, sampler=Python(), shuffle=None)
+        list(workers(1)[0].shard(data_loader) if wrapped else range(1))
         return [random.random(), np.random.rand()]
 
     assert after(True, None) == after(False, None)
@@ -112,8 +115,8 @@ def test_the_scripts_own_random_numbers_are_as_with_an_ordinary_loader() -> None
     assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(3)))
 
 
-def looks(worker: Worker, batches: ShardedLoader, how: str) -> Any:
-    """Look at the loader in some way; gives what keeps the look alive."""
+def peek_at(worker: Worker, batches: ShardedLoader, how: str) -> Any:
+    """Peek at the loader in one of several ways, and return any iterator that must stay alive."""
     match how:
         case "first":
             next(iter(batches), None)
@@ -136,7 +139,7 @@ HOW = ["first", "held", "all", "length", "unread"]
 @pytest.mark.parametrize("how", HOW)
 @pytest.mark.parametrize("when", ["before", "during", "last", "after"])
 @pytest.mark.parametrize("steps", [5, 1])
-def test_a_look_by_one_worker_shifts_nobody(how: str, when: str, steps: int) -> None:
+def test_peek_by_one_worker_keeps_epochs_aligned(how: str, when: str, steps: int) -> None:
     a, b = workers(2)
     batches = {w: w.shard(loader(size=20 // steps)) for w in (a, b)}
     held = []
@@ -147,18 +150,18 @@ def test_a_look_by_one_worker_shifts_nobody(how: str, when: str, steps: int) -> 
 
             def during(step: int, w: Worker = w, peeks: bool = peeks) -> None:
                 if peeks and step == {"during": steps // 2, "last": steps - 1}.get(when):
-                    held.append(looks(w, batches[w], how))
+                    held.append(peek_at(w, batches[w], how))
 
             if peeks and when == "before":
-                held.append(looks(w, batches[w], how))
+                held.append(peek_at(w, batches[w], how))
             parts += flat(w.epoch(batches[w], during=during))
             if peeks and when == "after":
-                held.append(looks(w, batches[w], how))
+                held.append(peek_at(w, batches[w], how))
         assert sorted(parts) == list(range(40)), epoch
 
 
 @pytest.mark.parametrize("when", ["before", "between", "within"])
-def test_a_look_at_data_that_is_trained_with_later_shifts_nobody(when: str) -> None:
+def test_peek_at_another_loader_keeps_epochs_aligned(when: str) -> None:
     a, b = workers(2)
     batches = {w: (w.shard(loader()), w.shard(loader()), w.shard(loader(8))) for w in (a, b)}
     for _ in range(3):
@@ -181,7 +184,7 @@ def test_a_look_at_data_that_is_trained_with_later_shifts_nobody(when: str) -> N
         assert [sorted(part) for part in parts.values()] == [list(range(40))] * 2
 
 
-def test_a_look_at_a_loader_that_is_made_anew_in_each_epoch_holds_up_nobody() -> None:
+def test_peek_with_per_epoch_loaders_keeps_epochs_aligned() -> None:
     a, b = workers(2)
     held = {w: (data := numbers(40), w.shard(DataLoader(data, 4, shuffle=True))) for w in (a, b)}
     next(iter(held[a][1]))
@@ -201,16 +204,16 @@ def test_breaking_out_early_ends_the_epoch() -> None:
     assert len(set(firsts)) == 3
 
 
-def test_a_batch_fetched_anew_for_each_step_is_another_each_time() -> None:
+def test_new_iterator_per_step_yields_different_batches() -> None:
     (a,) = workers(1)
-    batches, found = a.shard(loader()), set()
+    batches, seen = a.shard(loader()), set()
     for _ in range(5):
-        found.add(tuple(flat([next(iter(batches))])))
+        seen.add(tuple(flat([next(iter(batches))])))
         a.step()
-    assert len(found) == 5
+    assert len(seen) == 5
 
 
-def test_steps_made_after_the_loop_count_too() -> None:
+def test_steps_after_the_loop_advance_the_epoch() -> None:
     (a,) = workers(1)
     batches, orders = a.shard(loader()), set()
     for _ in range(3):
@@ -232,14 +235,14 @@ def test_training_and_validation_do_not_shift_each_other() -> None:
         assert sorted(tested) == (list(range(12)) if epoch == 1 else [])
 
 
-def test_two_data_sets_of_the_same_size_have_orders_of_their_own() -> None:
+def test_datasets_of_equal_size_are_shuffled_differently() -> None:
     (a,) = workers(1)
     first, second = a.shard(loader()), a.shard(loader())
     pairs = [(x[0].tolist(), y[0].tolist()) for x, y in zip(first, second, strict=True)]
     assert [x for x, _ in pairs] != [y for _, y in pairs]
 
 
-def test_two_parts_of_one_data_set() -> None:
+def test_two_subsets_of_one_dataset_are_sharded_separately() -> None:
     a, b = workers(2)
     data = numbers(30)
     for _ in range(2):
@@ -250,7 +253,7 @@ def test_two_parts_of_one_data_set() -> None:
         assert (sorted(seen["train"]), sorted(seen["test"])) == (list(range(24)), list(range(24, 30)))
 
 
-def test_the_epoch_can_be_set_to_go_on_from_a_checkpoint() -> None:
+def test_set_epoch_restores_that_epochs_order() -> None:
     (a,), (again,) = workers(1), workers(1)
     torch.manual_seed(0)
     batches, resumed = a.shard(loader()), again.shard(loader())
@@ -260,7 +263,7 @@ def test_the_epoch_can_be_set_to_go_on_from_a_checkpoint() -> None:
 
 
 class Counting(DataLoader[Any]):
-    """As accelerate's: its order follows from how many of its iterations have come to their end."""
+    """A loader like accelerate's, whose order depends on the number of completed iterations."""
 
     iteration = 0
 
@@ -273,10 +276,10 @@ class Counting(DataLoader[Any]):
         self.iteration += 1
 
 
-def test_a_loader_that_counts_its_iterations_is_told_the_epoch() -> None:
-    """Hugging Face's Trainer takes as many batches as there are, and never asks for one more."""
-    said: dict[str, Any] = {}
-    a, b, again = (Worker(rank, 2, said) for rank in (0, 1, 1))  # the last in the place of the one before
+def test_loader_with_set_epoch_receives_the_epoch() -> None:
+    """Hugging Face's Trainer takes exactly len(loader) batches, so the iterator never finishes."""
+    store: dict[str, Any] = {}
+    a, b, again = (Worker(rank, 2, store) for rank in (0, 1, 1))  # the last in the place of the one before
     whole = {w: w.shard(Counting(numbers(40), 4)) for w in (a, b)}
     epochs = [[flat(w.epoch(whole[w], most=5)) for w in (a, b)] for _ in range(3)]
     assert [sorted(x + y) for x, y in epochs] == [list(range(40))] * 3
@@ -286,7 +289,7 @@ def test_a_loader_that_counts_its_iterations_is_told_the_epoch() -> None:
     assert flat(again.epoch(batches, most=5)) == epochs[2][1]
 
 
-def test_nothing_is_kept_of_data_sets_that_are_gone() -> None:
+def test_deleted_datasets_are_not_retained() -> None:
     (a,) = workers(1)
     for _ in range(5):
         a.epoch(a.shard(loader()))
@@ -317,7 +320,7 @@ class Own(Python):
 
 
 class Hidden(Python):
-    """Draws in a way that nobody can make common."""
+    """Draws from a source of randomness that cannot be seeded."""
 
     def __iter__(self) -> Iterator[int]:
         return iter(random.SystemRandom().sample(range(40), 40))
@@ -348,12 +351,12 @@ def parts_of(make: Callable[[], Any], count: int = 2) -> list[list[int]]:
 
 
 @pytest.mark.parametrize("sampler", [Python, Own])
-def test_custom_samplers_draw_alike_on_all_workers(sampler: type[Sampler[int]]) -> None:
+def test_custom_samplers_draw_the_same_order_on_all_workers(sampler: type[Sampler[int]]) -> None:
     first, second = parts_of(lambda: DataLoader(numbers(40), 4, sampler=sampler()))
     assert sorted(first + second) == list(range(40)) != first + second
 
 
-def test_a_sampler_that_cannot_draw_alike_is_refused() -> None:
+def test_unseedable_sampler_is_rejected() -> None:
     with pytest.raises(
         UsageError,
         match="worker-1 and worker-0 draw different orders of TensorDataset of 40 by Hidden of 40 in epoch 0",
@@ -361,7 +364,7 @@ def test_a_sampler_that_cannot_draw_alike_is_refused() -> None:
         parts_of(lambda: DataLoader(numbers(40), 4, sampler=Hidden()))
 
 
-def test_another_data_set_than_worker_0s_is_refused() -> None:
+def test_dataset_differing_from_rank_0s_is_rejected() -> None:
     a, b = workers(2)
     a.shard(DataLoader(numbers(13), 4))
     with pytest.raises(
@@ -371,7 +374,7 @@ def test_another_data_set_than_worker_0s_is_refused() -> None:
         list(b.shard(DataLoader(numbers(12), 4)))
 
 
-def test_a_random_split_that_differs_between_workers_is_refused() -> None:
+def test_random_split_differing_between_workers_is_rejected() -> None:
     a, b = workers(2)
     parts = [random_split(numbers(40), [30, 10], torch.Generator().manual_seed(s))[0] for s in (1, 1, 2)]
     a.shard(DataLoader(parts[0], 4))
@@ -381,7 +384,7 @@ def test_a_random_split_that_differs_between_workers_is_refused() -> None:
         list(b.shard(DataLoader(parts[2], 4)))
 
 
-def test_drawing_with_replacement_and_weights() -> None:
+def test_weighted_and_replacement_samplers_are_sharded() -> None:
     def weighted() -> DataLoader[Any]:
         return DataLoader(numbers(40), 4, sampler=WeightedRandomSampler([1.0] * 20 + [0.0] * 20, 100))
 
@@ -403,7 +406,7 @@ def test_custom_batch_samplers_are_divided_by_batch() -> None:
     assert sizes == [4, 4, 4], "the rest is filled up"
 
 
-def test_a_data_set_that_reads_whole_batches() -> None:
+def test_loader_without_automatic_batching_is_sharded() -> None:
     def bulk() -> DataLoader[Any]:
         return DataLoader(numbers(40), batch_size=None, sampler=BatchSampler(RandomSampler(range(40)), 4, False))
 
@@ -416,7 +419,7 @@ def test_a_data_set_that_reads_whole_batches() -> None:
     assert sorted(single[0] + single[1]) == list(range(40))
 
 
-def test_a_sampler_without_an_end() -> None:
+def test_infinite_sampler_is_sharded() -> None:
     parts = [flat(w.epoch(w.shard(DataLoader(numbers(40), 4, sampler=Endless())), most=5)) for w in workers(2)]
     assert sorted(parts[0] + parts[1]) == list(range(40))
     with pytest.raises(TypeError):
@@ -425,22 +428,22 @@ def test_a_sampler_without_an_end() -> None:
 
 @settings(max_examples=examples(80), deadline=None)
 @given(st.data())
-def test_every_sample_once_over_all_workers_whoever_looks(data: st.DataObject) -> None:
+def test_random_loaders_and_peeks_cover_every_sample(data: st.DataObject) -> None:
     count, size, world = data.draw(st.integers(1, 60)), data.draw(st.integers(1, 7)), data.draw(st.integers(1, 5))
     drop, seeds = data.draw(st.booleans()), data.draw(st.lists(st.integers(0, 9), min_size=world, max_size=world))
-    anew, epochs, most = (
+    shards_each_epoch, epochs, most = (
         data.draw(st.booleans()),
         data.draw(st.integers(1, 3)),
         data.draw(st.sampled_from([2, 1 << 30])),
     )
     sampler = data.draw(
-        st.sampled_from([RandomSampler, SequentialSampler, lambda it: SubsetRandomSampler(range(len(it)))])
+        st.sampled_from([RandomSampler, SequentialSampler, lambda dataset: SubsetRandomSampler(range(len(dataset)))])
     )
     team, held = workers(world), []
     for w, seed in zip(team, seeds, strict=True):
         torch.manual_seed(seed)
-        it = numbers(count)
-        w.loader = DataLoader(it, size, sampler=sampler(it), drop_last=drop)  # type: ignore[attr-defined]
+        dataset = numbers(count)
+        w.loader = DataLoader(dataset, size, sampler=sampler(dataset), drop_last=drop)  # type: ignore[attr-defined]
         if drop and len(w.loader) and not share_length(count, world, drop) // size:  # type: ignore[attr-defined]
             with pytest.raises(UsageError, match="less than one batch, which drop_last=True discards"):
                 w.shard(w.loader)  # type: ignore[attr-defined]
@@ -450,11 +453,11 @@ def test_every_sample_once_over_all_workers_whoever_looks(data: st.DataObject) -
         parts, steps = [], set()
         for w in team:
             peek = {s: data.draw(st.sampled_from(HOW)) for s in data.draw(st.sets(st.integers(-1, 4), max_size=2))}
-            batches = w.shard(w.loader) if anew else w.batches  # type: ignore[attr-defined]
+            batches = w.shard(w.loader) if shards_each_epoch else w.batches  # type: ignore[attr-defined]
 
             def during(step: int, w: Worker = w, peek: dict[int, str] = peek, batches: Any = batches) -> None:
                 if step in peek:
-                    held.append(looks(w, batches, peek[step]))
+                    held.append(peek_at(w, batches, peek[step]))
 
             during(-1)
             given = w.epoch(batches, most, during)
@@ -475,7 +478,7 @@ def test_every_sample_once_over_all_workers_whoever_looks(data: st.DataObject) -
 
 @settings(deadline=None)
 @given(st.integers(0, 50), st.integers(1, 9), st.booleans(), st.integers(1, 6))
-def test_shares(count: int, world: int, drop: bool, size: int) -> None:
+def test_shares_have_equal_length_and_interleave(count: int, world: int, drop: bool, size: int) -> None:
     parts = [list(share(range(count), rank, world, drop)) for rank in range(world)]
     assert {len(p) for p in parts} == {share_length(count, world, drop)}
     whole = [item for group in zip(*parts, strict=True) for item in group]
@@ -486,28 +489,28 @@ def test_shares(count: int, world: int, drop: bool, size: int) -> None:
 
 @pytest.mark.parametrize(("count", "world"), [(10, 4), (3, 8), (16, 4)])
 @pytest.mark.parametrize("drop", [True, False])
-def test_the_division_is_that_of_distributed_sampler(count: int, world: int, drop: bool) -> None:
+def test_sharding_matches_distributed_sampler(count: int, world: int, drop: bool) -> None:
     for rank in range(world):
         theirs = DistributedSampler(range(count), world, rank, shuffle=False, drop_last=drop)  # type: ignore[arg-type]
         if not drop or count >= world:
             assert list(share(range(count), rank, world, drop)) == list(theirs)
 
 
-def test_seeds_are_mixed() -> None:
+def test_mixed_seeds_are_distinct_and_in_range() -> None:
     assert len({mix(a, b) for a in range(50) for b in range(50)}) == 2500
     assert all(0 <= mix(-(2**63), i) < 2**63 for i in range(100))
 
 
-def test_common_random_numbers_leave_the_scripts_own_alone() -> None:
+def test_common_rng_leaves_the_scripts_rng_unchanged() -> None:
     class Owner:
         def __init__(self) -> None:
             self.own = [torch.Generator(), np.random.RandomState(4)]
 
     owner = Owner()
-    it, other = CommonRandom(1, [owner]), CommonRandom(1, [Owner()])
+    common, other = CommonRandom(1, [owner]), CommonRandom(1, [Owner()])
     before = torch.get_rng_state(), random.getstate()
     drawn = []
-    for each, holder in ((it, owner), (other, None)):
+    for each, holder in ((common, owner), (other, None)):
         with each.drawing():
             drawn.append((torch.rand(2).tolist(), random.random(), np.random.rand()))
             if holder:
@@ -518,18 +521,18 @@ def test_common_random_numbers_leave_the_scripts_own_alone() -> None:
     assert owner.own[0].initial_seed() == torch.Generator().initial_seed()  # type: ignore[union-attr]
 
 
-def test_an_epoch_without_steps_is_begun_again() -> None:
-    made = 0
-    epochs = Epochs(lambda: made)
+def test_epoch_without_steps_is_repeated() -> None:
+    steps = 0
+    epochs = Epochs(lambda: steps)
     first = epochs.begin()
     epochs.end(first)
     again = epochs.begin()
-    made = 1
+    steps = 1
     assert (first.epoch, again.epoch, epochs.begin().epoch) == (0, 0, 1)
 
 
 class Shuffled(IterableDataset[Any]):
-    """A stream in an order drawn anew each time; divided among a DataLoader's processes."""
+    """A stream that is reshuffled on each iteration and split among a DataLoader's processes."""
 
     def __init__(self, count: int = 48) -> None:
         self.count = count
@@ -541,14 +544,14 @@ class Shuffled(IterableDataset[Any]):
 
 
 @pytest.mark.parametrize("processes", [0, pytest.param(2, marks=pytest.mark.slow)])
-def test_streams_give_every_nth_batch(processes: int) -> None:
+def test_streams_are_sharded_by_batch(processes: int) -> None:
     a, b = workers(2)
     data = [Shuffled(), Shuffled()]
     orders = set()
     for epoch in range(2):
         parts = []
-        for w, it in zip((a, b), data, strict=True):
-            batches = w.shard(DataLoader(it, 4, num_workers=processes, persistent_workers=processes > 0))
+        for w, stream in zip((a, b), data, strict=True):
+            batches = w.shard(DataLoader(stream, 4, num_workers=processes, persistent_workers=processes > 0))
             if w is a and epoch == 0:
                 next(iter(batches))
             parts.append(flat(w.epoch(batches)))
@@ -568,7 +571,7 @@ class Batches:
             yield {"x": torch.full((2,), i + self.unlike), "text": ["a", "b"]}
 
 
-def test_other_iterables_of_batches() -> None:
+def test_plain_iterables_are_sharded_by_batch() -> None:
     parts = [[int(b["x"][0]) for b in w.epoch(w.shard(Batches(7)))] for w in workers(2)]
     assert parts == [[0, 2, 4], [1, 3, 5]], "an uneven rest is dropped"
     parts = [w.epoch(w.shard([10, 11, 12, 13])) for w in workers(2)]
@@ -576,7 +579,7 @@ def test_other_iterables_of_batches() -> None:
     assert len(workers(2)[0].shard([1, 2, 3])) == 1
 
 
-def test_a_stream_that_differs_gets_a_warning_unless_the_script_says_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_differing_streams_warn_unless_presharded_is_set(caplog: pytest.LogCaptureFixture) -> None:
     def read(presharded: bool | None) -> list[list[int]]:
         parts = [w.epoch(w.shard(Batches(4, unlike=100 * w.rank), presharded)) for w in workers(2)]
         return [[int(batch["x"][0]) for batch in part] for part in parts]
@@ -601,9 +604,7 @@ class Augmented(torch.utils.data.IterableDataset[float]):
 
 
 @pytest.mark.parametrize("make", [Augmented, lambda: iter(Augmented()), lambda: DataLoader(Augmented(), None)])
-def test_a_stream_with_random_augmentation_is_sharded_with_a_warning(
-    make: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_randomly_augmented_stream_is_sharded_with_a_warning(make: Any, caplog: pytest.LogCaptureFixture) -> None:
     parts = [[int(x) for x in w.epoch(w.shard(make()))] for w in workers(2)]
     assert parts == [[0, 2, 4, 6], [1, 3, 5, 7]]
     (warning,) = caplog.messages
@@ -611,7 +612,7 @@ def test_a_stream_with_random_augmentation_is_sharded_with_a_warning(
     assert "presharded=False" in warning
 
 
-def test_an_iterator_is_read_once_or_refused() -> None:
+def test_second_pass_over_an_iterator_is_rejected() -> None:
     (a,) = workers(1)
     batches = a.shard(iter([1, 2, 3]))
     assert a.epoch(batches) == [1, 2, 3]
@@ -619,14 +620,14 @@ def test_an_iterator_is_read_once_or_refused() -> None:
         next(iter(batches))
 
 
-def test_a_list_of_batches_is_read_in_each_epoch() -> None:
+def test_list_of_batches_is_read_in_each_epoch() -> None:
     (a,) = workers(1)
     batches = a.shard([1, 2, 3])
     assert [a.epoch(batches) for _ in range(2)] == [[1, 2, 3]] * 2
 
 
-def test_a_loader_that_one_worker_alone_reads_shifts_no_other() -> None:
-    """It is sharded anew in each epoch, and some workers never read it."""
+def test_loader_read_by_one_worker_does_not_shift_others() -> None:
+    """The loader is sharded again in each epoch, and only worker 0 reads it."""
     each = workers(2)
     test, shuffled, held = loader(8), loader(12), [None, None]
     for _ in range(3):
@@ -637,7 +638,7 @@ def test_a_loader_that_one_worker_alone_reads_shifts_no_other() -> None:
     assert len({w.shard(shuffled)._source.data_set.number for w in each}) == 1
 
 
-def test_a_loop_that_never_stops_ends_with_the_training(
+def test_endless_loop_exits_when_the_training_is_over(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(datasets, "WARN_AFTER", 2)
@@ -653,7 +654,7 @@ def test_a_loop_that_never_stops_ends_with_the_training(
     assert "end the script's loop when paceline.finished() is True" in caplog.text
 
 
-def test_an_object_may_begin_anew_and_give_itself() -> None:
+def test_restartable_iterator_is_read_in_each_epoch() -> None:
     class Prefetched:
         def __iter__(self) -> "Prefetched":
             self.left = iter([1, 2, 3])
@@ -672,7 +673,7 @@ def test_fewer_batches_than_workers_are_refused() -> None:
         [w.epoch(w.shard(Batches(2))) for w in workers(3)]
 
 
-def test_a_stream_that_is_at_its_end_for_ever_is_told_so() -> None:
+def test_exhausted_stream_raises_a_clear_error() -> None:
     class Lines(IterableDataset[int]):
         def __init__(self) -> None:
             self.opened = iter(range(6))
@@ -687,19 +688,19 @@ def test_a_stream_that_is_at_its_end_for_ever_is_told_so() -> None:
             w.epoch(w.shard(lines))
 
 
-def test_a_part_is_not_divided_again() -> None:
+def test_sharded_loader_is_not_sharded_again() -> None:
     (a,) = workers(1)
     batches = a.shard(loader())
     assert Training.shard(None, batches) is batches  # type: ignore[arg-type]
 
 
-def test_epochs_may_be_counted_of_the_loader_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_epochs_accepts_an_unsharded_loader(monkeypatch: pytest.MonkeyPatch) -> None:
     (a,) = workers(1)
     monkeypatch.setattr(paceline, "_training", lambda: a)
     assert paceline.epochs(loader(), 3) == range(3)
 
 
-def test_who_counts_the_batches_of_an_epoch_that_goes_on_is_told_what_to_do() -> None:
+def test_stop_iteration_after_resume_is_explained() -> None:
     resume = SimpleNamespace(snapshot=object(), is_before_position=False)
     backend = SimpleNamespace(resume=resume, explain=lambda error: error)
     training: Any = SimpleNamespace(backend=backend, _has_read_data=True, needs_dry_runs=False)
@@ -708,7 +709,7 @@ def test_who_counts_the_batches_of_an_epoch_that_goes_on_is_told_what_to_do() ->
     assert isinstance(Training._explain(training, StopIteration()), StopIteration)
 
 
-def test_what_gives_no_batches_is_refused_by_name() -> None:
+def test_unshardable_inputs_are_rejected_with_a_reason() -> None:
     (a,) = workers(1)
     with pytest.raises(UsageError, match="takes a DataLoader; create one for the TensorDataset"):
         a.shard(numbers(4))
@@ -718,7 +719,7 @@ def test_what_gives_no_batches_is_refused_by_name() -> None:
         a.shard(DataLoader(Shuffled(), 4, num_workers=2, in_order=False))
 
 
-def test_data_pipes_are_refused_by_name() -> None:
+def test_data_pipes_are_rejected() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         from torch.utils.data.datapipes.iter import IterableWrapper
@@ -728,29 +729,29 @@ def test_data_pipes_are_refused_by_name() -> None:
 
 
 class Longer(DistributedSampler[Any]):
-    """One of the script's own."""
+    """A script's own subclass of DistributedSampler."""
 
 
 @pytest.mark.parametrize("kind", [DistributedSampler, Longer])
-def test_a_distributed_sampler_of_the_script_is_honoured(kind: type[DistributedSampler[Any]]) -> None:
+def test_scripts_own_distributed_sampler_is_honoured(kind: type[DistributedSampler[Any]]) -> None:
     parts, plain = [], []
     for w in workers(2):
         sampler = kind(numbers(40), 2, w.rank, seed=5)
-        it = DataLoader(numbers(40), 4, sampler=sampler)
-        batches = w.shard(it)
+        data_loader = DataLoader(numbers(40), 4, sampler=sampler)
+        batches = w.shard(data_loader)
         batches.sampler.set_epoch(3)
         parts.append(flat(w.epoch(batches)))
-        plain.append(flat(list(it)))
+        plain.append(flat(list(data_loader)))
         assert len(batches) == 5
     assert parts == plain
     assert sorted(parts[0] + parts[1]) == list(range(40))
 
 
 @pytest.mark.parametrize("batch", [True, False])
-def test_a_distributed_sampler_for_another_place_is_refused(batch: bool) -> None:
+def test_distributed_sampler_with_wrong_rank_is_rejected(batch: bool) -> None:
     _, b = workers(2)
     sampler = DistributedSampler(numbers(40), 4, 0)
-    it = (
+    data_loader = (
         DataLoader(numbers(40), batch_sampler=BatchSampler(sampler, 4, False))
         if batch
         else DataLoader(numbers(40), 4, sampler=sampler)
@@ -758,11 +759,11 @@ def test_a_distributed_sampler_for_another_place_is_refused(batch: bool) -> None
     with pytest.raises(
         UsageError, match=r"DistributedSampler is for rank 0 of 4, but this is worker 1 of 2; pass it paceline.rank\(\)"
     ):
-        b.shard(it)
+        b.shard(data_loader)
 
 
 class Rows:
-    """As the map-style data sets of Hugging Face: rows are dicts, fetched many at a time, with a format."""
+    """A map-style dataset like Hugging Face's: rows are dicts, fetched in bulk and formatted."""
 
     def __init__(self, count: int, tensors: bool = False) -> None:
         self.count, self.tensors, self.fetched = count, tensors, 0
@@ -781,7 +782,7 @@ class Rows:
         return [self[i] for i in indices]
 
 
-def test_data_sets_of_rows_with_a_format() -> None:
+def test_hugging_face_style_dataset_reads_only_its_shard() -> None:
     seen = []
     for w in workers(2):
         data = Rows(40).with_format("torch")
@@ -792,8 +793,8 @@ def test_data_sets_of_rows_with_a_format() -> None:
     assert sorted(seen) == list(range(40))
 
 
-def test_samples_are_counted_in_the_batches_of_a_tokenizer() -> None:
-    """Its BatchEncoding is a UserDict, and no dict."""
+def test_samples_are_counted_in_tokenizer_batches() -> None:
+    """A tokenizer's BatchEncoding is a UserDict, not a dict."""
     (a,) = workers(1)
     rows = [{"input_ids": torch.zeros(7), "attention_mask": torch.ones(7)}] * 20
     loader = DataLoader(rows, 8, collate_fn=lambda given: UserDict(default_collate(given)))  # type: ignore[arg-type]
@@ -809,16 +810,21 @@ class Kept(DataLoader[Any]):
 
 
 @pytest.mark.parametrize("kind", [DataLoader, Kept])
-def test_it_answers_like_the_loader_and_leaves_it_as_it_is(kind: type[DataLoader[Any]]) -> None:
+def test_sharded_loader_proxies_the_unchanged_original(kind: type[DataLoader[Any]]) -> None:
     a, _ = workers(2)
-    it = kind(numbers(40), 4, shuffle=True, drop_last=True)
-    before = dict(vars(it))
-    batches = a.shard(it)
+    original = kind(numbers(40), 4, shuffle=True, drop_last=True)
+    before = dict(vars(original))
+    batches = a.shard(original)
     a.epoch(batches)
-    assert (batches.dataset, batches.sampler, batches.batch_size, batches.num_workers) == (it.dataset, it.sampler, 4, 0)
-    assert (len(batches), len(it), getattr(batches, "mark", None)) == (5, 10, getattr(it, "mark", None))
-    assert vars(it) == before
-    assert len(list(it)) == 10
+    assert (batches.dataset, batches.sampler, batches.batch_size, batches.num_workers) == (
+        original.dataset,
+        original.sampler,
+        4,
+        0,
+    )
+    assert (len(batches), len(original), getattr(batches, "mark", None)) == (5, 10, getattr(original, "mark", None))
+    assert vars(original) == before
+    assert len(list(original)) == 10
     assert len(list(copy.copy(batches))) == 5
     with pytest.raises(AttributeError):
         getattr(batches, "nothing")  # noqa: B009
@@ -834,7 +840,7 @@ class Indices(Dataset[int]):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("persistent", [True, False])
-def test_processes_that_prefetch(persistent: bool) -> None:
+def test_prefetching_loader_processes_are_sharded(persistent: bool) -> None:
     a, b = workers(2)
     both = {}
     for w in (a, b):
@@ -859,7 +865,7 @@ def rejected(worker: Worker, stale: bool) -> None:
     worker.training.last = LastStep(1, 9, not stale, "stale" if stale else "")
 
 
-def test_all_batches_of_an_accumulated_step_come_again() -> None:
+def test_rejected_accumulated_step_repeats_all_its_batches() -> None:
     (a,) = workers(1)
     a.training.recomputes = True
     other = Worker(0, 1, {})
@@ -875,7 +881,7 @@ def test_all_batches_of_an_accumulated_step_come_again() -> None:
     assert share_delay == [10 + i for i in given]
 
 
-def test_a_batch_does_not_come_again_to_an_optimizer_that_has_stepped_with_it() -> None:
+def test_batch_is_not_repeated_if_one_optimizer_accepted_it() -> None:
     (a,) = workers(1)
     a.training.recomputes = True
     given, outcomes = [], iter([(True, False), (False, False), (True, True), (False, True)])  # of two optimizers
@@ -898,7 +904,7 @@ def test_batches_are_kept_only_until_their_step_is_accepted() -> None:
 
 
 class Fresh:
-    """Counts the batches of it that are alive."""
+    """A source of batches that records which of them are still alive."""
 
     def __init__(self, alive: list[int]) -> None:
         self.alive = alive
@@ -918,7 +924,7 @@ class Fresh:
         return map(Batch, range(50))
 
 
-def test_who_fetches_ahead_gets_the_batch_again_whose_step_was_rejected() -> None:
+def test_prefetching_loop_repeats_the_rejected_batch() -> None:
     (a,) = workers(1)
     a.training.recomputes = True
     counted, outcomes = [], iter([False, False, False, True, False, True, True, False])  # whether it was too late

@@ -44,7 +44,7 @@ def test_shards_are_split_if_they_divide_evenly(count: int, presharded: bool | N
 
 
 @pytest.mark.parametrize("split", [split_dataset_by_node, lambda data, rank, count: data.shard(count, rank)])
-def test_a_dataset_that_is_already_split_gets_a_warning(split: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_already_split_dataset_warns(split: Any, caplog: pytest.LogCaptureFixture) -> None:
     [w.epoch(w.shard(DataLoader(split(files(4), w.rank, 2), 2))) for w in workers(2)]
     assert "may lose samples" in caplog.text
     assert "presharded=True" in caplog.text
@@ -60,7 +60,7 @@ def test_a_dataset_that_is_already_split_gets_a_warning(split: Any, caplog: pyte
     ],
     ids=["plain", "stateful", "stateful and whole", "a checkpoint of the whole stream"],
 )
-def test_a_resumed_run_gets_the_same_batches(kind: Any, saved_with: bool | None, resumed_with: bool | None) -> None:
+def test_resumed_stream_yields_the_same_batches(kind: Any, saved_with: bool | None, resumed_with: bool | None) -> None:
     def train(script: Script, presharded: bool | None) -> None:
         batches = script.worker.shard(kind(files(2 * WORLD_SIZE), 2), presharded)
         for _ in batches.epochs(3):
@@ -113,7 +113,7 @@ with torch.no_grad():
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["AllReduce", "ParameterServer"])
 @pytest.mark.sweep_except("AllReduce")
-def test_a_shorter_share_is_padded_in_training_only(run: Run, tmp_path: Path, topology: str) -> None:
+def test_shorter_shard_is_padded_only_in_training(run: Run, tmp_path: Path, topology: str) -> None:
     spec = {
         "strategy": "AllReduce" if topology == "AllReduce" else "Synchronous",
         "checkpoint": {"everySteps": 5, "keep": 9},

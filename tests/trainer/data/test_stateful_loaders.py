@@ -132,7 +132,7 @@ def train(script: Script, loader: Any, loop: str) -> None:
         if (name, loop) != ("restarting", "break")  # Its state cannot say that the loop has left the iteration.
     ],
 )
-def test_a_resumed_script_gets_the_same_batches(name: str, loop: str) -> None:
+def test_resumed_stateful_loader_yields_the_same_batches(name: str, loop: str) -> None:
     store: dict[str, Any] = {}
     whole = Script(0, store, b"", tuple(range(1, 7)))
     train(whole, LOADERS[name](), loop)
@@ -151,7 +151,7 @@ def test_completed_batches_are_not_read_again() -> None:
     assert queue.reads == (9 - 5) * WORLD_SIZE
 
 
-def test_a_state_that_is_not_plain_data_is_left_out_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_unserializable_loader_state_is_skipped_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     class Opaque(Queue):
         def state_dict(self) -> dict[str, Any]:
             return {"file": object()}

@@ -131,7 +131,7 @@ def test_steps_resumes_the_checkpoint_of_a_hand_written_loop():
     assert resumed.seen == whole.seen[6:10]
 
 
-def test_a_hand_written_loop_that_may_set_epochs_does_not_skip_them():
+def test_hand_written_loop_with_sampler_does_not_skip_epochs():
     data = numbers(24)
     loader = DataLoader(data, 3, sampler=DistributedSampler(data, WORLD_SIZE, 0))
     whole = Script(0, {}, b"", (10,))
@@ -140,14 +140,14 @@ def test_a_hand_written_loop_that_may_set_epochs_does_not_skip_them():
         hand_written(Script(0, {}, whole.states[10], ()), loader)
 
 
-def test_a_loop_whose_start_was_skipped_is_refused():
+def test_resume_that_skips_a_loops_start_is_rejected():
     whole = Script(0, {}, b"", (5,))
     within_epochs(whole, 6)
     with pytest.raises(UsageError, match="began in epoch 0, but this one begins in epoch 1"):
         within_epochs(Script(0, {}, whole.states[5], ()), 6)
 
 
-def test_a_finished_loop_can_be_extended():
+def test_finished_step_loop_can_be_extended():
     longer = Script(0, {}, b"", ())
     plain(longer)
     shorter = Script(0, {}, b"", (8,))
@@ -158,7 +158,7 @@ def test_a_finished_loop_can_be_extended():
     assert [(x.tolist(), step) for step, (x,) in loop] == [seen[:2] for seen in longer.seen[8:]]
 
 
-def test_a_recomputed_batch_keeps_its_step():
+def test_recomputed_batch_keeps_its_step_number():
     script = Script(0, {}, b"", ())
     training = script.worker.training
     training.recomputes = True
@@ -172,7 +172,7 @@ def test_a_recomputed_batch_keeps_its_step():
     assert seen[2] == seen[3]
 
 
-def test_standalone_steps_pass_through_epochs():
+def test_standalone_steps_advance_the_sampler_epoch():
     data = numbers(4)
     sampler = DistributedSampler(data, 1, 0)
     loop = paceline.steps(DataLoader(data, 2, sampler=sampler), 5)
@@ -180,7 +180,7 @@ def test_standalone_steps_pass_through_epochs():
     assert [(step, sampler.epoch) for step, _ in loop] == [(0, 0), (1, 0), (2, 1), (3, 1), (4, 2)]
 
 
-def test_an_exhausted_loader_is_refused():
+def test_steps_rejects_an_exhausted_loader():
     with pytest.raises(UsageError, match="no batch from its loader after 2 of 5 steps"):
         list(paceline.steps(iter([1, 2]), 5))
     script = Script(0, {}, b"", ())
@@ -189,6 +189,6 @@ def test_an_exhausted_loader_is_refused():
 
 
 @pytest.mark.parametrize("total", [-1, 1e3, None])
-def test_total_must_be_a_count(total):
+def test_steps_rejects_an_invalid_total(total):
     with pytest.raises(UsageError, match="whole number of steps"):
         paceline.steps([1], total)
