@@ -35,9 +35,9 @@ for index, batch in enumerate(batches):
 @pytest.fixture
 def history(tmp_path: Path) -> RunHistory:
     """Return the history of a run that has used its only restart to replace a killed worker."""
-    asked = manifest(["true"], "AllReduce", checkpoint={"everySteps": 5}, runPolicy={"backoffLimit": 1})
+    document = manifest(["true"], "AllReduce", checkpoint={"everySteps": 5}, runPolicy={"backoffLimit": 1})
     (tmp_path / "manifest.yaml").touch()
-    history = RunHistory(Request(tmp_path, "", DistributedTraining.model_validate(asked), tmp_path))
+    history = RunHistory(Request(tmp_path, "", DistributedTraining.model_validate(document), tmp_path))
     assert "restart 1 of 1" in history.replaced(worker("worker-1", KILLED))
     return history
 
@@ -46,29 +46,29 @@ def worker(name: str, failure: dict[str, Any]) -> Any:
     return SimpleNamespace(name=name, is_worker=True, failure=lambda: failure)
 
 
-def test_the_fallback_to_a_full_restart_is_free_only_once(history: RunHistory) -> None:
+def test_fallback_to_full_restart_is_uncounted_only_once(history: RunHistory) -> None:
     assert history.should_restart_all(LOST_A_PEER)
     assert "not counted as a restart" in history.prepare_restart(LOST_A_PEER, None)
     assert not history.should_restart_all(LOST_A_PEER)
 
 
 @pytest.mark.parametrize("failure", [KILLED, ABORTED], ids=["killed", "aborted"])
-def test_a_second_crash_counts(history: RunHistory, failure: dict[str, Any]) -> None:
+def test_second_crash_counts_against_backoff_limit(history: RunHistory, failure: dict[str, Any]) -> None:
     assert not history.should_restart_all(failure)
 
 
-def test_a_timeout_long_after_the_loss_counts(history: RunHistory) -> None:
+def test_late_peer_timeout_counts_against_backoff_limit(history: RunHistory) -> None:
     history.began -= 24 * 3600
     assert not history.should_restart_all(LOST_A_PEER)
 
 
-def test_replacing_a_victim_counts_only_if_it_was_a_replacement(history: RunHistory) -> None:
+def test_secondary_failure_counts_only_for_a_replacement(history: RunHistory) -> None:
     assert "not counted as a restart" in history.replaced(worker("worker-0", LOST_A_PEER))
     assert "restart 2 of" in history.replaced(worker("worker-0", LOST_A_PEER))
 
 
 @pytest.mark.slow
-def test_a_script_that_accumulates_survives_one_kill_with_a_limit_of_one(run: Run, tmp_path: Path) -> None:
+def test_accumulating_script_survives_a_kill_with_limit_1(run: Run, tmp_path: Path) -> None:
     script = ACCUMULATES.replace("MARK", str(tmp_path / "killed"))
     outcome = run(script, strategy="AllReduce", checkpoint={"everySteps": 1}, runPolicy={"backoffLimit": 1})
     assert outcome.code == 0, outcome.output

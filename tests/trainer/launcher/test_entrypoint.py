@@ -36,7 +36,7 @@ def start(*command: str, **environment: str) -> "subprocess.Popen[str]":
         ([], 2),
     ],
 )
-def test_the_exit_code_is_the_scripts(command: list[str], code: int) -> None:
+def test_entrypoint_returns_the_scripts_exit_code(command: list[str], code: int) -> None:
     process = start(*command)
     _, errors = process.communicate(timeout=30)
     assert process.returncode == code, errors
@@ -54,7 +54,7 @@ def test_signals_are_forwarded() -> None:
     assert process.returncode == 3
 
 
-def test_what_a_shell_runs_may_save_before_it_ends() -> None:
+def test_child_of_a_shell_can_save_on_sigterm() -> None:
     saves = (
         "import signal, sys, time\n"
         "def save(*_): time.sleep(0.5); print('saved', flush=True); sys.exit(0)\n"
@@ -69,7 +69,7 @@ def test_what_a_shell_runs_may_save_before_it_ends() -> None:
 
 
 @pytest.mark.real_start
-def test_it_hears_signals_before_it_imports_anything_slow() -> None:
+def test_signal_handler_is_installed_before_slow_imports() -> None:
     script = (
         "import signal, sys; from paceline import entrypoint; sys.modules['paceline.launcher.supervisor'] = None\n"
         "try: entrypoint.main()\n"
@@ -80,7 +80,7 @@ def test_it_hears_signals_before_it_imports_anything_slow() -> None:
     assert (done.stdout, done.returncode) == ("True False\n", 128 + signal.SIGTERM), done.stderr
 
 
-def test_a_signal_that_comes_while_a_process_is_being_started_is_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_during_process_start_is_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
     begun, before = subprocess.Popen, {n: signal.getsignal(n) for n in supervisor.FORWARDED}
 
     def begin(*arguments: Any, **more: Any) -> Any:
@@ -96,13 +96,13 @@ def test_a_signal_that_comes_while_a_process_is_being_started_is_forwarded(monke
             signal.signal(number, handler)
 
 
-def test_each_process_of_a_pod_has_a_rank_a_gpu_and_a_port() -> None:
+def test_each_process_gets_a_rank_gpu_and_port() -> None:
     script = 'echo "$PACELINE_ORDINAL $LOCAL_RANK $CUDA_VISIBLE_DEVICES $PACELINE_METRICS"'
     output, errors = start("sh", "-c", script, **MULTIPLE).communicate(timeout=30)
     assert sorted(output.splitlines()) == ["3 0 0 0.0.0.0:9090", "4 0 1 0.0.0.0:9091", "5 0 2 0.0.0.0:9092"], errors
 
 
-def test_the_first_that_fails_ends_the_others_and_gives_the_code() -> None:
+def test_first_failure_stops_the_others_and_sets_exit_code() -> None:
     process = start("sh", "-c", '[ "$PACELINE_ORDINAL" = 4 ] && exit 5; exec sleep 60', **MULTIPLE)
     process.communicate(timeout=30)
     assert process.returncode == 5

@@ -1,4 +1,4 @@
-"""Bad input and failing scripts: the exit code, and what is said."""
+"""Exit codes and error messages for bad input and failing scripts."""
 
 import os
 import shlex
@@ -23,25 +23,47 @@ from tests.support.trainer.failures import SCRIPT, with_line
     [
         ("raise RuntimeError('broken at import')", "RuntimeError: broken at import"),
         (with_line("STEP", "if step == 10: raise KeyError('at ten')"), "KeyError: 'at ten'"),
-        (with_line("STEP", "if paceline.rank() == 1 and step == 3: raise ValueError('only me')"), "worker-1: ValueError: only me"),
-        (with_line("STEP", "if paceline.rank() == 1 and step == 3: import os; os.kill(os.getpid(), 9)"), "worker-1: was killed by signal SIGKILL"),
+        (
+            with_line("STEP", "if paceline.rank() == 1 and step == 3: raise ValueError('only me')"),
+            "worker-1: ValueError: only me",
+        ),
+        (
+            with_line("STEP", "if paceline.rank() == 1 and step == 3: import os; os.kill(os.getpid(), 9)"),
+            "worker-1: was killed by signal SIGKILL",
+        ),
         ("import time; print('hello'); time.sleep(1)", "exited without calling paceline.distribute()"),
-        (with_line("AFTER", "paceline.distribute(model, optimizer)"), "UsageError: paceline.distribute() was already called"),
-        (with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Linear(5, 2); optimizer = torch.optim.SGD(model.parameters(), lr=0.01)"),
-         "ModelMismatch: worker-1 trains a different model from worker-0: parameters: weight [2, 5] float32 instead of weight [2, 4] float32"),
-        (with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Sequential(model)"),
-         "ModelMismatch: worker-1 trains a different model from worker-0: parameters: 0.weight [2, 4] float32 instead of weight [2, 4] float32"),
-        (with_line("SETUP", "optimizer = torch.optim.Adafactor(model.parameters())"), "Adafactor cannot run on a parameter server"),
-        (with_line("SETUP", "optimizer = torch.optim.Adam(model.parameters(), differentiable=True)"), "differentiable=True cannot run on a parameter server"),
+        (
+            with_line("AFTER", "paceline.distribute(model, optimizer)"),
+            "UsageError: paceline.distribute() was already called",
+        ),
+        (
+            with_line(
+                "SETUP",
+                "if paceline.rank() == 1: model = torch.nn.Linear(5, 2); optimizer = torch.optim.SGD(model.parameters(), lr=0.01)",
+            ),
+            "ModelMismatch: worker-1 trains a different model from worker-0: parameters: weight [2, 5] float32 instead of weight [2, 4] float32",
+        ),
+        (
+            with_line("SETUP", "if paceline.rank() == 1: model = torch.nn.Sequential(model)"),
+            "ModelMismatch: worker-1 trains a different model from worker-0: parameters: 0.weight [2, 4] float32 instead of weight [2, 4] float32",
+        ),
+        (
+            with_line("SETUP", "optimizer = torch.optim.Adafactor(model.parameters())"),
+            "Adafactor cannot run on a parameter server",
+        ),
+        (
+            with_line("SETUP", "optimizer = torch.optim.Adam(model.parameters(), differentiable=True)"),
+            "differentiable=True cannot run on a parameter server",
+        ),
     ],
-)  # fmt: skip
+)
 @pytest.mark.sweep_except(
     "raise RuntimeError('broken at import')-RuntimeError: broken at import",
     "script3-worker-1: was killed by signal SIGKILL",
     "script6-message6",
     "script9-differentiable=True cannot run on a parameter server",
 )
-def test_a_failing_script_is_named_with_its_error(run: Run, script: str, message: str) -> None:
+def test_failing_script_is_reported_with_its_error(run: Run, script: str, message: str) -> None:
     outcome = run(script)
     assert outcome.code == 1, outcome.output
     assert message in outcome.output
@@ -50,7 +72,7 @@ def test_a_failing_script_is_named_with_its_error(run: Run, script: str, message
 
 
 @pytest.mark.slow
-def test_one_worker_that_crashes_in_a_ring_is_named(run: Run) -> None:
+def test_crashed_all_reduce_worker_is_named(run: Run) -> None:
     script = with_line("STEP", "if paceline.rank() == 1 and step == 3: raise ValueError('only me')")
     outcome = run(script, strategy="AllReduce")
     assert outcome.code == 1
@@ -58,7 +80,7 @@ def test_one_worker_that_crashes_in_a_ring_is_named(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_deadline_ends_a_training(run: Run) -> None:
+def test_exceeded_deadline_fails_the_run(run: Run) -> None:
     outcome = run(with_line("STEP", "import time; time.sleep(60)"), runPolicy={"activeDeadlineSeconds": 4})
     assert outcome.code == 1
     assert "spec.runPolicy.activeDeadlineSeconds, 4 s" in outcome.output
@@ -69,7 +91,7 @@ def test_the_deadline_ends_a_training(run: Run) -> None:
     ("strategy", "what"), [("Synchronous", "which sent nothing"), ("AllReduce", "which did not finish step 4")]
 )
 @pytest.mark.sweep_except("AllReduce-which did not finish step 4")
-def test_a_silent_worker_is_named_when_time_is_up(run: Run, strategy: str, what: str) -> None:
+def test_timeout_names_the_silent_worker(run: Run, strategy: str, what: str) -> None:
     script = with_line("STEP", "import time; time.sleep([0, 60, 1][paceline.rank()] if step == 3 else 0)")
     outcome = run(script, strategy=strategy, workers=3, gradients={"timeoutSeconds": 4})
     assert outcome.code == 1
@@ -91,7 +113,7 @@ paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_a_worker_that_does_not_come_is_named_when_time_is_up(run: Run, strategy: str) -> None:
+def test_start_timeout_names_the_missing_worker(run: Run, strategy: str) -> None:
     outcome = run(LATE, strategy=strategy, runPolicy={"startTimeoutSeconds": 6})
     assert outcome.code == 1
     assert (
@@ -101,32 +123,36 @@ def test_a_worker_that_does_not_come_is_named_when_time_is_up(run: Run, strategy
 
 
 @pytest.mark.slow
-def test_workers_of_a_ring_that_make_different_numbers_of_steps_are_named(run: Run) -> None:
+def test_all_reduce_worker_that_leaves_early_is_named(run: Run) -> None:
     outcome = run(with_line("STEP", "if paceline.rank() == 1 and step == 3: break"), strategy="AllReduce", workers=3)
     assert outcome.code == 1
     assert "PeerLost: worker-1 left before step 4" in outcome.result["error"]["message"]
 
 
 @pytest.mark.slow
-def test_the_workers_of_a_ring_may_start_one_after_the_other(run: Run) -> None:
+def test_all_reduce_workers_may_start_at_different_times(run: Run) -> None:
     script = with_line("SETUP", "import time; time.sleep(5 * paceline.rank())")
     outcome = run(script, strategy="AllReduce", gradients={"timeoutSeconds": 3})
     assert outcome.code == 0, outcome.output
 
 
-def refused(tmp_path: Path, *arguments: str, cmd: list[str] | None = None, **asked: object) -> str:
-    file = write(tmp_path, SCRIPT, manifest(cmd or ["python", "train.py"], **asked))  # type: ignore[arg-type]
+def refused(tmp_path: Path, *arguments: str, cmd: list[str] | None = None, **spec: object) -> str:
+    file = write(tmp_path, SCRIPT, manifest(cmd or ["python", "train.py"], **spec))  # type: ignore[arg-type]
     done = subprocess.run(
-        command(file, tmp_path / "run", *arguments), cwd=tmp_path, env=environment(), capture_output=True, text=True,
+        command(file, tmp_path / "run", *arguments),
+        cwd=tmp_path,
+        env=environment(),
+        capture_output=True,
+        text=True,
         timeout=30,
-    )  # fmt: skip
+    )
     assert done.returncode == 2, done.stdout + done.stderr
     assert done.stdout == ""
     return done.stderr
 
 
 @pytest.mark.parametrize(
-    ("arguments", "asked", "message"),
+    ("arguments", "spec", "message"),
     [
         ([], {"cmd": ["python", "missing.py"]}, "there is no script 'missing.py'"),
         ([], {"cmd": ["python", "-m", "no.such.module"]}, "there is no module 'no.such.module'"),
@@ -140,14 +166,14 @@ def refused(tmp_path: Path, *arguments: str, cmd: list[str] | None = None, **ask
         (["--slow", "worker-1=fast"], {}, "not a slowdown"),
         (["--slow", "ps-0=1s"], {}, "expected a worker and a slowdown"),
         (["--replay", "nothing"], {"strategy": "Asynchronous"}, "is not a run folder"),
-        (["--replay", "nothing"], {}, f"only {either(lambda it: it.knobs.order_matters)} runs need it"),
+        (["--replay", "nothing"], {}, f"only {either(lambda mode: mode.knobs.order_matters)} runs need it"),
         (["--port", "70000"], {}, "70000 is not a port"),
     ],
 )
 def test_bad_input_is_refused_before_anything_starts(
-    tmp_path: Path, arguments: list[str], asked: dict[str, object], message: str
+    tmp_path: Path, arguments: list[str], spec: dict[str, object], message: str
 ) -> None:
-    assert message in refused(tmp_path, *arguments, **asked)
+    assert message in refused(tmp_path, *arguments, **spec)
 
 
 @pytest.mark.parametrize(
@@ -163,24 +189,28 @@ def test_bad_input_is_refused_before_anything_starts(
         (["./logs"], 0o755, "'./logs' is a folder"),
     ],
 )
-def test_a_program_that_cannot_be_started_is_refused(tmp_path: Path, cmd: list[str], mode: int, message: str) -> None:
+def test_non_executable_program_is_rejected(tmp_path: Path, cmd: list[str], mode: int, message: str) -> None:
     (tmp_path / "train.sh").write_text("#!/bin/sh\necho started\n")
     (tmp_path / "train.sh").chmod(mode)
     (tmp_path / "logs").mkdir()
     assert message in refused(tmp_path, cmd=cmd)
 
 
-def test_the_path_of_the_file_is_the_one_that_is_searched(tmp_path: Path) -> None:
-    asked = manifest(["only-here"], workers=1)
-    container = asked["spec"]["workers"]["template"]["spec"]["containers"][0]
+def test_program_is_searched_on_the_manifests_path(tmp_path: Path) -> None:
+    document = manifest(["only-here"], workers=1)
+    container = document["spec"]["workers"]["template"]["spec"]["containers"][0]
     container["env"] = [{"name": "PATH", "value": "bin:/usr/bin"}]
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/only-here").write_text("#!/bin/sh\necho started\nexit 5\n")
     (tmp_path / "bin/only-here").chmod(0o755)
     done = subprocess.run(
-        command(write(tmp_path, SCRIPT, asked), tmp_path / "run"), cwd=tmp_path, env=environment(),
-        capture_output=True, text=True, timeout=60,
-    )  # fmt: skip
+        command(write(tmp_path, SCRIPT, document), tmp_path / "run"),
+        cwd=tmp_path,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     assert "[worker-0] started" in done.stdout, done.stderr
     assert "worker-0: exited with code 5" in done.stdout
 
@@ -188,7 +218,7 @@ def test_the_path_of_the_file_is_the_one_that_is_searched(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "message"), [("echo started", "Exec format error"), ("#!/no/such/shell", "No such file or directory")]
 )
-def test_a_program_that_the_system_does_not_start_is_bad_input_too(tmp_path: Path, text: str, message: str) -> None:
+def test_exec_failure_is_reported_as_bad_input(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "train.sh").write_text(text)
     (tmp_path / "train.sh").chmod(0o755)
     file = write(tmp_path, SCRIPT, manifest(["./train.sh"]))
@@ -200,26 +230,26 @@ def test_a_program_that_the_system_does_not_start_is_bad_input_too(tmp_path: Pat
     assert "Traceback" not in done.stdout + done.stderr
 
 
-def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         assert f"--port: port {port} is in use" in refused(tmp_path, "--port", str(port))
         assert list((tmp_path / "run").iterdir()) == [], "nothing has begun, and the same folder can be given again"
 
 
-def test_a_run_folder_that_cannot_be_made(tmp_path: Path) -> None:
+def test_uncreatable_run_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("a file")
     assert "--run-dir" in refused(tmp_path)
 
 
-def test_what_has_no_meaning_on_one_machine_is_named() -> None:
-    found = manifest(
+def test_cluster_only_fields_are_listed() -> None:
+    document = manifest(
         ["python", "train.py"], "AllReduce", allReduce={"template": {"spec": {"containers": [{"name": "server"}]}}}
     )
-    found["spec"]["runPolicy"] = {"managedBy": "example.com/other"}
-    training = DistributedTraining.model_validate(found)
-    asked = preflight.Request(Path("x.yaml"), "", training, Path("run"))
-    assert preflight.cluster_only(asked) == ["spec.runPolicy.managedBy", "spec.allReduce.template"]
+    document["spec"]["runPolicy"] = {"managedBy": "example.com/other"}
+    training = DistributedTraining.model_validate(document)
+    request = preflight.Request(Path("x.yaml"), "", training, Path("run"))
+    assert preflight.cluster_only(request) == ["spec.runPolicy.managedBy", "spec.allReduce.template"]
 
 
 @pytest.mark.parametrize(
@@ -234,13 +264,15 @@ def test_what_has_no_meaning_on_one_machine_is_named() -> None:
         ("kind: Pod", "kind: 'Pod' is not allowed"),
     ],
 )
-def test_a_file_that_is_no_manifest(tmp_path: Path, text: str, message: str) -> None:
+def test_validate_rejects_a_file_that_is_not_a_manifest(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "x.yaml"
     file.write_text(text)
     done = subprocess.run(
         [sys.executable, "-m", "paceline.cli", "validate", str(file), str(tmp_path / "gone.yaml")],
-        capture_output=True, text=True, timeout=30,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=30,
+    )
     assert done.returncode == 2
     assert message in done.stderr
     assert "gone.yaml: there is no such file" in done.stderr
@@ -250,8 +282,8 @@ def test_a_file_that_is_no_manifest(tmp_path: Path, text: str, message: str) -> 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a mount namespace of its own, and so root")
 @pytest.mark.parametrize(("size", "seconds"), [("4k", 600), ("40k", 3)], ids=["at once", "later"])
 @pytest.mark.cluster
-def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, seconds: int) -> None:
-    """After the `seconds` for which room is waited for; without them, where nothing has begun."""
+def test_full_disk_fails_the_run_with_a_clear_error(tmp_path: Path, size: str, seconds: int) -> None:
+    """The run fails after waiting `seconds` for space, or immediately if it has not started yet."""
     file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))
     (tmp_path / "disk").mkdir()
     (tmp_path / "sitecustomize.py").write_text(
@@ -260,9 +292,12 @@ def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, s
     ours = shlex.join(command(file, tmp_path / "disk/run"))
     mounted = f"mount -t tmpfs -o size={size} none {tmp_path}/disk && cd {tmp_path} && exec {ours}"
     done = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", mounted], env=environment() | {"PYTHONPATH": str(tmp_path)},
-        capture_output=True, text=True, timeout=120,
-    )  # fmt: skip
+        ["unshare", "--mount", "sh", "-c", mounted],
+        env=environment() | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
     assert done.returncode == 1, done.stdout
     assert "No space left on device" in done.stdout + done.stderr
 
@@ -279,8 +314,8 @@ def test_a_full_disk_ends_the_run_with_that_message(tmp_path: Path, size: str, s
         ),
     ],
 )
-def test_why_a_script_ended_is_what_ended_it(tmp_path: Path, script: str, message: str) -> None:
-    """Of one that Python cannot read there is no traceback, and one that was caught has ended nothing."""
+def test_failure_message_is_the_error_that_ended_the_script(tmp_path: Path, script: str, message: str) -> None:
+    """A syntax error has no traceback, and a caught exception is not the cause."""
     (tmp_path / "train.py").write_text(script)
     start = Start("worker-0", [sys.executable, "train.py"], {}, tmp_path, tmp_path / "log", tmp_path / "failure", ())
     replica = Replica(start, lambda name, line: None)

@@ -44,6 +44,6 @@ def test_workers_flush_open_files_and_share_a_hash_seed(
 @pytest.mark.parametrize(
     ("variables", "seed"), [({}, "0"), ({"PYTHONHASHSEED": ""}, "0"), ({"PYTHONHASHSEED": "7"}, "7")]
 )
-def test_a_pod_fixes_the_hash_seed_unless_the_user_sets_one(variables: dict[str, str], seed: str) -> None:
+def test_pod_fixes_the_hash_seed_unless_the_user_sets_one(variables: dict[str, str], seed: str) -> None:
     entrypoint = [sys.executable, "-P", "-m", "paceline.entrypoint"]
     assert printed_hash(*entrypoint, PACELINE_ROLE="worker", **variables) == printed_hash(PYTHONHASHSEED=seed)

@@ -21,12 +21,12 @@ BUSY = "import subprocess, sys\nsubprocess.run([sys.executable, '-c', 'x = bytea
 
 def rows(folder: Path, name: str) -> list[dict[str, str]]:
     file = folder / machine_log.FILE
-    found = list(csv.DictReader(file.read_text().splitlines())) if file.exists() else []
-    return [row for row in found if row["name"] == name]
+    all_rows = list(csv.DictReader(file.read_text().splitlines())) if file.exists() else []
+    return [row for row in all_rows if row["name"] == name]
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="machine: no /proc")
-def test_a_process_counts_with_those_that_it_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_usage_includes_its_children(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine_log, "SAMPLE_SECONDS", 0.05)
     log = MachineLog(tmp_path)
     with subprocess.Popen([sys.executable, "-c", BUSY], process_group=0) as process:
@@ -42,21 +42,23 @@ def test_a_process_counts_with_those_that_it_started(tmp_path: Path, monkeypatch
             os.killpg(process.pid, 9)
     assert rows(tmp_path, "gone") == []
     assert rows(tmp_path, machine_log.MACHINE)
-    found = machine.section(tmp_path, time.time() - 100, 100.0)
-    assert found is not None
-    assert [chart.caption.split(",")[0] for chart in found.charts] == [
-        "CPU cores in use; for a GPU the fraction of time it was busy", "Memory", "Network traffic of the whole machine",
-    ]  # fmt: skip
+    section = machine.section(tmp_path, time.time() - 100, 100.0)
+    assert section is not None
+    assert [chart.caption.split(",")[0] for chart in section.charts] == [
+        "CPU cores in use; for a GPU the fraction of time it was busy",
+        "Memory",
+        "Network traffic of the whole machine",
+    ]
 
 
-def test_a_full_disk_ends_nothing() -> None:
+def test_unwritable_machine_log_is_ignored() -> None:
     log = MachineLog(Path("/proc/none"))
     log.sample({"worker-0": os.getpid()})
 
 
 @pytest.mark.parametrize("fails", ["nvmlInit", "nvmlDeviceGetCount", "nvmlDeviceGetUtilizationRates"])
-def test_a_gpu_that_does_not_answer_ends_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: str) -> None:
-    """NVIDIA's library with one GPU, of which one call fails: the thread that samples also asks how the run is."""
+def test_nvml_errors_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: str) -> None:
+    """The thread that samples the GPUs also polls the run's status, so it must survive."""
 
     def broken(*_: Any) -> None:
         raise pynvml.NVMLError(pynvml.NVML_ERROR_GPU_IS_LOST)
@@ -69,15 +71,15 @@ def test_a_gpu_that_does_not_answer_ends_nothing(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.skipif(not machine_log._gpus(), reason="machine: no GPU")
-def test_gpus_tell_what_they_do(tmp_path: Path) -> None:
+def test_gpu_memory_is_logged(tmp_path: Path) -> None:
     MachineLog(tmp_path).sample({})
     assert int(rows(tmp_path, "gpu-0")[0]["memory"]) > 0
 
 
-def test_rubbish_is_left_out(tmp_path: Path) -> None:
+def test_malformed_machine_log_rows_are_skipped(tmp_path: Path) -> None:
     assert machine.section(tmp_path, 0.0, 10.0) is None
     (tmp_path / machine.FILE).write_text("time,name,processors,memory,network\n1,a,x,,\n2,b,1e99,,\n3,c,1.5,,\n4,d")
-    found = machine.section(tmp_path, 0.0, 10.0)
-    assert found is not None
-    assert len(found.charts) == 1
-    assert found.charts[0].legend == []
+    section = machine.section(tmp_path, 0.0, 10.0)
+    assert section is not None
+    assert len(section.charts) == 1
+    assert section.charts[0].legend == []

@@ -1,4 +1,4 @@
-"""Where a manifest may come from, and where what it runs is looked for."""
+"""Where a manifest can come from, and where its command is searched for."""
 
 import subprocess
 import sys
@@ -25,7 +25,7 @@ def paceline(folder: Path, *words: str, **given: Any) -> subprocess.CompletedPro
 
 
 @pytest.mark.slow
-def test_a_script_beside_its_file_is_found_from_elsewhere(tmp_path: Path) -> None:
+def test_script_next_to_the_manifest_is_found(tmp_path: Path) -> None:
     (tmp_path / "examples").mkdir()
     beside = "from pathlib import Path; print(Path('beside.txt').read_text())\n"
     (tmp_path / "examples/beside.txt").write_text("what lies beside it")
@@ -38,7 +38,7 @@ def test_a_script_beside_its_file_is_found_from_elsewhere(tmp_path: Path) -> Non
     assert len(list(tmp_path.glob("runs/*/result.json"))) == 1, "results are where the user is"
 
 
-def test_a_script_here_comes_first(tmp_path: Path) -> None:
+def test_script_in_the_current_folder_takes_precedence(tmp_path: Path) -> None:
     (tmp_path / "examples").mkdir()
     write(tmp_path / "examples", "print('next to the manifest')", manifest(["python", "train.py"], workers=1))
     (tmp_path / "train.py").write_text("print('here'); raise SystemExit(3)")
@@ -47,7 +47,7 @@ def test_a_script_here_comes_first(tmp_path: Path) -> None:
     assert "next to the manifest" not in done.stdout
 
 
-def test_a_script_that_is_nowhere_is_said_with_both_places(
+def test_missing_script_error_names_both_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "examples").mkdir()
@@ -55,8 +55,8 @@ def test_a_script_that_is_nowhere_is_said_with_both_places(
     file.write_text(yaml.safe_dump(manifest(["python", "train.py"])))
     monkeypatch.chdir(tmp_path)
     assert cli.main(["run", str(file)]) == 2
-    said = f"there is no script 'train.py' in {tmp_path}, nor next to the manifest in {tmp_path / 'examples'}"
-    assert said in capsys.readouterr().err
+    message = f"there is no script 'train.py' in {tmp_path}, nor next to the manifest in {tmp_path / 'examples'}"
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -72,25 +72,27 @@ def test_a_script_that_is_nowhere_is_said_with_both_places(
         ("-W ignore tarin.py", False),
     ],
 )
-def test_what_python_is_to_run_is_found_behind_its_options(words: str, is_there: bool, tmp_path: Path) -> None:
+def test_script_is_found_after_python_options(words: str, is_there: bool, tmp_path: Path) -> None:
     file = write(tmp_path, "", manifest(["python", *words.split()]))
-    asked = DistributedTraining.model_validate(yaml.safe_load(file.read_text()))
-    assert bool(preflight._command_problems(Request(file, "", asked, tmp_path), tmp_path)) is not is_there
+    training = DistributedTraining.model_validate(yaml.safe_load(file.read_text()))
+    assert bool(preflight._command_problems(Request(file, "", training, tmp_path), tmp_path)) is not is_there
 
 
-def test_variables_stand_in_commands_as_in_kubernetes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_variables_expand_as_in_kubernetes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOKEN", "mine")
-    asked = manifest(["python", "train.py", "--lr=$(LR)", "$(GONE) $$(LR) $HOME $(date) $(TOKEN)"])
-    asked["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [
-        {"name": "BASE", "value": "0.1"}, {"name": "LR", "value": "$(BASE)5"}, {"name": "TOKEN", "valueFrom": {}},
-    ]  # fmt: skip
-    request = Request(tmp_path, "", DistributedTraining.model_validate(asked), tmp_path)
+    document = manifest(["python", "train.py", "--lr=$(LR)", "$(GONE) $$(LR) $HOME $(date) $(TOKEN)"])
+    document["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [
+        {"name": "BASE", "value": "0.1"},
+        {"name": "LR", "value": "$(BASE)5"},
+        {"name": "TOKEN", "valueFrom": {}},
+    ]
+    request = Request(tmp_path, "", DistributedTraining.model_validate(document), tmp_path)
     assert request.variables["LR"] == "0.15"
     assert request.command[2:] == ["--lr=0.15", "$(GONE) $(LR) $HOME $(date) mine"]
 
 
 @pytest.mark.sweep
-def test_a_manifest_from_standard_input(tmp_path: Path) -> None:
+def test_manifest_can_come_from_stdin(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("print('begun'); raise SystemExit(3)")
     done = paceline(tmp_path, "run", "-", input=yaml.safe_dump(manifest(["python", "train.py"], workers=1)))
     assert done.returncode == 1
@@ -100,13 +102,13 @@ def test_a_manifest_from_standard_input(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_large_template_runs(tmp_path: Path) -> None:
-    asked = manifest(["python", "train.py", "x" * 100_000], workers=1)
-    template = asked["spec"]["workers"]["template"]
+def test_large_pod_template_runs(tmp_path: Path) -> None:
+    document = manifest(["python", "train.py", "x" * 100_000], workers=1)
+    template = document["spec"]["workers"]["template"]
     template["metadata"] = {"annotations": {"note": "x" * 200_000}}
     template["spec"]["containers"][0]["env"] = [{"name": f"V{i}", "value": "x" * 120_000} for i in range(3)]
     shown = "import os, sys; print([len(os.environ['V2']), len(sys.argv[1])])\n"
-    file = write(tmp_path, shown + script(3, 0), asked)
+    file = write(tmp_path, shown + script(3, 0), document)
     done = paceline(tmp_path, "run", str(file))
     assert done.returncode == 0, done.stdout + done.stderr
     assert "[worker-0] [120000, 100000]" in done.stdout

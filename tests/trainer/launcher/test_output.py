@@ -1,4 +1,4 @@
-"""Showing is never on the path of keeping: outputs that are full, closed, broken, slow or of another alphabet."""
+"""A run and its files survive an output that is full, closed, broken, slow or not UTF-8."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ FULL, CLOSED = "No space left on device", "Broken pipe"
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("around", "told"),
+    ("around", "message"),
     [
         ("{} >/dev/full 2>err", f"the output cannot be written: {FULL}; the run's files are in "),
         ("{} -o json 2>err | head -1", f"the output cannot be written: {CLOSED}; the run's files are in "),
@@ -30,7 +30,7 @@ FULL, CLOSED = "No space left on device", "Broken pipe"
     ],
 )
 @pytest.mark.sweep
-def test_a_run_goes_on_whatever_becomes_of_its_output(tmp_path: Path, around: str, told: str | None) -> None:
+def test_run_survives_a_broken_stdout(tmp_path: Path, around: str, message: str | None) -> None:
     shown = script(8, 0) + "    print('\\u2192 step', step)\n"
     file = write(tmp_path, shown, manifest(["python", "train.py"], workers=1))
     line = around.format(" ".join(command(file, tmp_path / "run"))) + "; exit ${PIPESTATUS[0]}"
@@ -39,13 +39,13 @@ def test_a_run_goes_on_whatever_becomes_of_its_output(tmp_path: Path, around: st
     assert done.returncode == 0, log
     assert [n for n in range(8) if f"→ step {n}" not in log] == []
     assert {"result.json", "weights.safetensors"} <= {f.name for f in (tmp_path / "run").iterdir()}
-    if told is not None:
+    if message is not None:
         error = (tmp_path / "err").read_text()
-        assert error.startswith(told)
-        assert error.count("\n") == bool(told)
+        assert error.startswith(message)
+        assert error.count("\n") == bool(message)
 
 
-def test_ctrl_c_ends_the_wait_for_a_reader_also_after_a_run_that_was_interrupted() -> None:
+def test_ctrl_c_ends_the_wait_for_a_blocked_reader() -> None:
     script = (
         "import signal, sys\n"
         "from paceline.launcher.output.background_output import in_background\n"
@@ -64,8 +64,8 @@ def test_ctrl_c_ends_the_wait_for_a_reader_also_after_a_run_that_was_interrupted
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_while_nobody_reads_its_output(tmp_path: Path) -> None:
-    """As with `less`, or a terminal that was stopped by Ctrl-S."""
+def test_run_continues_while_its_output_is_not_read(tmp_path: Path) -> None:
+    """This happens with `less`, or with a terminal that was paused by Ctrl-S."""
     shown = script(3, 0) + "    print('x' * 100_000)\n"
     file = write(tmp_path, shown, manifest(["python", "train.py"], workers=1))
     words = command(file, tmp_path / "run")
@@ -80,28 +80,28 @@ def test_a_run_goes_on_while_nobody_reads_its_output(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def told() -> list[str]:
+def notices() -> list[str]:
     return []
 
 
-def test_what_an_encoding_lacks_is_written_in_another_way(told: list[str]) -> None:
+def test_unencodable_characters_are_escaped(notices: list[str]) -> None:
     reader, writer = os.pipe()
-    output = BackgroundOutput(writer, "ascii", told.append)
+    output = BackgroundOutput(writer, "ascii", notices.append)
     print("a → b \udc80", file=output)
     output.finish()
     os.close(writer)
     with open(reader, "rb") as file:
         assert file.read() == b"a \\u2192 b \\udc80\n"
-    assert told == []
+    assert notices == []
 
 
-def test_a_slow_reader_gets_whole_texts_and_keeps_nobody(told: list[str]) -> None:
+def test_slow_reader_gets_whole_lines_without_blocking(notices: list[str]) -> None:
     reader, writer = os.pipe()
     os.set_blocking(writer, False)  # as some shells' children leave it
-    output, text = BackgroundOutput(writer, "utf-8", told.append), "x" * 9_999 + "\n"
+    output, text = BackgroundOutput(writer, "utf-8", notices.append), "x" * 9_999 + "\n"
     for _ in range(3 * MAX_BYTES // len(text)):
         output.write(text)
-    assert told == [SLOW]
+    assert notices == [SLOW]
     with open(reader) as file:
         got: list[str] = []
         thread = threading.Thread(target=lambda: got.append(file.read()))
@@ -113,16 +113,16 @@ def test_a_slow_reader_gets_whole_texts_and_keeps_nobody(told: list[str]) -> Non
     assert set(got[0].splitlines(keepends=True)) == {text}
 
 
-def test_an_output_that_breaks_is_told_once(told: list[str]) -> None:
+def test_broken_output_is_reported_once(notices: list[str]) -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    output = BackgroundOutput(writer, "utf-8", told.append)
+    output = BackgroundOutput(writer, "utf-8", notices.append)
     for _ in range(3):
         print("a line", file=output)
     output.finish()
     print("a line", file=output)
     os.close(writer)
-    assert told == [f"the output cannot be written: {CLOSED}"]
+    assert notices == [f"the output cannot be written: {CLOSED}"]
 
 
 @pytest.mark.parametrize("words", ["top", "report", "trace", "validate manifest.yaml", "--help"])
@@ -134,9 +134,11 @@ def test_an_output_that_breaks_is_told_once(told: list[str]) -> None:
         ("{} >&-", 0, ""),
     ],
 )
-def test_other_commands_end_without_a_traceback(words: str, around: str, code: int, error: str, tmp_path: Path) -> None:
-    found = a_status()
-    a_run(tmp_path / "run", result=a_result(found), status=found)
+def test_commands_handle_broken_stdout_without_a_traceback(
+    words: str, around: str, code: int, error: str, tmp_path: Path
+) -> None:
+    run_status = a_status()
+    a_run(tmp_path / "run", result=a_result(run_status), status=run_status)
     (tmp_path / "run/traces").mkdir(exist_ok=True)
     given = words + (" run" if words.split()[0] in ("top", "report", "trace") else "")
     started = f"sleep 0.3; exec {sys.executable} -m paceline.cli {given.replace('manifest', 'run/manifest')}"
@@ -150,7 +152,7 @@ def test_other_commands_end_without_a_traceback(words: str, around: str, code: i
         assert (done.returncode, done.stderr) == (code, error)
 
 
-def test_processes_that_begin_anew_have_waited_from_there(
+def test_startup_timer_resets_when_processes_restart(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = iter([0.0, 4.0, 200.0, 200.0, 207.0])

@@ -1,4 +1,4 @@
-"""Progress bars and other lines that do not end: shown and kept while they are drawn."""
+"""Progress bars and other unterminated lines are shown and logged while they are drawn."""
 
 import sys
 from pathlib import Path
@@ -23,13 +23,13 @@ LATER = PARTIAL_LINE_SECONDS + 1
         (["\u2192".encode()[:2], "\u2192".encode()[2:] + b"\n"], [[], ["\u2192"]]),
     ],
 )
-def test_lines_are_what_a_terminal_would_show(pieces: list[bytes], shown: list[list[str]]) -> None:
+def test_lines_match_what_a_terminal_would_show(pieces: list[bytes], shown: list[list[str]]) -> None:
     lines = OutputLines(0)
     assert [lines.feed(piece, 1) for piece in pieces] == shown
     assert lines.end() == []
 
 
-def test_a_bar_is_shown_now_and_then_as_it_is_at_that_time() -> None:
+def test_progress_bar_is_sampled_periodically() -> None:
     lines, shown = OutputLines(0), []
     for i in range(100):
         shown += [(i, line) for line in lines.feed(b"\r%d%%" % i, i * PARTIAL_LINE_SECONDS / 10)]
@@ -37,7 +37,7 @@ def test_a_bar_is_shown_now_and_then_as_it_is_at_that_time() -> None:
     assert lines.feed(b"\r100%\n", 1000) == ["100%"]
 
 
-def test_what_does_not_change_is_shown_once() -> None:
+def test_unchanged_partial_line_is_shown_once() -> None:
     lines = OutputLines(0)
     assert lines.feed(b"loading...", 1) == []
     assert lines.feed(b"", LATER) == ["loading..."]
@@ -45,23 +45,21 @@ def test_what_does_not_change_is_shown_once() -> None:
     assert lines.feed(b" done\n", 3 * LATER) == ["loading... done"]
 
 
-def test_what_ends_without_a_line_end_is_shown() -> None:
+def test_unterminated_last_line_is_shown() -> None:
     lines = OutputLines(0)
     assert lines.feed(b"\r50%\r60%", 1) == []
     assert lines.end() == ["60%"]
 
 
 @pytest.mark.parametrize("piece", [b"." * 1000, b"\r" + b"." * 1000, b"\r"])
-def test_a_line_without_end_does_not_grow_without_bound(piece: bytes) -> None:
+def test_partial_line_buffer_is_bounded(piece: bytes) -> None:
     lines = OutputLines(0)
     shown = [line for _ in range(1000) for line in lines.feed(piece, 1)]
     assert len(lines._rest) <= MAX_LINE_BYTES
     assert len("".join(shown)) + len(lines._rest) >= (1_000_000 if piece[0] == ord(".") else 0)
 
 
-def test_a_bar_is_in_the_log_and_on_the_display_while_it_is_drawn(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_progress_bar_reaches_log_and_display_while_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("output.output_lines", "replica"):
         monkeypatch.setattr(f"paceline.launcher.{module}.PARTIAL_LINE_SECONDS", 0.2)
     draws = "import sys, time\nfor i in range(1000): sys.stdout.write(f'\\r{i}%'); sys.stdout.flush(); time.sleep(0.05)"
@@ -80,6 +78,6 @@ def test_a_bar_is_in_the_log_and_on_the_display_while_it_is_drawn(
         replica.drain(10)
 
 
-def test_much_output_loses_no_line() -> None:
+def test_large_output_loses_no_lines() -> None:
     lines = OutputLines(0)
     assert sum(len(lines.feed(b"a line\n" * 9_000, 1)) for _ in range(100)) == 900_000

@@ -30,36 +30,41 @@ def worker(replicas: int = 2, processes: int = 2) -> Launch:
     ("arguments", "expected"),
     [
         ("train.py --nnodes 9", [sys.executable, "train.py", "--nnodes", "9"]),
-        ("--nnodes 2 --nproc_per_node 2 --node_rank 1 --rdzv_backend c10d --rdzv_id 7 -m a.b x", [sys.executable, "-m", "a.b", "x"]),
+        (
+            "--nnodes 2 --nproc_per_node 2 --node_rank 1 --rdzv_backend c10d --rdzv_id 7 -m a.b x",
+            [sys.executable, "-m", "a.b", "x"],
+        ),
         ("--standalone --nproc-per-node=4 --no-python ./train x", ["./train", "x"]),
         ("--nnodes=4 --nproc-per-node=2 train.py", [sys.executable, "train.py"]),
         ("--nnodes= --nproc-per-node=gpu train.py", [sys.executable, "train.py"]),
     ],
-)  # fmt: skip
-def test_torchrun_becomes_its_script(arguments: str, expected: list[str]) -> None:
+)
+def test_torchrun_command_is_reduced_to_its_script(arguments: str, expected: list[str]) -> None:
     script = pasted_launchers.of_torchrun(arguments.split(), worker())
     assert script.command == expected
     assert script.warnings == []
 
 
-def test_a_launcher_of_one_process_runs_as_this_worker_with_a_warning() -> None:
+def test_single_process_torchrun_runs_with_a_warning() -> None:
     (warning,) = pasted_launchers.of_torchrun(["--nnodes=1", "--nproc_per_node=1", "a.py"], worker()).warnings
     assert warning.endswith("make this a job of 4")
 
 
-@pytest.mark.parametrize("flags", ["--nnodes=3", "--nproc_per_node=8", "--nnodes=2 --nproc_per_node=1", "--nnodes=x", "--nproc_per_node=0"])  # fmt: skip
-def test_counts_that_contradict_the_manifest_are_refused(flags: str) -> None:
+@pytest.mark.parametrize(
+    "flags", ["--nnodes=3", "--nproc_per_node=8", "--nnodes=2 --nproc_per_node=1", "--nnodes=x", "--nproc_per_node=0"]
+)
+def test_counts_that_contradict_the_manifest_are_rejected(flags: str) -> None:
     with pytest.raises(UsageError, match=r"spec\.workers\.replicas"):
         pasted_launchers.of_torchrun([*flags.split(), "train.py"], worker())
 
 
-def test_flags_without_effect_name_their_field() -> None:
+def test_ignored_torchrun_flags_name_the_manifest_field() -> None:
     restarts, elastic = pasted_launchers.of_torchrun(["--max-restarts=5", "--nnodes=1:4", "a.py"], worker()).warnings
     assert "spec.runPolicy.backoffLimit" in restarts
     assert "spec.workers.replicas" in elastic
 
 
-def test_the_legacy_launcher_passes_the_local_rank() -> None:
+def test_legacy_launcher_passes_the_local_rank() -> None:
     assert pasted_launchers.of_torchrun(["a.py"], worker(), is_legacy=True).command[1:] == ["a.py", "--local-rank=0"]
 
 
@@ -104,7 +109,7 @@ def run_command(tmp_path: Path, words: list[str]) -> "subprocess.CompletedProces
 @pytest.mark.real_start
 @pytest.mark.sweep_except("pytorchjob-in-a-shell")
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_launcher_trains_as_one_job(tmp_path: Path, name: str) -> None:
+def test_pasted_launcher_trains_as_one_job(tmp_path: Path, name: str) -> None:
     done = run_command(tmp_path, COMMANDS[name])
     assert done.returncode == 0, done.stdout
     assert "RANK 0 OF 2 0" in done.stdout
@@ -113,7 +118,7 @@ def test_a_launcher_trains_as_one_job(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_refused_launcher_fails_the_run(tmp_path: Path) -> None:
+def test_rejected_launcher_fails_the_run(tmp_path: Path) -> None:
     assert run_command(tmp_path, ["torchrun", "--nproc_per_node=8", "train.py"]).returncode == 1
     error = json.loads((tmp_path / "run/result.json").read_text())["error"]
     assert error["message"].startswith("UsageError: torchrun --nproc-per-node=8 contradicts the manifest")
@@ -137,7 +142,7 @@ def test_each_process_of_a_pod_gets_its_own_rank() -> None:
 
 
 @pytest.mark.parametrize(("flags", "expected"), [("--nproc-per-node=2", ("0,1", "1")), ("", ("1", "0"))])
-def test_a_launcher_of_several_processes_shows_them_all_gpus(
+def test_multi_process_launcher_exposes_all_gpus(
     flags: str, expected: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in {"PACELINE_POD_DEVICES": "0,1", "CUDA_VISIBLE_DEVICES": "1", "LOCAL_RANK": "0"}.items():
@@ -147,5 +152,5 @@ def test_a_launcher_of_several_processes_shows_them_all_gpus(
 
 
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", 4), ("a-ps-0.a.team.svc", 2)])
-def test_the_workers_that_share_files_are_a_pod_s_or_a_local_run_s(host: str, expected: int) -> None:
+def test_workers_per_node_is_the_pod_or_the_local_run(host: str, expected: int) -> None:
     assert replace(worker(), servers=(f"{host}:7070",)).workers_per_node == expected

@@ -22,7 +22,7 @@ ROWS = "echo worker,step >$PACELINE_REPORT/steps.csv"
 def start(
     to: Path, role: Role, script: str, strategy: str = "AllReduce", attempt: str = "a"
 ) -> "subprocess.Popen[str]":
-    """Start a pod's first process, with a shell script in the place of the training."""
+    """Start a pod's entrypoint with a shell script instead of a training."""
     document = manifest(["python", "train.py"], strategy, workers=1, checkpoint={"everySteps": 1, "to": str(to)})
     launch = Launch(role, 0, "test", attempt * 32, validation.training(document).spec, ("127.0.0.1:1",))
     command = [sys.executable, "-m", "paceline.entrypoint", "sh", "-c", script]
@@ -44,9 +44,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_a_failure_is_reported_with_the_end_of_its_log_and_a_later_attempt_keeps_it(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_failure_report_has_log_tail_and_survives_a_restart(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     start(tmp_path, Role.COORDINATOR, ROWS).communicate(timeout=60)
     worker = start(tmp_path, Role.WORKER, "seq 100000; echo 'out of <luck>' >&2; exit 3")
     output, errors = worker.communicate(timeout=60)
@@ -62,7 +60,7 @@ def test_a_failure_is_reported_with_the_end_of_its_log_and_a_later_attempt_keeps
     assert result_of(reported(tmp_path / "test/reports" / ("a" * 32), capsys)) == "Failed"
 
 
-def test_a_replacement_keeps_the_log_of_the_pod_that_failed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replacement_keeps_the_failed_pods_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for role, script in ((Role.COORDINATOR, ROWS), (Role.WORKER, "echo first; exit 3"), (Role.WORKER, "echo second")):
         start(tmp_path, role, script).communicate(timeout=60)
     run = reported(tmp_path / "test", capsys)
@@ -70,7 +68,7 @@ def test_a_replacement_keeps_the_log_of_the_pod_that_failed(tmp_path: Path, caps
     assert result_of(run) == "Succeeded"
 
 
-def test_a_pod_that_was_asked_to_exit_has_not_succeeded(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_terminated_pod_is_reported_as_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pod = start(tmp_path, Role.COORDINATOR, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done")
     assert pod.stdout.readline() == "ready\n"
     pod.send_signal(signal.SIGTERM)
@@ -79,21 +77,21 @@ def test_a_pod_that_was_asked_to_exit_has_not_succeeded(tmp_path: Path, capsys: 
 
 
 @pytest.mark.parametrize(("role", "warning"), [(Role.SERVER, True), (Role.WORKER, False)])
-def test_a_location_that_cannot_be_written_does_not_fail_the_pod(tmp_path: Path, role: Role, warning: bool) -> None:
+def test_unwritable_report_location_does_not_fail_the_pod(tmp_path: Path, role: Role, warning: bool) -> None:
     (tmp_path / "file").touch()
     pod = start(tmp_path / "file", role, "echo done", "Synchronous")
     output, errors = pod.communicate(timeout=60)
     assert (pod.returncode, output, "the report was not saved" in errors) == (0, "done\n", warning)
 
 
-def test_a_saved_report_cannot_write_outside_its_run_folder(tmp_path: Path) -> None:
+def test_saved_report_cannot_write_outside_its_run_folder(tmp_path: Path) -> None:
     record = json.dumps({"logs": {"../../../escaped": "x", "worker-0": "y"}})
     files = {"manifest.yaml": json.dumps(manifest(["python"])), "worker-0.json": record, "../escaped": "z"}
     saved_reports.to_run({name: text.encode() for name, text in files.items()})
     assert {path.name for path in tmp_path.rglob("*.*")} == {"manifest.yaml", "result.json", "worker-0.log"}
 
 
-def test_a_bounded_step_log_keeps_the_newest_whole_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bounded_step_log_keeps_the_newest_whole_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_log, "RECENT_BYTES", 1000)
     log = step_log.StepLog(str(tmp_path), is_bounded=True)
     for step in range(1, 501):

@@ -1,4 +1,4 @@
-"""Processes that are killed while a run goes on: the run goes on by itself, and ends as one that nobody disturbed."""
+"""A local run recovers from killed processes and ends like an undisturbed one."""
 
 import csv
 import os
@@ -46,18 +46,16 @@ def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
-def test_whatever_is_killed_the_run_goes_on_and_ends_with_the_same_weights(
-    tmp_path: Path, undisturbed: Outcome
-) -> None:
+def test_killing_any_process_gives_the_same_weights(tmp_path: Path, undisturbed: Outcome) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
     strategy = undisturbed.result["strategy"]
     for number in range(SAMPLE):
         folder = tmp_path / str(number)
         folder.mkdir()
-        name, step = chance.choice(PLACES[strategy]), chance.randrange(1, STEPS)
+        name, step = rng.choice(PLACES[strategy]), rng.randrange(1, STEPS)
         print(f"killed around step {step}: {name}")
         runner = started(folder, saving(strategy), slow)
         killed_when(runner, name, lambda: steps_of(folder) >= step)  # noqa: B023 - of this round
@@ -84,7 +82,7 @@ def dies():
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_run_goes_on_as_often_as_it_may_and_says_where_from(
+def test_run_restarts_from_checkpoint_up_to_backoff_limit(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
@@ -106,22 +104,24 @@ def test_a_run_goes_on_as_often_as_it_may_and_says_where_from(
 
 
 @pytest.mark.slow
-def test_a_scripts_own_error_is_not_tried_again(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
     outcome = run(
         SCRIPT.replace("        step += 1\n", "        step += 1\n        if step == 9: raise RuntimeError('mine')\n"),
-        workers=2, servers=1, checkpoint=CHECKPOINT,
-    )  # fmt: skip
+        workers=2,
+        servers=1,
+        checkpoint=CHECKPOINT,
+    )
     assert outcome.code == 1
     assert outcome.result["restarts"] == []
     assert "mine" in outcome.result["error"]["message"]
 
 
 @pytest.mark.slow
-def test_an_asynchronous_worker_that_was_killed_is_replaced_alone(tmp_path: Path) -> None:
-    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
+def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
+    document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
-    runner = started(tmp_path, asked, slow)
+    runner = started(tmp_path, document, slow)
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
@@ -134,18 +134,18 @@ def test_an_asynchronous_worker_that_was_killed_is_replaced_alone(tmp_path: Path
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.sweep_except("0")
-def test_with_checkpoints_it_goes_on_where_it_was(tmp_path: Path, victim: int) -> None:
-    """It makes each of its steps once, and no epoch again that it had made."""
-    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
+def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim: int) -> None:
+    """The replacement takes each step once and repeats no finished epoch."""
+    document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.1)")
-    runner = started(tmp_path, asked, slow)
+    runner = started(tmp_path, document, slow)
     for kills in (1, 2):
-        made = steps_of(tmp_path, victim)
-        killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= made + 7)  # noqa: B023
+        steps_before = steps_of(tmp_path, victim)
+        killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= steps_before + 7)  # noqa: B023
         eventually(lambda: (tmp_path / "output").read_text().count("rejoined at step") == kills)  # noqa: B023
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [it["alone"] for it in outcome.result["restarts"]] == [True, True]
+    assert [restart["alone"] for restart in outcome.result["restarts"]] == [True, True]
     for worker in range(2):
         with (outcome.folder / "steps.csv").open() as file:
             steps = [int(row["step"]) for row in csv.DictReader(file) if row["worker"] == str(worker)]
@@ -170,9 +170,9 @@ for step in range(40):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_does_not_wait_for_what_a_lost_worker_was_asked_for(tmp_path: Path) -> None:
-    asked = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1})
-    outcome = ended(started(tmp_path, asked, DIES), tmp_path)
+def test_checkpoints_continue_after_a_worker_is_lost(tmp_path: Path) -> None:
+    document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1})
+    outcome = ended(started(tmp_path, document, DIES), tmp_path)
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
@@ -180,25 +180,30 @@ def test_a_checkpoint_does_not_wait_for_what_a_lost_worker_was_asked_for(tmp_pat
     assert int(newest.name[5:]) > outcome.result["version"] - 10, outcome.output
 
 
-def test_the_newest_checkpoint_of_the_training_itself_is_found_and_damaged_ones_are_passed_over(tmp_path: Path) -> None:
+def test_restore_picks_the_newest_undamaged_checkpoint(tmp_path: Path) -> None:
     launch = Launch(
-        Role.SERVER, 0, "test", "00" * 16, TrainingSpec.model_validate(manifest(["true"], checkpoint={"everySteps": 1, "to": str(tmp_path)})["spec"]), ("127.0.0.1:1",),
+        Role.SERVER,
+        0,
+        "test",
+        "00" * 16,
+        TrainingSpec.model_validate(manifest(["true"], checkpoint={"everySteps": 1, "to": str(tmp_path)})["spec"]),
+        ("127.0.0.1:1",),
         resume=NEWEST,
-    )  # fmt: skip
+    )
     assert Restored.of(launch) is None
     for step in (4, 8):
         path = checkpoint_folder.of_step(tmp_path / "test", step)
         path.mkdir(parents=True)
         checkpoint_folder.commit(path, Manifest(step, (step,), "test", "ab", 1.5, 1, 2))
-    found = Restored.of(launch)
-    assert found is not None
-    assert (found.manifest.step, found.passed_over) == (8, [])
+    restored = Restored.of(launch)
+    assert restored is not None
+    assert (restored.manifest.step, restored.passed_over) == (8, [])
     written = path / "checkpoint.json"
     written.write_text(written.read_text().replace("1.5", "2.5"))
-    found = Restored.of(launch)
-    assert found is not None
-    assert found.manifest.step == 4
-    assert str(written) in found.passed_over[0]
+    restored = Restored.of(launch)
+    assert restored is not None
+    assert restored.manifest.step == 4
+    assert str(written) in restored.passed_over[0]
     (tmp_path / "test/step-000000004/checkpoint.json").write_text("{}")
     with pytest.raises(CheckpointDamaged, match="step-000000004"):
         Restored.of(launch)
@@ -207,8 +212,8 @@ def test_the_newest_checkpoint_of_the_training_itself_is_found_and_damaged_ones_
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_a_script_that_ends_before_it_came_to_its_place_has_not_succeeded(tmp_path: Path, strategy: str) -> None:
-    """As one with early stopping, which counts the epochs that pass."""
+def test_script_ending_before_the_resume_position_fails(tmp_path: Path, strategy: str) -> None:
+    """This happens with early stopping that counts the skipped epochs."""
     first, second = tmp_path / "first", tmp_path / "second"
     for folder in (first, second):
         folder.mkdir()
@@ -229,17 +234,15 @@ NEEDS_A_BATCH = SCRIPT.replace(
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce", "Asynchronous"])
 @pytest.mark.parametrize("victim", ["worker-1", "all"])
 @pytest.mark.sweep
-def test_a_script_that_uses_the_last_loss_after_its_loop_goes_on_too(
-    tmp_path: Path, strategy: str, victim: str
-) -> None:
-    """It fails without a batch of the epochs before, and is started once more with one."""
+def test_script_using_the_last_loss_after_its_loop_resumes(tmp_path: Path, strategy: str, victim: str) -> None:
+    """The script fails in a skipped epoch, and is restarted with one batch for each such epoch."""
     expected = ended(started(tmp_path, saving(strategy), NEEDS_A_BATCH), tmp_path)
     folder = tmp_path / "killed"
     folder.mkdir()
     slow = NEEDS_A_BATCH.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.05)")
     runner = started(folder, saving(strategy), slow)
-    all_begin_again = ("worker-0", "worker-1") if strategy == "AllReduce" else ("ps-0",)
-    for lost in all_begin_again if victim == "all" else (victim,):
+    restart_triggers = ("worker-0", "worker-1") if strategy == "AllReduce" else ("ps-0",)
+    for lost in restart_triggers if victim == "all" else (victim,):
         killed_when(runner, lost, lambda: steps_of(folder, 1) >= 18)  # in the second epoch
     outcome = ended(runner, folder)
     assert outcome.code == 0, outcome.output
@@ -251,51 +254,51 @@ def test_a_script_that_uses_the_last_loss_after_its_loop_goes_on_too(
 
 
 def a_history(folder: Path, resume: Path, strategy: str = "Synchronous", **checkpoint: Any) -> RunHistory:
-    """Of a run that began with this checkpoint."""
-    asked = manifest(["true"], strategy, checkpoint={"everySteps": 100} | checkpoint)
+    """Return the history of a run that resumed from this checkpoint."""
+    document = manifest(["true"], strategy, checkpoint={"everySteps": 100} | checkpoint)
     (folder / "logs").mkdir(parents=True)
     (folder / "manifest.yaml").touch()
-    return RunHistory(Request(folder, "", DistributedTraining.model_validate(asked), folder, resume=Folder(resume)))
+    return RunHistory(Request(folder, "", DistributedTraining.model_validate(document), folder, resume=Folder(resume)))
 
 
-def test_what_lay_in_its_place_before_is_not_gone_on_from(tmp_path: Path) -> None:
+def test_restart_ignores_preexisting_checkpoints(tmp_path: Path) -> None:
     a_checkpoint(tmp_path / "to/test", 3)
     named = a_checkpoint(tmp_path / "elsewhere", 7)
     history = a_history(tmp_path / "run", named, to=str(tmp_path / "to"))
-    said = history.prepare_restart({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
-    assert "restart from the checkpoint of step 7" in said
+    message = history.prepare_restart({"kind": "", "replica": "ps-0", "message": "was killed"}, None)
+    assert "restart from the checkpoint of step 7" in message
     assert history.request.resume == Folder(named)
     assert history.resume_hint() == "no checkpoint was saved"
     a_checkpoint(tmp_path / "to/test", 9)
     assert str(history.resume_hint()).startswith("saved: step 9; to resume: paceline run ")
 
 
-def test_scripts_that_need_a_batch_use_up_no_restart(tmp_path: Path) -> None:
+def test_batch_needed_restart_is_not_counted(tmp_path: Path) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "elsewhere", 7))
 
     def lost(kind: str) -> Any:
         return SimpleNamespace(name="worker-0", is_worker=True, failure=lambda: {"kind": kind, "message": "it ended"})
 
-    told = [history.replaced(lost(BatchNeeded.__name__)) for _ in range(4)]
-    assert [it for it in told if "It is replaced (not counted as a restart)" not in it] == []
+    messages = [history.replaced(lost(BatchNeeded.__name__)) for _ in range(4)]
+    assert [message for message in messages if "It is replaced (not counted as a restart)" not in message] == []
     assert "It is replaced (restart 1 of 3)" in history.replaced(lost(""))
 
 
-def test_what_is_typed_to_go_on_is_this_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_hint_uses_the_invoked_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", [".venv/bin/paceline", "run"])
     monkeypatch.setenv("PATH", "")
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
     assert "to resume: .venv/bin/paceline run " in str(history.resume_hint())
 
 
-def test_what_came_from_standard_input_is_gone_on_with_from_its_copy(tmp_path: Path) -> None:
+def test_resume_hint_for_stdin_uses_the_manifest_copy(tmp_path: Path) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "run/checkpoints", 5))
     history.request = replace(history.request, file=Path("/dev/stdin"))
     run = tmp_path / "run"
     assert str(history.resume_hint()).endswith(f"paceline run {run}/manifest.yaml --resume {run}")
 
 
-def test_a_lost_coordinator_is_replaced_though_the_first_checkpoint_is_gone(tmp_path: Path) -> None:
+def test_first_step_survives_a_damaged_resume_checkpoint(tmp_path: Path) -> None:
     named = a_checkpoint(tmp_path / "elsewhere", 5)
     history = a_history(tmp_path / "run", named, "AllReduce")
     (named / "checkpoint.json").write_text("{")
@@ -303,7 +306,7 @@ def test_a_lost_coordinator_is_replaced_though_the_first_checkpoint_is_gone(tmp_
     assert history.first_step() == 5
 
 
-def test_who_ends_a_run_waits_for_no_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_hint_does_not_wait_for_the_object_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path, 5), to="s3://bucket/place")
     monkeypatch.setattr(
         ObjectFolder, "complete", lambda self: pytest.fail(f"waits {self.timeout} s") if self.timeout else []

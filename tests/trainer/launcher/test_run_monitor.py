@@ -1,4 +1,4 @@
-"""What the runner does about a process that ends at whatever moment it looks."""
+"""The run monitor handles a process that exits at any point during a poll."""
 
 import json
 import re
@@ -30,11 +30,11 @@ from tests.support.trainer.merged_weights import written
 
 WORKERS = 3
 MOMENTS = 150  # in one look it is asked about 100 times whether one of them has ended
-STATUS = {"workers": [{"worker": it, "state": "training", "done": False, "kept_step": 5} for it in range(WORKERS)]}
+STATUS = {"workers": [{"worker": rank, "state": "training", "done": False, "kept_step": 5} for rank in range(WORKERS)]}
 
 
 class MortalReplica:
-    """A process as the runner sees it, which is killed when `dies` says so."""
+    """A fake replica that is killed when `dies()` returns True."""
 
     stopped_by_runner = False
     log_problem = ended = None
@@ -58,7 +58,7 @@ class MortalReplica:
 
 
 class SomeProcesses:
-    """Those of a run. `victims` are killed after it was asked `moment` times whether one of them has ended."""
+    """A run's fake processes, whose `victims` are killed after `moment` exit-code queries."""
 
     began, in_place, status_url = 0.0, False, ""
 
@@ -68,12 +68,12 @@ class SomeProcesses:
         self._left = moment
 
     def start_replacement(self, replica: MortalReplica, _: object) -> None:
-        """Start another in its place, which is not watched here."""
+        """Record the replacement and stop tracking the replica."""
         self.replaced.append(replica.name)
         self.replicas.remove(replica)
 
     def renew_certificates(self) -> None:
-        """They do."""
+        """Do nothing."""
 
     def _dies(self, is_victim: bool) -> bool:
         self._left -= 1
@@ -82,15 +82,15 @@ class SomeProcesses:
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a time to wait for others."""
+    """Remove the monitor's waits."""
     for name in ("TICK_SECONDS", "POLL_SECONDS"):
         monkeypatch.setattr(run_monitor, name, 0.0)
     monkeypatch.setattr(run_monitor.StoppedProcesses, "overdue", lambda *_: {})
 
 
 def a_monitor(mode: str, folder: Path, processes: Any, status: dict[str, Any] | None) -> RunMonitor:
-    asked = manifest(["true"], mode, workers=WORKERS, checkpoint={"everySteps": 100})
-    request = Request(folder, "", DistributedTraining.model_validate(asked), folder, timeouts=Timeouts(settle=0.0))
+    document = manifest(["true"], mode, workers=WORKERS, checkpoint={"everySteps": 100})
+    request = Request(folder, "", DistributedTraining.model_validate(document), folder, timeouts=Timeouts(settle=0.0))
     display: Any = SimpleNamespace(note=lambda _: None, line=None, waits=lambda: None)
     monitor = RunMonitor(RunHistory(request), processes, display, Interrupts())
     monitor._fetch_status = lambda: status  # type: ignore[method-assign]
@@ -98,16 +98,21 @@ def a_monitor(mode: str, folder: Path, processes: Any, status: dict[str, Any] | 
 
 
 def names(mode: str) -> list[str]:
-    return [*(f"worker-{it}" for it in range(WORKERS)), "coordinator-0" if mode == "AllReduce" else "ps-0"]
+    return [*(f"worker-{rank}" for rank in range(WORKERS)), "coordinator-0" if mode == "AllReduce" else "ps-0"]
 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize(
     ("mode", "victim"),
-    [("AllReduce", "worker-0"), ("AllReduce", "worker-2"), ("AllReduce", "coordinator-0"), ("Synchronous", "worker-1"),
-     ("Asynchronous", "worker-0")],
-)  # fmt: skip
-def test_whoever_is_killed_at_any_moment_of_a_look_is_replaced_alone(mode: str, victim: str, tmp_path: Path) -> None:
+    [
+        ("AllReduce", "worker-0"),
+        ("AllReduce", "worker-2"),
+        ("AllReduce", "coordinator-0"),
+        ("Synchronous", "worker-1"),
+        ("Asynchronous", "worker-0"),
+    ],
+)
+def test_process_killed_at_any_moment_is_replaced_alone(mode: str, victim: str, tmp_path: Path) -> None:
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), {victim}, moment)
         monitor = a_monitor(mode, tmp_path, processes, STATUS)
@@ -119,7 +124,7 @@ def test_whoever_is_killed_at_any_moment_of_a_look_is_replaced_alone(mode: str, 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("mode", ["AllReduce", "Synchronous", "Asynchronous"])
 @pytest.mark.sweep_except("Synchronous")
-def test_a_run_of_which_all_are_killed_at_once_has_not_succeeded(mode: str, tmp_path: Path) -> None:
+def test_run_fails_if_all_processes_are_killed_at_once(mode: str, tmp_path: Path) -> None:
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), set(names(mode)), moment)
         monitor = a_monitor(mode, tmp_path, processes, None)
@@ -128,34 +133,32 @@ def test_a_run_of_which_all_are_killed_at_once_has_not_succeeded(mode: str, tmp_
         assert monitor._history.should_restart_all(monitor._failure or {})
 
 
-def test_it_says_that_it_waits_while_somebody_thinks_of_an_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_display_keeps_updating_while_status_poll_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_monitor, "POLL_SECONDS", 0.0)
-    told, processes = list[float](), SomeProcesses(["worker-0"], set(), 0)
-    processes.replicas = [MortalReplica("worker-0", lambda: len(told) == 10)]
+    updates, processes = list[float](), SomeProcesses(["worker-0"], set(), 0)
+    processes.replicas = [MortalReplica("worker-0", lambda: len(updates) == 10)]
     with socket.create_server(("127.0.0.1", 0)) as silent:
         processes.status_url = f"http://127.0.0.1:{silent.getsockname()[1]}/status"
         monitor = a_monitor("AllReduce", tmp_path, processes, None)
-        monitor._display.waits = lambda: told.append(time.monotonic())  # type: ignore[method-assign]
+        monitor._display.waits = lambda: updates.append(time.monotonic())  # type: ignore[method-assign]
         monitor.wait_for_exit()
-    assert told[-1] - told[0] < local_process.SECONDS
+    assert updates[-1] - updates[0] < local_process.SECONDS
 
 
-def test_a_run_whose_time_is_over_lets_its_workers_save() -> None:
+def test_stopping_a_run_gives_workers_time_to_save() -> None:
     request = SimpleNamespace(timeouts=Timeouts(worker_exit=0.0))
-    until, told = time.monotonic() + 0.3, list[int]()
+    until, signals = time.monotonic() + 0.3, list[int]()
     worker = SimpleNamespace(
         is_worker=True,
         code=lambda: 0 if time.monotonic() > until else None,
-        signal=lambda number, alone: told.append(number),
+        signal=lambda number, alone: signals.append(number),
     )
     processes: Any = SimpleNamespace(replicas=[worker], _grace=30.0, request=request)
     RunProcesses.stop(processes, Interrupts(), saves=True)
-    assert told == [signal.SIGTERM]
+    assert signals == [signal.SIGTERM]
 
 
-def test_processes_share_the_processors_that_the_run_may_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_count_follows_cpu_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)))
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     threads: Any = RunProcesses._threads
@@ -175,7 +178,7 @@ if __name__ == "__main__": list(torch.utils.data.DataLoader(Items(), num_workers
     ("ends", "is_killed"), [("os.kill(os.getpid(), 9)", True), ("raise ValueError('mine')", False)]
 )
 @pytest.mark.sweep
-def test_a_worker_whose_data_loader_was_killed_was_killed_too(ends: str, is_killed: bool, tmp_path: Path) -> None:
+def test_killed_data_loader_counts_as_a_killed_worker(ends: str, is_killed: bool, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADS.format(ends)]
     replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)
     replica.process.wait(120)
@@ -185,14 +188,14 @@ def test_a_worker_whose_data_loader_was_killed_was_killed_too(ends: str, is_kill
 
 @pytest.mark.parametrize("missing", [0, 1])
 @pytest.mark.parametrize(("interrupts", "code", "result"), [(2, 130, "Interrupted"), (0, 1, "Failed")])
-def test_a_server_that_was_ended_before_it_wrote_its_weights_hides_no_result(
+def test_result_is_written_when_a_weight_shard_is_missing(
     missing: int, interrupts: int, code: int, result: str, tmp_path: Path
 ) -> None:
     written(tmp_path, torch.nn.BatchNorm1d(4), 2)
     (tmp_path / weight_files.shard_file(missing)).unlink()
-    monitor, told = a_monitor("Synchronous", tmp_path, SomeProcesses(names("Synchronous"), set(), 0), None), []
-    monitor._display = SimpleNamespace(note=told.append, failure=told.append, result=lambda _: None)  # type: ignore[assignment]
+    monitor, notes = a_monitor("Synchronous", tmp_path, SomeProcesses(names("Synchronous"), set(), 0), None), []
+    monitor._display = SimpleNamespace(note=notes.append, failure=notes.append, result=lambda _: None)  # type: ignore[assignment]
     monitor._interrupts.count = interrupts
     assert monitor.conclude() == code
     assert json.loads((tmp_path / "result.json").read_text())["result"] == result
-    assert re.search(r"the weights were not written: \w+ has \d+ bytes", str(told))
+    assert re.search(r"the weights were not written: \w+ has \d+ bytes", str(notes))

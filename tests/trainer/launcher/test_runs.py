@@ -1,4 +1,4 @@
-"""Whole runs: who is named, replay, Ctrl-C, and a runner that is killed."""
+"""Whole local runs: straggler detection, replay, Ctrl-C and a killed runner."""
 
 import os
 import re
@@ -21,7 +21,7 @@ from tests.support.trainer.runs import Running, gone, script
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.exclusive
-def test_the_straggler_is_named(run: Run, strategy: str) -> None:
+def test_straggler_is_named(run: Run, strategy: str) -> None:
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
     assert "worker-2 made the others wait" in outcome.output
@@ -33,7 +33,7 @@ def test_the_straggler_is_named(run: Run, strategy: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-def test_the_straggler_is_slow_and_stale_but_nobody_waits_in_asynchronous(run: Run) -> None:
+def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", workers=4, parameterServer=server)
     assert outcome.code == 0, outcome.output
@@ -45,7 +45,7 @@ def test_the_straggler_is_slow_and_stale_but_nobody_waits_in_asynchronous(run: R
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
 @pytest.mark.exclusive
-def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
+def test_healthy_training_has_no_straggler(run: Run, strategy: str) -> None:
     outcome = run(script(200, 0.03), strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
     assert outcome.result["verdict"] is None
@@ -55,7 +55,7 @@ def test_nobody_is_named_without_a_straggler(run: Run, strategy: str) -> None:
 @pytest.mark.slow
 @pytest.mark.exclusive
 @pytest.mark.sweep
-def test_only_the_slow_worker_is_rejected(run: Run) -> None:
+def test_stale_rejections_hit_mostly_the_slow_worker(run: Run) -> None:
     server = {"replicas": 2, "strategy": "Asynchronous", "asynchronous": {"maxStaleness": 9, "onStale": "NextBatch"}}
     outcome = run(script(150, 0.02), "--slow", "worker-3=10x", workers=4, parameterServer=server)
     assert outcome.code == 0, outcome.output
@@ -66,30 +66,30 @@ def test_only_the_slow_worker_is_rejected(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_replay_is_bit_for_bit_and_two_free_runs_differ(run: Run) -> None:
-    asked = {"workers": 4, "servers": 2, "strategy": "Asynchronous"}
-    first = run(script(40, 0), **asked)
-    again = run(script(40, 0), "--replay", str(first.folder), **asked)
+def test_replay_is_bit_identical_and_a_rerun_is_not(run: Run) -> None:
+    spec = {"workers": 4, "servers": 2, "strategy": "Asynchronous"}
+    first = run(script(40, 0), **spec)
+    again = run(script(40, 0), "--replay", str(first.folder), **spec)
     assert (first.code, again.code) == (0, 0), again.output
     assert again.result["weights_sha256"] == first.result["weights_sha256"]
     assert again.result["replay_of"] == str(first.folder)
-    free = run(script(40, 0), **asked)
+    free = run(script(40, 0), **spec)
     assert free.result["weights_sha256"] != first.result["weights_sha256"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.sweep
-def test_a_replay_of_another_script_ends_and_says_where(run: Run, servers: int) -> None:
-    asked = {"workers": 2, "servers": servers, "strategy": "Asynchronous", "gradients": {"timeoutSeconds": 3600}}
-    first = run(script(20, 0), **asked)
-    again = run(script(21, 0), "--replay", str(first.folder), **asked)
+def test_replay_of_a_changed_script_names_the_extra_step(run: Run, servers: int) -> None:
+    spec = {"workers": 2, "servers": servers, "strategy": "Asynchronous", "gradients": {"timeoutSeconds": 3600}}
+    first = run(script(20, 0), **spec)
+    again = run(script(21, 0), "--replay", str(first.folder), **spec)
     assert again.code == 1
     assert re.search(r"step 21 of worker-\d is not in the recorded run", again.output), again.output
 
 
 @pytest.mark.slow
-def test_the_phases_add_up_and_the_folder_is_whole(run: Run) -> None:
+def test_run_folder_is_complete_and_phases_add_up(run: Run) -> None:
     outcome = run(script(40, 0.005), workers=2, servers=2)
     assert outcome.code == 0, outcome.output
     names = {p.name for p in outcome.folder.iterdir()}
@@ -105,22 +105,26 @@ def test_the_phases_add_up_and_the_folder_is_whole(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_what_only_a_cluster_can_tell_is_left_as_it_is_here(tmp_path: Path) -> None:
-    asked = manifest(["python", "train.py"], workers=1)
+def test_value_from_variables_keep_their_local_value(tmp_path: Path) -> None:
+    document = manifest(["python", "train.py"], workers=1)
     secret = {"secretKeyRef": {"name": "tokens", "key": "hub"}}
-    asked["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [
+    document["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [
         {"name": "TOKEN", "valueFrom": secret},
         {"name": "OTHER_TOKEN", "valueFrom": secret},
         {"name": "GIVEN", "value": "by the file"},
         {"name": "EMPTY"},
     ]
     shown = "import os; print([os.environ.get(n) for n in ('TOKEN', 'OTHER_TOKEN', 'GIVEN', 'EMPTY')])\n"
-    file = write(tmp_path, shown + script(1, 0), asked)
+    file = write(tmp_path, shown + script(1, 0), document)
     ours = {"TOKEN": "mine", "GIVEN": "not this", "EMPTY": "nor this"}
     done = subprocess.run(
-        command(file, tmp_path / "run"), cwd=tmp_path, env=environment() | ours, capture_output=True, text=True,
+        command(file, tmp_path / "run"),
+        cwd=tmp_path,
+        env=environment() | ours,
+        capture_output=True,
+        text=True,
         timeout=100,
-    )  # fmt: skip
+    )
     assert "[worker-0] ['mine', None, 'by the file', '']" in done.stdout, done.stdout + done.stderr
     assert "ignored in a local run: valueFrom of the variables TOKEN, OTHER_TOKEN" in done.stdout
 
@@ -129,7 +133,7 @@ GRANDCHILD = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'i
 
 
 @pytest.mark.slow
-def test_nothing_outlives_a_runner_that_is_killed(tmp_path: Path) -> None:
+def test_no_process_outlives_a_killed_runner(tmp_path: Path) -> None:
     running = Running(tmp_path, GRANDCHILD + script(100_000, 0.01))
     running.wait_for('"loss": 0')
     training_id = running.training_id()
@@ -143,7 +147,7 @@ def test_nothing_outlives_a_runner_that_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2])
-def test_ctrl_c_ends_everything(tmp_path: Path, times: int) -> None:
+def test_ctrl_c_stops_all_processes(tmp_path: Path, times: int) -> None:
     running = Running(tmp_path, script(100_000, 0.01))
     running.wait_for('"loss": 0')
     training_id = running.training_id()
@@ -178,7 +182,7 @@ def test_metrics_are_served_by_each_process(tmp_path: Path) -> None:
         running.process.communicate(timeout=30)
 
 
-def test_a_script_runs_alone(tmp_path: Path) -> None:
+def test_script_runs_standalone(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(script(3, 0) + "\nprint(paceline.world_size(), paceline.last_step())\n")
     variables = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE")}
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""A file beside the script with the name of a module: not imported by our processes, and named when it breaks a worker."""
+"""A file that shadows a module is ignored by Paceline's processes, and named if it breaks a worker."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ COMMAND = ["python", "train.py"]
 @pytest.mark.slow
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_our_processes_do_not_import_what_lies_beside_the_script(run: Run, tmp_path: Path) -> None:
+def test_servers_do_not_import_from_the_script_folder(run: Run, tmp_path: Path) -> None:
     for name in ("statistics", "csv"):  # which the servers use
         (tmp_path / f"{name}.py").write_text("mine = 'the file beside the script'\n")
     outcome = run("import statistics; print(statistics.mine)\n" + script(3, 0), workers=1)
@@ -26,16 +26,16 @@ def test_our_processes_do_not_import_what_lies_beside_the_script(run: Run, tmp_p
 @pytest.mark.parametrize("name", ["queue", "paceline"])
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_a_file_that_breaks_a_worker_is_named(name: str, run: Run, tmp_path: Path) -> None:
+def test_shadowing_file_is_named_in_the_error(name: str, run: Run, tmp_path: Path) -> None:
     (tmp_path / f"{name}.py").write_text("")
     outcome = run(script(3, 0), workers=1)
     assert outcome.code == 1
-    said = f"{tmp_path / name}.py shadows the module '{name}': rename it"
-    assert said in outcome.result["error"]["message"], outcome.output
+    message = f"{tmp_path / name}.py shadows the module '{name}': rename it"
+    assert message in outcome.result["error"]["message"], outcome.output
 
 
 @pytest.mark.parametrize(
-    ("error", "file", "found"),
+    ("error", "file", "has_hint"),
     [
         ("cannot import name 'Queue' from 'queue' (/x/queue.py)", "queue.py", True),
         ("cannot import name 'a' from partially initialized module 'json' (most likely ...)", "json.py", True),
@@ -46,17 +46,17 @@ def test_a_file_that_breaks_a_worker_is_named(name: str, run: Run, tmp_path: Pat
         ("No module named 'mine'", "train.py", False),
     ],
 )
-def test_what_an_error_says(error: str, file: str, found: bool, tmp_path: Path) -> None:
+def test_shadowing_hint_matches_only_shadowing_errors(error: str, file: str, has_hint: bool, tmp_path: Path) -> None:
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).touch()
-    told = hint(error, tmp_path, COMMAND)
-    assert (told is not None) == found
-    assert told is None or told.startswith(f"{tmp_path / file} shadows the module ")
+    message = hint(error, tmp_path, COMMAND)
+    assert (message is not None) == has_hint
+    assert message is None or message.startswith(f"{tmp_path / file} shadows the module ")
 
 
-def test_a_script_in_a_folder_below(tmp_path: Path) -> None:
+def test_shadowing_hint_searches_the_scripts_subfolder(tmp_path: Path) -> None:
     (tmp_path / "src").mkdir()
     (tmp_path / "src/queue.py").touch()
-    told = hint("cannot import name 'Queue' from 'queue'", tmp_path, ["python", "src/train.py"])
-    assert told is not None
-    assert told.startswith(str(tmp_path / "src/queue.py"))
+    message = hint("cannot import name 'Queue' from 'queue'", tmp_path, ["python", "src/train.py"])
+    assert message is not None
+    assert message.startswith(str(tmp_path / "src/queue.py"))

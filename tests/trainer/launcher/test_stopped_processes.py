@@ -1,4 +1,4 @@
-"""Processes that somebody stops (SIGSTOP): who started them ends them where the training can go on, or says it."""
+"""A process that stays stopped (SIGSTOP) is killed if the training can recover, and reported otherwise."""
 
 import json
 import os
@@ -39,11 +39,11 @@ def is_stopped(pid: int) -> bool:
 
 
 def overdue(watch: StoppedProcesses, pid: int, seconds: float, begins: float = 0.0) -> dict[int, int]:
-    """What is found in the last of all looks, one each second."""
+    """Poll once a second, and return the last result."""
     return [watch.overdue([pid], begins + second) for second in range(int(seconds) + 1)][-1]
 
 
-def test_what_is_stopped_for_long_is_found() -> None:
+def test_long_stopped_process_is_detected() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
         watch = StoppedProcesses(STOPPED_SECONDS)
         assert overdue(watch, pid, 2 * STOPPED_SECONDS) == {}
@@ -56,7 +56,7 @@ def test_what_is_stopped_for_long_is_found() -> None:
         assert watch.overdue([pid], 21 + STOPPED_SECONDS) == {}
 
 
-def test_a_timer_that_jitters_does_not_restart_the_count() -> None:
+def test_timer_jitter_does_not_reset_the_stopped_time() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
         watch = StoppedProcesses(3.0)
         os.kill(pid, signal.SIGSTOP)
@@ -64,7 +64,7 @@ def test_a_timer_that_jitters_does_not_restart_the_count() -> None:
         assert [watch.overdue([pid], now) for now in (0.01, 1.0, 2.02, 3.0, 4.03)][-1] == {pid: pid}
 
 
-def test_who_was_stopped_too_does_not_hold_the_others_for_stopped_since_then() -> None:
+def test_time_the_watcher_was_stopped_is_not_counted() -> None:
     with process(sys.executable, "-c", "print('ready', flush=True); import time; time.sleep(60)") as pid:
         watch = StoppedProcesses(STOPPED_SECONDS)
         os.kill(pid, signal.SIGSTOP)
@@ -74,7 +74,7 @@ def test_who_was_stopped_too_does_not_hold_the_others_for_stopped_since_then() -
         assert watch.overdue([pid], 1001) == {}
 
 
-def test_what_a_shell_waits_for_is_found_and_what_a_script_has_stopped_itself_is_not() -> None:
+def test_stopped_child_is_detected_only_under_a_shell() -> None:
     sleeps = "import os, signal; print('ready', flush=True); os.kill(os.getpid(), signal.SIGSTOP)"
     with process("sh", "-c", f'{sys.executable} -c "{sleeps}"; true') as shell:
         child = int(Path(f"/proc/{shell}/task/{shell}/children").read_text())
@@ -96,12 +96,12 @@ def test_what_a_shell_waits_for_is_found_and_what_a_script_has_stopped_itself_is
         {"PACELINE_REPLACED": "1", "PACELINE_ROLE": "worker", "PACELINE_ORDINAL": "0"},
     ],
 )
-def test_in_a_pod_what_stays_stopped_is_ended(tmp_path: Path, variables: dict[str, str]) -> None:
-    told = tmp_path / "termination-log"
-    with process_of_a_pod(**variables, PACELINE_TERMINATION_LOG=str(told)) as pod:
+def test_stopped_process_in_a_pod_is_killed(tmp_path: Path, variables: dict[str, str]) -> None:
+    log = tmp_path / "termination-log"
+    with process_of_a_pod(**variables, PACELINE_TERMINATION_LOG=str(log)) as pod:
         _, errors = pod.communicate(timeout=30)
     assert pod.returncode == 128 + signal.SIGKILL, errors
-    failure = json.loads(told.read_text())
+    failure = json.loads(log.read_text())
     assert failure["kind"] == "ProcessStopped"
     assert not failure["victim"]
     assert "was stopped (SIGSTOP) for 5 s" in failure["message"]
@@ -109,7 +109,7 @@ def test_in_a_pod_what_stays_stopped_is_ended(tmp_path: Path, variables: dict[st
 
 @pytest.mark.parametrize("role", ["worker", "ps"])
 @pytest.mark.sweep
-def test_in_a_pod_without_which_all_would_begin_anew_it_is_said(role: str) -> None:
+def test_irreplaceable_stopped_pod_process_is_only_reported(role: str) -> None:
     replaced = {"PACELINE_REPLACED": "1"} if role == "ps" else {}  # as a server of an Asynchronous training has it
     with process_of_a_pod(PACELINE_SPEC="{}", PACELINE_ROLE=role, PACELINE_ORDINAL="0", **replaced) as pod:
         assert pod.stderr is not None
@@ -131,8 +131,8 @@ def process_of_a_pod(**variables: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
-    asked = manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
-    runner = started(tmp_path, asked, SLOW, **SOON)
+    document = manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
+    runner = started(tmp_path, document, SLOW, **SOON)
     eventually(lambda: steps_of(tmp_path, int(name[-1]) if name.startswith("worker-") else 0) >= 6)
     pid = process_of(runner.pid, name)
     assert pid is not None
@@ -140,7 +140,7 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert f"{name}: process {pid} was stopped (SIGSTOP) for 1 s and was killed" in outcome.output
-    assert [it["replica"] for it in outcome.result["restarts"]] == [name]
+    assert [restart["replica"] for restart in outcome.result["restarts"]] == [name]
     return outcome
 
 
@@ -156,9 +156,7 @@ def stopped(tmp_path: Path, strategy: str, name: str) -> Outcome:
     ],
 )
 @pytest.mark.sweep_except("AllReduce-worker-1")
-def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
-    tmp_path: Path, reference: Reference, strategy: str, name: str
-) -> None:
+def test_run_recovers_from_a_stopped_process(tmp_path: Path, reference: Reference, strategy: str, name: str) -> None:
     outcome = stopped(tmp_path, strategy, name)
     assert outcome.result["weights_sha256"] == reference(saving(strategy), SCRIPT).result["weights_sha256"]
     assert outcome.result["restarts"][0]["alone"] == (not name.startswith("ps-"))
@@ -167,21 +165,21 @@ def test_a_process_that_stays_stopped_costs_the_training_some_seconds(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["worker-1", "ps-1"])
 @pytest.mark.sweep_except("worker-1")
-def test_so_it_does_where_workers_do_not_wait_for_each_other(tmp_path: Path, name: str) -> None:
+def test_asynchronous_run_recovers_from_a_stopped_process(tmp_path: Path, name: str) -> None:
     assert stopped(tmp_path, "Asynchronous", name).result["restarts"][0]["alone"] == name.startswith("worker-")
 
 
 @pytest.mark.slow
-def test_without_checkpoints_it_is_said_and_the_run_waits(tmp_path: Path) -> None:
-    asked = manifest(["python", "train.py"], "Synchronous", workers=2)
-    runner = started(tmp_path, asked, SLOW, **SOON)
+def test_stopped_worker_is_only_reported_without_checkpoints(tmp_path: Path) -> None:
+    document = manifest(["python", "train.py"], "Synchronous", workers=2)
+    runner = started(tmp_path, document, SLOW, **SOON)
     eventually(lambda: steps_of(tmp_path) >= 3)
     pid = process_of(runner.pid, "worker-1")
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)
-    said = f"worker-1 is stopped and is blocking the others; to continue it: kill -CONT {pid}"
-    eventually(lambda: said in (tmp_path / "output").read_text())
+    message = f"worker-1 is stopped and is blocking the others; to continue it: kill -CONT {pid}"
+    eventually(lambda: message in (tmp_path / "output").read_text())
     os.kill(pid, signal.SIGCONT)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert outcome.output.count(said) == 1
+    assert outcome.output.count(message) == 1

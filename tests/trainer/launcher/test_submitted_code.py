@@ -23,7 +23,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path / "project"
 
 
-def test_code_is_unpacked_again_from_scratch_and_only_if_it_is_unchanged(
+def test_code_unpacks_repeatedly_and_checks_its_hash(
     project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (project / "data").symlink_to("/mnt/data")

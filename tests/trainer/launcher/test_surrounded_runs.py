@@ -1,4 +1,4 @@
-"""Whole runs where something around them is missing, full or read-only: a right result or words, and nothing left."""
+"""Runs with a missing, full or read-only folder succeed or fail clearly, and leave no process behind."""
 
 import os
 import shlex
@@ -22,34 +22,39 @@ AT_ONCE = int(os.environ.get("PACELINE_RUNS_AT_ONCE", "4"))  # 40 take some minu
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Not in /tmp, over which these tests mount something else."""
-    made = Path(tempfile.mkdtemp(dir="/var/tmp"))
-    write(made, script(3, 0), manifest(["python", "train.py"], workers=1))
-    yield made
-    shutil.rmtree(made)
+    """Yield a folder outside /tmp, because these tests mount over /tmp."""
+    path = Path(tempfile.mkdtemp(dir="/var/tmp"))
+    write(path, script(3, 0), manifest(["python", "train.py"], workers=1))
+    yield path
+    shutil.rmtree(path)
 
 
 def processes(folder: Path) -> list[int]:
-    """Those of the runs whose results are in this folder."""
-    found, mark = [], f"PACELINE_OUTPUT={folder}".encode()
+    """Return the pids of the runs whose results are in this folder."""
+    pids, mark = [], f"PACELINE_OUTPUT={folder}".encode()
     for entry in filter(str.isdigit, os.listdir("/proc")):
         try:
             variables = Path("/proc", entry, "environ").read_bytes().split(b"\0")
         except OSError:
             continue
         if any(v.startswith(mark) for v in variables):
-            found.append(int(entry))
-    return found
+            pids.append(int(entry))
+    return pids
 
 
 def mounted(folder: Path, *commands: str) -> subprocess.CompletedProcess[str]:
-    """Run these in a mount namespace of their own, in the folder: what they mount goes with them."""
+    """Run these commands in the folder, in a private mount namespace."""
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user cannot mount anything, also not for itself")
     return subprocess.run(
         ["unshare", "--mount", "sh", "-ec", "\n".join(commands)],
-        cwd=folder, env=environment(), capture_output=True, text=True, timeout=100, check=False,
-    )  # fmt: skip
+        cwd=folder,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
 
 
 def succeeded(run: Path) -> bool:
@@ -60,16 +65,16 @@ READ_ONLY = ("mount --bind . .", "mount -o remount,bind,ro .", 'cd "$PWD"')
 
 
 @pytest.mark.cluster
-def test_in_a_read_only_folder_another_one_is_asked_for(folder: Path) -> None:
+def test_read_only_folder_error_suggests_run_dir(folder: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml")
-    said = "runs: cannot be written: Read-only file system; choose another folder with --run-dir\n"
-    assert (done.returncode, done.stderr) == (2, said)
+    message = "runs: cannot be written: Read-only file system; choose another folder with --run-dir\n"
+    assert (done.returncode, done.stderr) == (2, message)
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.sweep
-def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: Path, tmp_path: Path) -> None:
+def test_read_only_folder_works_with_run_dir(folder: Path, tmp_path: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml --run-dir {tmp_path}/run")
     assert done.returncode == 0, done.stdout + done.stderr
     assert succeeded(tmp_path / "run")
@@ -78,7 +83,7 @@ def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kibibytes", "used", "code", "said"),
+    ("kibibytes", "used", "code", "message"),
     [
         (
             32,
@@ -90,13 +95,13 @@ def test_a_read_only_folder_is_enough_with_another_one_for_the_results(folder: P
     ],
 )
 @pytest.mark.cluster
-def test_a_full_tmp_is_said_or_does_not_matter(folder: Path, kibibytes: int, used: int, code: int, said: str) -> None:
+def test_full_tmp_is_reported_or_tolerated(folder: Path, kibibytes: int, used: int, code: int, message: str) -> None:
     if Path(sys.executable).is_relative_to("/tmp"):
         pytest.skip("machine: the environment is in /tmp, which this test mounts over")
     full = (f"mount -t tmpfs -o size={kibibytes}k tmpfs /tmp", f"head -c {used}k /dev/zero >/tmp/used")
     done = mounted(folder, *full, f"exec {PACELINE} run training.yaml --run-dir run")
     assert done.returncode == code, done.stdout + done.stderr
-    assert said in done.stdout + done.stderr
+    assert message in done.stdout + done.stderr
     assert code or succeeded(folder / "run")
     assert processes(folder) == []
 
@@ -118,18 +123,22 @@ for step in range(10):
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_a_run_that_begins_anew_waits_for_a_full_tmp(folder: Path) -> None:
+def test_restart_waits_for_space_in_tmp(folder: Path) -> None:
     if Path(sys.executable).is_relative_to("/tmp"):
         pytest.skip("machine: the environment is in /tmp, which this test mounts over")
     write(
-        folder, DIES_WITH_A_FULL_TMP,
+        folder,
+        DIES_WITH_A_FULL_TMP,
         manifest(["python", "train.py"], "AllReduce", workers=1, checkpoint={"everySteps": 2}),
-    )  # fmt: skip
+    )
     done = mounted(
-        folder, "mount -t tmpfs -o size=1m tmpfs /tmp", f"{PACELINE} run training.yaml --run-dir run >out 2>&1 &",
+        folder,
+        "mount -t tmpfs -o size=1m tmpfs /tmp",
+        f"{PACELINE} run training.yaml --run-dir run >out 2>&1 &",
         "until grep 'No space left on device.*for free space' out || ! kill -0 $!; do sleep 0.1; done",
-        "rm /tmp/used", "wait $!",
-    )  # fmt: skip
+        "rm /tmp/used",
+        "wait $!",
+    )
     assert done.returncode == 0, (folder / "out").read_text()
     assert "min for free space" in done.stdout
     assert succeeded(folder / "run")
@@ -147,12 +156,15 @@ os.system("cat /dev/zero >small/used 2>/dev/null; (sleep 3; rm small/used) >/dev
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.cluster
-def test_a_disk_that_is_full_when_a_training_ends_costs_no_weights(folder: Path, strategy: str) -> None:
+def test_weights_survive_a_briefly_full_disk_at_the_end(folder: Path, strategy: str) -> None:
     write(folder, FILLS_THE_DISK, manifest(["python", "train.py"], strategy, workers=1))
     done = mounted(
-        folder, "mkdir small", "mount -t tmpfs -o size=1m tmpfs small",
-        f"{PACELINE} run training.yaml --run-dir small/run", "cp -r small/run .",
-    )  # fmt: skip
+        folder,
+        "mkdir small",
+        "mount -t tmpfs -o size=1m tmpfs small",
+        f"{PACELINE} run training.yaml --run-dir small/run",
+        "cp -r small/run .",
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "No space left on device" in done.stdout
     assert succeeded(folder / "run")
@@ -160,7 +172,7 @@ def test_a_disk_that_is_full_when_a_training_ends_costs_no_weights(folder: Path,
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_without_a_home_and_under_nohup_when_the_terminal_goes(folder: Path) -> None:
+def test_run_survives_sighup_under_nohup_without_home(folder: Path) -> None:
     write(folder, script(20, 0.05), manifest(["python", "train.py"], workers=1))
     bare = {k: v for k, v in environment().items() if k not in ("HOME", "USER", "LOGNAME")}
     words = ["nohup", *shlex.split(PACELINE), "run", "training.yaml", "--run-dir", "run"]
@@ -180,9 +192,9 @@ def test_without_a_home_and_under_nohup_when_the_terminal_goes(folder: Path) -> 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.scalable
-def test_runs_that_are_started_at_once_all_end_well(folder: Path) -> None:
-    asked = manifest(["python", "train.py"], "AllReduce", workers=1, runPolicy={"startTimeoutSeconds": 500})
-    (folder / "training.yaml").write_text(yaml.safe_dump(asked))
+def test_concurrent_runs_all_succeed(folder: Path) -> None:
+    document = manifest(["python", "train.py"], "AllReduce", workers=1, runPolicy={"startTimeoutSeconds": 500})
+    (folder / "training.yaml").write_text(yaml.safe_dump(document))
     words = [*shlex.split(PACELINE), "run", "training.yaml"]
     runs = [
         subprocess.Popen(
@@ -190,9 +202,9 @@ def test_runs_that_are_started_at_once_all_end_well(folder: Path) -> None:
         )
         for _ in range(AT_ONCE)
     ]
-    told = [run.communicate(timeout=500)[0] for run in runs]
-    assert [run.returncode for run in runs] == [0] * AT_ONCE, told
-    found = list((folder / "runs").iterdir())
-    assert len(found) == AT_ONCE
-    assert all(map(succeeded, found))
+    outputs = [run.communicate(timeout=500)[0] for run in runs]
+    assert [run.returncode for run in runs] == [0] * AT_ONCE, outputs
+    run_folders = list((folder / "runs").iterdir())
+    assert len(run_folders) == AT_ONCE
+    assert all(map(succeeded, run_folders))
     assert processes(folder) == []

@@ -1,4 +1,4 @@
-"""What surrounds a run: a proxy, nohup, others that begin in the same moment, folders that cannot be written."""
+"""A run's environment: signals, nohup, proxies, concurrent starts and unwritable folders."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def handlers() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-def test_nohup_holds(handlers: None) -> None:
+def test_sighup_is_ignored_under_nohup(handlers: None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     with Interrupts() as interrupts:
         os.kill(os.getpid(), signal.SIGHUP)
@@ -39,7 +39,7 @@ def test_nohup_holds(handlers: None) -> None:
         assert interrupts.count == 1
 
 
-def test_a_terminal_that_goes_ends_a_run_without_nohup(handlers: None) -> None:
+def test_sighup_stops_a_run_gracefully_without_nohup(handlers: None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     with Interrupts() as interrupts:
         os.kill(os.getpid(), signal.SIGHUP)
@@ -48,7 +48,7 @@ def test_a_terminal_that_goes_ends_a_run_without_nohup(handlers: None) -> None:
         assert not interrupts.twice(), "it ends in order"
 
 
-def test_a_signal_that_comes_again_at_once_is_the_same(handlers: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rapidly_repeated_signal_counts_once(handlers: None, monkeypatch: pytest.MonkeyPatch) -> None:
     with Interrupts() as interrupts:
         for _ in range(3):  # as of `timeout`, which tells the process, and then its group
             os.kill(os.getpid(), signal.SIGTERM)
@@ -58,14 +58,14 @@ def test_a_signal_that_comes_again_at_once_is_the_same(handlers: None, monkeypat
         assert interrupts.twice()
 
 
-def test_what_a_shells_script_runs_beside_itself_goes_on_at_ctrl_c(handlers: None) -> None:
+def test_background_run_ignores_ctrl_c(handlers: None) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell does for `paceline run FILE &`
     with Interrupts() as interrupts:
         os.kill(os.getpid(), signal.SIGINT)
         assert interrupts.count == 0
 
 
-def test_runs_that_begin_in_the_same_moment_have_a_folder_each(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simultaneous_runs_get_distinct_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with ThreadPoolExecutor(40) as pool:
         folders = list(pool.map(lambda _: commands.new_folder("mine"), range(40)))
@@ -73,14 +73,14 @@ def test_runs_that_begin_in_the_same_moment_have_a_folder_each(tmp_path: Path, m
     assert all(f.is_dir() and f.stat().st_mode & 0o777 == 0o700 for f in folders)
 
 
-def test_a_run_that_is_refused_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_run_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "training.yaml").write_text(yaml.safe_dump(manifest(["no-such-program"])))
     assert cli.main(["run", "training.yaml"]) == commands.BAD_INPUT
     assert not list(tmp_path.glob("runs/*"))
 
 
-def test_a_place_that_cannot_be_written_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_runs_folder_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs").write_text("a file")
     with pytest.raises(SpecError, match=r"runs: cannot be written: .*; choose another folder with --run-dir"):
@@ -88,20 +88,20 @@ def test_a_place_that_cannot_be_written_is_said(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_a_proxy_is_not_asked_for_this_machine(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_proxy_is_bypassed_for_local_requests(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     outcome = run(script(60, 0.05), "-o", "json", workers=2)
     assert outcome.code == 0, outcome.output
     events = [json.loads(line) for line in outcome.output.splitlines() if line.startswith("{")]
-    heard = [e for e in events if e["event"] == "progress"]
-    assert not heard[0]["finished"], "asked for while it ran; the last one is read from status.json"
-    assert [w["step"] for w in heard[-1]["workers"]] == [60, 60]
+    progress = [e for e in events if e["event"] == "progress"]
+    assert not progress[0]["finished"], "asked for while it ran; the last one is read from status.json"
+    assert [w["step"] for w in progress[-1]["workers"]] == [60, 60]
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_bare_environment_is_enough(tmp_path: Path) -> None:
+def test_run_works_with_an_empty_environment(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(script(5, 0)))
     (tmp_path / "training.yaml").write_text(yaml.safe_dump(manifest([sys.executable, "train.py"])))
     bare = {"PYTHONPATH": path} if (path := environment().get("PYTHONPATH")) else {}

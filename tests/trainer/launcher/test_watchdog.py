@@ -1,4 +1,4 @@
-"""When the runner is killed, its watchdog ends what runs, and nothing that has another's number by now."""
+"""When the runner is killed, its watchdog kills the run's processes but not one that reuses a pid."""
 
 import subprocess
 import sys
@@ -11,12 +11,12 @@ from paceline_core.spec import DistributedTraining
 from tests.support.runs import manifest
 
 
-def test_who_has_ended_before_is_left_alone(tmp_path: Path) -> None:
+def test_watchdog_spares_pids_that_already_exited(tmp_path: Path) -> None:
     sleeps = [subprocess.Popen(["sleep", "60"], start_new_session=True) for _ in range(2)]
     command = [sys.executable, "-I", "-S", watchdog.__file__, "0" * 32, str(tmp_path / "private")]
-    told = "".join(f"{it.pid}\n" for it in sleeps) + f"-{sleeps[0].pid}\n"
+    pids = "".join(f"{process.pid}\n" for process in sleeps) + f"-{sleeps[0].pid}\n"
     try:
-        subprocess.run(command, input=told, text=True, check=True, timeout=30)
+        subprocess.run(command, input=pids, text=True, check=True, timeout=30)
         assert sleeps[1].wait(10) < 0
         assert sleeps[0].poll() is None
     finally:
@@ -25,10 +25,10 @@ def test_who_has_ended_before_is_left_alone(tmp_path: Path) -> None:
             each.wait()
 
 
-def test_a_run_whose_watchdog_was_killed_ends_as_any_other(tmp_path: Path) -> None:
+def test_run_cleans_up_after_its_watchdog_is_killed(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
-    asked = DistributedTraining.model_validate(manifest(["true"], "AllReduce", workers=1))
-    processes = RunProcesses(Request(tmp_path, "", asked, tmp_path), 0o022)
+    training = DistributedTraining.model_validate(manifest(["true"], "AllReduce", workers=1))
+    processes = RunProcesses(Request(tmp_path, "", training, tmp_path), 0o022)
     processes.start(lambda *_: None)
     assert processes._watchdog is not None
     processes._watchdog.kill()
