@@ -1,4 +1,4 @@
-"""`paceline report A B`: what the page says of runs beside each other."""
+"""The comparison page of `paceline report A B`."""
 
 import json
 from pathlib import Path
@@ -14,14 +14,14 @@ from tests.support.trainer.report import Reader, a_run_without_steps
 
 
 def a_run_of(folder: Path, seconds: float, loss: float, **result: Any) -> str:
-    """Four workers that made 100 steps of so many seconds, the last with this loss."""
+    """Create a run of four workers and 100 steps, with this step time and final loss."""
     run = a_run(folder, result=a_result(a_status(), **result), status=a_status())
     rows = [a_row(w, s, time=1_800_000_000 + s * seconds, loss=loss * 100 / s) for s in range(1, 101) for w in range(4)]
     write_steps(folder, rows)
     return str(run.folder)
 
 
-def test_two_runs_are_shown_beside_each_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_two_runs_are_shown_side_by_side(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     slow, fast = a_run_of(tmp_path / "slow", 0.2, 0.01), a_run_of(tmp_path / "fast", 0.1, 0.02)
     file = Path(fast, "manifest.yaml")
     other = yaml.safe_load(file.read_text())
@@ -39,7 +39,7 @@ def test_two_runs_are_shown_beside_each_other(tmp_path: Path, capsys: pytest.Cap
     assert [load for load in read.loads if load != "data:,"] == []
 
 
-def test_what_went_on_from_a_checkpoint_has_no_time_to_a_loss(tmp_path: Path) -> None:
+def test_resumed_run_has_no_time_to_loss(tmp_path: Path) -> None:
     whole, rest = (
         a_run_of(tmp_path / "a", 0.1, 0.01),
         a_run_of(tmp_path / "b", 0.1, 0.02, resumed_from="a/checkpoints/x"),
@@ -48,7 +48,7 @@ def test_what_went_on_from_a_checkpoint_has_no_time_to_a_loss(tmp_path: Path) ->
     assert "time to a loss of 0.02 5.0 s accuracy" in Reader(Path(rest, "comparison.html").read_text()).words
 
 
-def test_the_same_weights_are_told(tmp_path: Path) -> None:
+def test_identical_weights_are_reported(tmp_path: Path) -> None:
     runs = [a_run_of(tmp_path / name, 0.1, 0.01, weights_sha256="5f" * 32) for name in "xyz"]
     assert cli.main(["report", *runs]) == 0
     words = Reader(Path(runs[0], "comparison.html").read_text()).words
@@ -58,7 +58,7 @@ def test_the_same_weights_are_told(tmp_path: Path) -> None:
     assert "Manifest differences Nothing." in words
 
 
-def test_a_run_that_diverged_has_no_loss_at_its_end(tmp_path: Path) -> None:
+def test_diverged_run_shows_a_non_finite_final_loss(tmp_path: Path) -> None:
     good, bad = a_run_of(tmp_path / "good", 0.1, 0.01), a_run_of(tmp_path / "bad", 0.1, 1e30)
     odd = {"worker": 0, "step": 101, "value": "inf"}
     reported = {"accuracy": 0.0, "perplexity": None}
@@ -69,13 +69,13 @@ def test_a_run_that_diverged_has_no_loss_at_its_end(tmp_path: Path) -> None:
     assert "final loss 0.01 not finite time to a loss of 0.01 10.0 s accuracy 0.99 0 perplexity not finite" in words
 
 
-def test_a_run_without_steps_is_beside_others(tmp_path: Path) -> None:
+def test_run_without_steps_can_be_compared(tmp_path: Path) -> None:
     trained, other = a_run_of(tmp_path / "x", 0.1, 0.01), a_run_without_steps(tmp_path / "y")
     assert cli.main(["report", str(other.folder), trained, "-o", str(tmp_path / "page.html")]) == 0
     assert "result Interrupted Succeeded" in Reader((tmp_path / "page.html").read_text()).words
 
 
-def test_more_runs_than_there_are_colours_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_comparing_more_than_8_runs_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     runs = [str(a_run_without_steps(tmp_path / str(n)).folder) for n in range(9)]
     assert cli.main(["report", *runs]) == 2
     assert "cannot compare 9 runs: the maximum is 8" in capsys.readouterr().err
@@ -90,15 +90,18 @@ def _with(**variables: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("manifests", "found"),
+    ("manifests", "expected"),
     [
         ([{"a": 1, "b": 2}, {"b": 2, "a": 1}], []),
         ([{"a": {"b": 1}}, {"a": {"b": 2}}, {}], [("a.b", "1", "2", "not set")]),
         ([{"a": {}}, {}], [("a", "{}", "not set")]),
-        ([_with(RATE="1", KIND="x"), _with(KIND="x", RATE="2")], [("containers[it].env[RATE].value", "(not shown)", "(not shown)")]),
+        (
+            [_with(RATE="1", KIND="x"), _with(KIND="x", RATE="2")],
+            [("containers[it].env[RATE].value", "(not shown)", "(not shown)")],
+        ),
         ([{"command": ["a", "b"]}, {"command": ["a"]}], [("command", "a b", "a")]),
         ([{"a": [[1], [2]]}, {"a": [[1], [3]]}], [("a[1]", "2", "3")]),
     ],
-)  # fmt: skip
-def test_the_fields_in_which_manifests_differ(manifests: list[Any], found: list[tuple[str, ...]]) -> None:
-    assert differences([json.dumps(each) for each in manifests]) == found
+)
+def test_manifest_differences_are_listed_by_field(manifests: list[Any], expected: list[tuple[str, ...]]) -> None:
+    assert differences([json.dumps(each) for each in manifests]) == expected

@@ -1,4 +1,4 @@
-"""`paceline explain` says what another strategy would bring, and runs with it bring that."""
+"""`paceline explain` predicts the throughput that another strategy really reaches."""
 
 import csv
 from pathlib import Path
@@ -27,7 +27,7 @@ for _ in range({STEPS} if paceline.rank() else {STEPS} // 5):
 
 
 def batches(folder: Path) -> float:
-    """That counted in a second, while all workers trained."""
+    """Return the accepted batches per second while all workers were training."""
     with (folder / "steps.csv").open() as file:
         rows = [(float(row["time"]), row["worker"], row["accepted"] == "True") for row in csv.DictReader(file)]
     # A worker trains while its gradients are rejected, too.
@@ -51,7 +51,9 @@ def batches(folder: Path) -> float:
 )
 @pytest.mark.sweep_except("Asynchronous-settings0")
 @pytest.mark.exclusive
-def test_what_it_says_is_what_comes(run: Run, strategy: str, settings: dict[str, Any], capsys: Any) -> None:
+def test_predicted_throughput_matches_a_real_run(
+    run: Run, strategy: str, settings: dict[str, Any], capsys: Any
+) -> None:
     plain = run(SCRIPT, workers=WORKERS)
     assert plain.code == 0, plain.output
     servers = {"strategy": strategy, **settings}
@@ -61,12 +63,12 @@ def test_what_it_says_is_what_comes(run: Run, strategy: str, settings: dict[str,
     assert other.code == 0, other.output
     assert batches(other.folder) == pytest.approx(expected, rel=0.15)
     assert cli.main(["explain", str(plain.folder)]) == 0
-    told = capsys.readouterr().out
-    assert "Synchronous" in told
-    assert "times as many batches" in told
+    output = capsys.readouterr().out
+    assert "Synchronous" in output
+    assert "times as many batches" in output
 
 
-def test_without_steps_it_says_so(tmp_path: Path, capsys: Any) -> None:
+def test_explain_rejects_a_run_without_steps(tmp_path: Path, capsys: Any) -> None:
     (tmp_path / "manifest.yaml").touch()
     assert cli.main(["explain", str(tmp_path)]) == 2
     assert "an estimate needs at least 10 steps from each worker" in capsys.readouterr().err

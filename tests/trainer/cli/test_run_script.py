@@ -18,7 +18,7 @@ print(f"{paceline.rank()} of {paceline.world_size()}: {sys.argv[1:]}")
 
 
 @pytest.mark.slow
-def test_a_script_trains_without_a_manifest(tmp_path: Path) -> None:
+def test_script_trains_without_a_manifest(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     words = command(Path("train.py"), tmp_path / "run", "--workers", "3", "--", "--workers", "$(RANK)")
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=230)

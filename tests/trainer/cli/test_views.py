@@ -1,4 +1,4 @@
-"""`paceline top` on run folders: the table, who is named, and what is said when there is nothing to see."""
+"""`paceline top` on run folders: the worker table, the straggler verdict and error messages."""
 
 import io
 import json
@@ -34,9 +34,9 @@ def shown(what: RenderableType, width: int = 132) -> str:
     return file.getvalue()
 
 
-def seen(found: dict[str, Any], width: int = 132, by_lag: bool = True, **snapshot: Any) -> str:
-    it = Snapshot("Running", status=status_answer.read(found, "x"), **snapshot)
-    return shown(top.page("runs/x", it, top.Options(by_lag=by_lag), width), width)
+def seen(run_status: dict[str, Any], width: int = 132, by_lag: bool = True, **snapshot: Any) -> str:
+    current = Snapshot("Running", status=status_answer.read(run_status, "x"), **snapshot)
+    return shown(top.page("runs/x", current, top.Options(by_lag=by_lag), width), width)
 
 
 # the table
@@ -50,7 +50,7 @@ def seen(found: dict[str, Any], width: int = 132, by_lag: bool = True, **snapsho
         (55, ["worker-2", "step", "makes the others wait 97%"], ["phases of a step", "step time"]),
     ],
 )
-def test_columns_go_when_there_is_no_room_and_the_verdict_stays(width: int, there: list[str], gone: list[str]) -> None:
+def test_narrow_table_drops_columns_but_keeps_the_verdict(width: int, there: list[str], gone: list[str]) -> None:
     text = shown(worker_table.table(status_answer.read(straggling(), "x"), width), width)
     assert [word for word in there if word not in text] == []
     assert [word for word in gone if word in text] == []
@@ -68,7 +68,7 @@ def test_columns_without_a_value_are_left_out() -> None:
     assert "lag" not in text
 
 
-def test_a_bar_divides_its_letters_as_the_step_is_divided() -> None:
+def test_phase_bar_is_proportional_to_the_phases() -> None:
     assert worker_table.bar({"forward": 0.5, "wait": 0.25, "send": 0.25}).plain == "f" * 8 + "s" * 4 + "w" * 4
     assert worker_table.bar({}).plain == ""
     assert len(worker_table.bar({"data": 1e-9, "forward": 1.0, "other": 1e-9}).plain) == 16
@@ -76,7 +76,7 @@ def test_a_bar_divides_its_letters_as_the_step_is_divided() -> None:
     assert worker_table.legend(workers).plain == "f forward  w wait"
 
 
-def test_workers_are_sorted_by_lag_or_by_number_and_the_worst_of_many_are_shown() -> None:
+def test_long_table_is_sorted_and_keeps_the_worst_workers() -> None:
     many = a_status([a_worker(w, lag_seconds=0.02 if w == 70 else 0.001, step=90 + w % 20) for w in range(100)])
     text = seen(many)
     rows = [line.split()[1] for line in text.splitlines() if line.startswith("│")]
@@ -88,10 +88,10 @@ def test_workers_are_sorted_by_lag_or_by_number_and_the_worst_of_many_are_shown(
     assert by_number == sorted(by_number, key=lambda name: int(name.removeprefix("worker-")))
 
 
-def test_the_page_says_who_makes_whom_wait_since_when_at_what_cost_and_why() -> None:
-    found = straggling()
-    found["verdict"] = VERDICT | {"since": time.time() - 45}
-    text = seen(found, width=200)
+def test_top_shows_straggler_duration_cost_and_cause() -> None:
+    run_status = straggling()
+    run_status["verdict"] = VERDICT | {"since": time.time() - 45}
+    text = seen(run_status, width=200)
     assert "worker-2 makes the others wait since " in text
     assert "(45.0 s): 97% of all waiting, 28.0 ms in each round; it costs 38% of the throughput; cause: compute" in text
     assert "goodput 70% of 20.0 s, lost to startup 4.0 s, straggler 2.0 s" in text
@@ -102,43 +102,43 @@ def test_the_page_says_who_makes_whom_wait_since_when_at_what_cost_and_why() -> 
     ("cause", "words_"),
     [("data", "data loading"), ("compute", "compute"), ("send", "network"), ("unknown", "not known")],
 )
-def test_a_cause_in_words(cause: str, words_: str) -> None:
+def test_straggler_cause_is_spelled_out(cause: str, words_: str) -> None:
     verdict = status_answer.VerdictAnswer.model_validate(VERDICT | {"cause": cause})
     assert formatting.waiting(verdict, past=True).endswith(f"; it cost 38% of the throughput; cause: {words_}")
 
 
-def test_rejections_are_told_by_reason() -> None:
-    found = a_status([a_worker(0, rejected=7, rejected_by_reason={"stale": 5, "nonfinite": 2}), a_worker(1)])
-    assert "7 gradients rejected: stale 5, nonfinite 2" in seen(found)
+def test_rejections_are_listed_by_reason() -> None:
+    run_status = a_status([a_worker(0, rejected=7, rejected_by_reason={"stale": 5, "nonfinite": 2}), a_worker(1)])
+    assert "7 gradients rejected: stale 5, nonfinite 2" in seen(run_status)
 
 
-def test_what_a_pod_says_cannot_command_the_terminal() -> None:
-    found = a_status([a_worker(0, state="\x1b[2Jlost", verdicts=["[red]\x07slow"])], training="\x1b]0;evil\x07")
-    text = seen(found)
+def test_control_characters_from_a_pod_are_sanitized() -> None:
+    run_status = a_status([a_worker(0, state="\x1b[2Jlost", verdicts=["[red]\x07slow"])], training="\x1b]0;evil\x07")
+    text = seen(run_status)
     assert "\x1b" not in text
     assert "\x07" not in text
     assert "[red]?slow" in text  # shown as it is, not obeyed as markup
 
 
 @pytest.mark.parametrize("rubbish", [None, [], {}, {"training": "x"}, a_status([{"worker": "zero"}]), {"workers": 3}])
-def test_an_answer_that_is_no_status_is_a_sentence(rubbish: Any) -> None:
+def test_invalid_status_raises_a_clear_error(rubbish: Any) -> None:
     with pytest.raises(SpecError, match=r"^somewhere: returned an invalid status"):
         status_answer.read(rubbish, "somewhere")
 
 
-def test_a_status_of_another_version_is_read() -> None:
-    found = status_answer.read(
+def test_status_from_another_version_is_read() -> None:
+    parsed = status_answer.read(
         {"training": "x", "strategy": "S", "workers": [{"worker": 0, "new": 1}], "newer": {}}, "x"
     )
-    assert found.workers[0].name == "worker-0"
-    assert found.goodput is None
+    assert parsed.workers[0].name == "worker-0"
+    assert parsed.goodput is None
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
     [(None, ""), (0.0123, "12.3 ms"), (4.56, "4.6 s"), (300, "5 min"), (9000, "2.5 h"), (float("nan"), "")],
 )
-def test_durations(seconds: float | None, text: str) -> None:
+def test_durations_are_formatted_with_units(seconds: float | None, text: str) -> None:
     assert formatting.duration(seconds) == text
 
 
@@ -146,11 +146,11 @@ def test_durations(seconds: float | None, text: str) -> None:
     ("value", "text"),
     [(None, ""), (0.5, "0.5000"), (0.0, "0.0000"), (0.00003, "3e-05"), (-12345.6789, "-12345.6789"), (1e27, "1e+27")],
 )
-def test_a_number_has_room_in_the_table(value: float | None, text: str) -> None:
+def test_numbers_are_formatted_compactly(value: float | None, text: str) -> None:
     assert formatting.number(value) == text
 
 
-def test_a_training_that_stands_still_has_no_end_in_sight() -> None:
+def test_stalled_training_shows_no_time_remaining() -> None:
     text = seen(a_status(updates_a_second=0.0))
     assert "100 updates, none in the last seconds" in text
     assert "left" not in text
@@ -159,19 +159,19 @@ def test_a_training_that_stands_still_has_no_end_in_sight() -> None:
     assert "left" in seen(a_status(updates_a_second=5.0))
 
 
-def test_the_time_left_has_the_exchanges_that_most_steps_are_without() -> None:
+def test_time_remaining_includes_local_steps_exchanges() -> None:
     phases = {"forward": 0.1, "wait": 0.3}  # of 50 steps one waits for 15 s
     workers = [a_worker(0, step=100, total_steps=1100, step_seconds=0.1, phases=phases)]
     assert "about 7 min left" in seen(a_status(workers, strategy="LocalSteps"))
     assert "about 100 s left" in seen(a_status(workers, strategy="Synchronous"))
 
 
-def test_a_short_run_does_not_say_that_nobody_made_the_others_wait() -> None:
+def test_short_run_is_too_short_for_a_straggler_verdict() -> None:
     lines = summary(a_result(a_status([a_worker(w, last_arrivals=2) for w in range(4)]), folder="runs/x"))
     assert "at least 20 updates are needed to identify a straggler" in lines
 
 
-def test_a_run_names_the_next_step_and_what_the_straggler_cost() -> None:
+def test_summary_shows_the_straggler_and_the_next_command() -> None:
     lines = summary(a_result(straggling(), folder="runs/x"))
     assert lines[2].startswith("worker-2 made the others wait: 97% of all waiting")
     assert lines[-1] == "the run's files are in runs/x; for an HTML report: paceline report runs/x"
@@ -186,7 +186,7 @@ def test_a_run_names_the_next_step_and_what_the_straggler_cost() -> None:
         ("trainer/paceline/cli.py", "", "paceline"),
     ],
 )
-def test_what_is_to_be_typed_next_is_found_as_this_command_was(
+def test_suggested_command_matches_how_paceline_was_invoked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, called: str, path: str, typed: str
 ) -> None:
     for folder in ("bin", "other"):
@@ -198,7 +198,7 @@ def test_what_is_to_be_typed_next_is_found_as_this_command_was(
     assert own_command() == typed
 
 
-def test_a_folder_with_a_space_can_be_typed_again() -> None:
+def test_suggested_command_quotes_a_folder_with_spaces() -> None:
     lines = summary(a_result(straggling(), folder="my runs/x"))
     assert lines[-1].endswith("for an HTML report: paceline report 'my runs/x'")
 
@@ -211,7 +211,7 @@ def test_a_folder_with_a_space_can_be_typed_again() -> None:
         (True, {"TERM": "xterm", "COLUMNS": "100"}, True, 100),
     ],
 )
-def test_a_table_is_drawn_again_where_that_can_be_done(
+def test_table_is_redrawn_only_on_a_capable_terminal(
     monkeypatch: pytest.MonkeyPatch, is_terminal: bool, variables: dict[str, str], draws: bool, width: int
 ) -> None:
     for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE", "COLUMNS"):
@@ -226,7 +226,7 @@ def test_a_table_is_drawn_again_where_that_can_be_done(
 # run folders
 
 
-def test_the_newest_run_is_taken_or_the_newest_that_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_run_is_the_newest_or_newest_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with serving({"/status": (200, a_status())}) as address:
         a_run(Path("runs/a"), endpoints={"status": f"{address}/status"})
@@ -241,7 +241,7 @@ def test_the_newest_run_is_taken_or_the_newest_that_goes_on(tmp_path: Path, monk
     assert selection.find("runs/b", None).name == "runs/b"
 
 
-def test_a_look_at_a_run_in_each_state(tmp_path: Path) -> None:
+def test_snapshot_reflects_each_run_state(tmp_path: Path) -> None:
     with serving({"/status": (200, a_status())}) as address:
         run = a_run(tmp_path / "on", endpoints={"status": f"{address}/status"})
         assert run.snapshot().phase == "Running"
@@ -257,14 +257,14 @@ def test_a_look_at_a_run_in_each_state(tmp_path: Path) -> None:
     assert a_run(tmp_path / "empty").snapshot().message == "it has neither endpoints.json nor result.json"
 
 
-def test_a_run_that_waits_for_its_workers_says_for_whom(tmp_path: Path) -> None:
+def test_starting_run_names_the_missing_workers(tmp_path: Path) -> None:
     with serving({"/status": (200, a_status(version=0, missing=[1, 3]))}) as address:
         snapshot = a_run(tmp_path, endpoints={"status": f"{address}/status"}).snapshot()
     assert snapshot.phase == "Starting"
     assert snapshot.message == "waiting for worker-1, worker-3 to join"
 
 
-def test_a_run_whose_processes_begin_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starting_run_is_not_reported_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_process, "SECONDS", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as listener:  # `paceline run` listens for the processes it starts
         run = a_run(tmp_path, endpoints={"status": f"http://127.0.0.1:{listener.getsockname()[1]}/status"})
@@ -277,17 +277,17 @@ def test_a_run_whose_processes_begin_is_not_lost(tmp_path: Path, monkeypatch: py
 # the command
 
 
-def test_top_prints_once_when_the_output_is_no_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_prints_once_without_a_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     a_run(tmp_path / "x", result=a_result(straggling()), status=straggling())
     assert cli.main(["top", str(tmp_path / "x")]) == 0
     text = capsys.readouterr().out
     assert "digits  Succeeded" in text
     assert "worker-2 made the others wait" in text
     assert cli.main(["top", str(tmp_path / "x"), "-o", "json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert told["phase"] == "Succeeded"
-    assert told["status"]["verdict"]["worker"] == 2
-    assert told["goodput"]["productive"] == 14.0
+    output = json.loads(capsys.readouterr().out)
+    assert output["phase"] == "Succeeded"
+    assert output["status"]["verdict"]["worker"] == 2
+    assert output["goodput"]["productive"] == 14.0
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ def test_top_prints_once_when_the_output_is_no_terminal(tmp_path: Path, capsys: 
         (["top", "broken"], "broken/result.json: cannot be read: Expecting value: line 1 column 1 (char 0)"),
     ],
 )
-def test_errors_are_a_sentence_and_code_2(
+def test_errors_print_one_line_and_exit_2(
     arguments: list[str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -327,7 +327,7 @@ def test_errors_are_a_sentence_and_code_2(
     assert (out, err) == ("", message + "\n")
 
 
-def test_a_reader_that_goes_away_is_no_traceback(tmp_path: Path) -> None:
+def test_broken_pipe_prints_no_traceback(tmp_path: Path) -> None:
     a_run(tmp_path / "x", result=a_result(straggling()), status=straggling())
     reader, writer = os.pipe()
     os.close(reader)
@@ -374,7 +374,7 @@ class Terminal:
         return True
 
 
-def test_ctrl_c_is_the_way_to_leave_top(tmp_path: Path) -> None:
+def test_ctrl_c_exits_top_cleanly(tmp_path: Path) -> None:
     with serving({"/status": (200, straggling())}) as address:
         a_run(tmp_path / "x", endpoints={"status": f"{address}/status"})
         with Terminal("top", str(tmp_path / "x")) as terminal:

@@ -1,4 +1,4 @@
-"""`paceline top` and `paceline trace` on a cluster: the real kubectl asks a server that answers as the API does."""
+"""`paceline top` and `paceline trace` on a cluster, with the real kubectl and a fake API server."""
 
 import shutil
 from pathlib import Path
@@ -20,14 +20,14 @@ def api_error(code: int, reason: str, message: str) -> tuple[int, dict[str, Any]
     return code, {"kind": "Status", "status": "Failure", "reason": reason, "message": message, "code": code}
 
 
-def a_resource(spec: dict[str, Any] | None = None, **found: Any) -> tuple[int, dict[str, Any]]:
-    asked = manifest(["python", "train.py"], workers=4)
+def a_resource(spec: dict[str, Any] | None = None, **status: Any) -> tuple[int, dict[str, Any]]:
+    document = manifest(["python", "train.py"], workers=4)
     usual = {"phase": "Running", "message": "all workers train", "step": 90, "progress": "27%", "loss": 0.25}
     resource = {
-        **asked,
+        **document,
         "metadata": {"name": "digits", "namespace": "team", "uid": "1", "managedFields": []},
-        "spec": asked["spec"] | (spec or {}),
-        "status": usual | found,
+        "spec": document["spec"] | (spec or {}),
+        "status": usual | status,
     }
     return 200, resource
 
@@ -35,9 +35,7 @@ def a_resource(spec: dict[str, Any] | None = None, **found: Any) -> tuple[int, d
 @pytest.mark.cluster
 @needs_kubectl
 @pytest.mark.parametrize("ring", [False, True])
-def test_a_training_in_the_cluster_is_found_by_its_name(
-    ring: bool, tmp_path: Path, monkeypatch: Any, capsys: Any
-) -> None:
+def test_top_finds_a_cluster_training_by_name(ring: bool, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     spec = {"topology": "AllReduce", "parameterServer": None} if ring else {}
     spent = {"productiveSeconds": 60.0, "lostSeconds": {"pending": 30.0, "restart": 10.0}, "ratio": 0.6}
     pod = POD.format(f"{'coordinator' if ring else 'ps'}-0:9090", "status")
@@ -65,23 +63,40 @@ PENDING = a_resource(phase="Pending", message="0 of 5 pods have started", step=N
 @pytest.mark.parametrize(
     ("resource", "pod", "code", "message"),
     [
-        (api_error(404, "NotFound", 'distributedtrainings.paceline.dev "digits" not found'), None, 2,
-         "there is no training digits in namespace team, and no run folder of that name"),
+        (
+            api_error(404, "NotFound", 'distributedtrainings.paceline.dev "digits" not found'),
+            None,
+            2,
+            "there is no training digits in namespace team, and no run folder of that name",
+        ),
         (None, None, 2, "team/digits: the cluster has no CRD for paceline.dev/v1alpha1: install Paceline's chart"),
-        (api_error(403, "Forbidden", 'User "bob" cannot get'), None, 2,
-         'team/digits: missing permission to get distributedtrainings.paceline.dev (User "bob" cannot get)'),
+        (
+            api_error(403, "Forbidden", 'User "bob" cannot get'),
+            None,
+            2,
+            'team/digits: missing permission to get distributedtrainings.paceline.dev (User "bob" cannot get)',
+        ),
         (a_resource(), FORBIDDEN, 2, "but missing permission to get pods/proxy in namespace team ("),
         (PENDING, NO_POD, 0, "0 of 5 pods have started; no worker table, because the pod digits-ps-0 does not exist"),
-        (a_resource(), REFUSED, 0, "no worker table, because digits-ps-0 does not answer (error trying to reach service"),
+        (
+            a_resource(),
+            REFUSED,
+            0,
+            "no worker table, because digits-ps-0 does not answer (error trying to reach service",
+        ),
         (a_resource(), TIMEOUT, 0, "the API server cannot reach digits-ps-0"),
         (a_resource(), (404, "/metrics"), 0, "digits-ps-0 has no such page: it runs an older version of Paceline"),
         (a_resource(), (200, {"a": 1}), 2, "digits-ps-0: returned an invalid status"),
-        (a_resource(phase="Failed", message="worker-1: out of memory"), None, 0,
-         "worker-1: out of memory, step 90, 27%, loss 0.2500"),
+        (
+            a_resource(phase="Failed", message="worker-1: out of memory"),
+            None,
+            0,
+            "worker-1: out of memory, step 90, 27%, loss 0.2500",
+        ),
         (a_resource(status="x", phase=3), None, 2, "team/digits: its status cannot be read"),
     ],
-)  # fmt: skip
-def test_what_the_cluster_refuses_is_explained(
+)
+def test_cluster_errors_are_explained(
     resource: Any, pod: Any, code: int, message: str, tmp_path: Path, monkeypatch: Any, capsys: Any
 ) -> None:
     pages = {path: page for path, page in ((RESOURCE, resource), (POD.format("ps-0:9090", "status"), pod)) if page}
@@ -94,7 +109,7 @@ def test_what_the_cluster_refuses_is_explained(
 
 @pytest.mark.cluster
 @needs_kubectl
-def test_a_cluster_that_is_away_is_a_sentence(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+def test_unreachable_cluster_gives_a_clear_error(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     with a_cluster({}, tmp_path, monkeypatch):
         pass
     assert cli.main(["top", "digits"]) == 2
@@ -103,7 +118,7 @@ def test_a_cluster_that_is_away_is_a_sentence(tmp_path: Path, monkeypatch: Any, 
 
 @pytest.mark.cluster
 @needs_kubectl
-def test_a_trace_of_the_cluster_asks_each_process_of_each_pod(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+def test_cluster_trace_queries_every_process(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     workers = manifest(["python", "train.py"], workers=2)["spec"]["workers"] | {"processesPerReplica": 2}
     pages = {RESOURCE: a_resource({"workers": workers})}
     for pod, replica in (
@@ -124,7 +139,7 @@ def test_a_trace_of_the_cluster_asks_each_process_of_each_pod(tmp_path: Path, mo
 
 @pytest.mark.cluster
 @needs_kubectl
-def test_a_training_that_has_ended_has_no_trace(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+def test_finished_cluster_training_has_no_trace(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     with a_cluster({RESOURCE: a_resource(phase="Succeeded")}, tmp_path, monkeypatch):
         assert cli.main(["trace", "digits"]) == 2
     assert "team/digits: has ended (Succeeded)" in capsys.readouterr().err
