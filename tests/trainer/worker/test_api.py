@@ -16,7 +16,7 @@ SHOW = "import sys, paceline; print(paceline.rank(), paceline.world_size(), 'tor
 
 
 @pytest.mark.parametrize(
-    ("variables", "said"),
+    ("variables", "expected"),
     [
         ({}, "0 1 False\n"),
         (launch(Role.WORKER, workers=5, ordinal=3, metrics="fd:999").to_environment(), "3 5 False\n"),
@@ -24,15 +24,15 @@ SHOW = "import sys, paceline; print(paceline.rank(), paceline.world_size(), 'tor
     ],
 )
 @pytest.mark.real_start
-def test_a_rank_is_known_without_taking_part(variables: dict[str, str], said: str) -> None:
+def test_rank_is_known_without_importing_torch(variables: dict[str, str], expected: str) -> None:
     inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     done = subprocess.run(
         [sys.executable, "-c", SHOW], env=inherited | variables, capture_output=True, text=True, timeout=60
     )
-    assert done.stdout == said, done.stderr
+    assert done.stdout == expected, done.stderr
 
 
-def test_alone_the_values_are_ones_own() -> None:
+def test_standalone_api_returns_its_inputs() -> None:
     value, loader = {"loss": 0.5}, [1, 2]
     assert paceline.all_gather(value)[0] is value
     assert paceline.mean(value) is value
@@ -64,7 +64,7 @@ if __name__ == "__main__":
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
 @pytest.mark.sweep_except("fork")
-def test_the_processes_of_a_data_loader_know_their_rank(run: Run, method: str) -> None:
+def test_data_loader_processes_know_their_rank(run: Run, method: str) -> None:
     outcome = run(SPAWNED.replace("METHOD", method))
     assert outcome.code == 0, outcome.output
     assert [f"[worker-{r}] loads for {r} of 2" in outcome.output for r in (0, 1)] == [True, True], outcome.output
@@ -86,7 +86,7 @@ list(paceline.shard(DataLoader(Asks(), 2, num_workers=1)))
 
 
 @pytest.mark.slow
-def test_the_processes_of_a_data_loader_cannot_ask_the_others(run: Run) -> None:
+def test_collectives_are_rejected_in_data_loader_processes(run: Run) -> None:
     outcome = run(INSIDE)
     assert outcome.code == 1
     assert "all_gather(), mean() and shard() must be called in the script's own process" in outcome.output

@@ -1,4 +1,4 @@
-"""How a script ends is known at its exit, however it ends."""
+"""A script's exit status is known in its atexit handlers, however it exits."""
 
 import os
 import subprocess
@@ -50,7 +50,7 @@ argparse.ArgumentParser().parse_args(["--unknown"])
 
 @pytest.mark.parametrize("as_module", [False, True])
 @pytest.mark.parametrize(
-    ("script", "said", "code"),
+    ("script", "expected", "code"),
     [
         ("pass", "well", 0),
         ("sys.exit()", "well", 0),
@@ -74,10 +74,10 @@ argparse.ArgumentParser().parse_args(["--unknown"])
         (ARGUMENTS, "failed with 2", 2),
     ],
 )
-def test_the_end_of_the_script_is_known(tmp_path: Path, script: str, said: str, code: int, as_module: bool) -> None:
+def test_exit_status_is_known_at_exit(tmp_path: Path, script: str, expected: str, code: int, as_module: bool) -> None:
     (tmp_path / "script.py").write_text(WATCH + MAIN + script)
     command = ["-m", "script"] if as_module else ["script.py"]
     done = subprocess.run(
         [sys.executable, *command], cwd=tmp_path, env=os.environ, capture_output=True, text=True, timeout=60
     )
-    assert (done.stdout.splitlines()[-1], done.returncode) == (said, code), done.stderr
+    assert (done.stdout.splitlines()[-1], done.returncode) == (expected, code), done.stderr

@@ -1,4 +1,4 @@
-"""A process that a worker forks is not the worker: it says no goodbye, tells no failure and sends nothing."""
+"""A process forked by a worker never acts as that worker: it reports no exit or failure and sends nothing."""
 
 import pytest
 
@@ -76,7 +76,7 @@ if __name__ == "__main__":
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_what_a_forked_process_does_is_not_the_worker_s_doing(run: Run, strategy: str) -> None:
+def test_forked_child_does_not_affect_the_worker(run: Run, strategy: str) -> None:
     server = {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}} if strategy in PATIENT else {}
     outcome = run(FORKS, strategy=strategy, name=strategy, **server)
     assert outcome.code == 0, outcome.output
@@ -92,7 +92,7 @@ def test_what_a_forked_process_does_is_not_the_worker_s_doing(run: Run, strategy
     ("strategy", "starts"), [("Synchronous", "fork"), ("Synchronous", "spawn"), ("AllReduce", "fork")]
 )
 @pytest.mark.sweep_except("AllReduce-fork")
-def test_a_process_of_multiprocessing_may_be_the_one_that_joins(run: Run, strategy: str, starts: str) -> None:
+def test_multiprocessing_child_can_be_the_worker(run: Run, strategy: str, starts: str) -> None:
     script = WITHIN.replace("STARTS", starts)
     outcome = run(script.replace("FAILS", "False"), strategy=strategy)
     assert outcome.code == 0, outcome.output

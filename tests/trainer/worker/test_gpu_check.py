@@ -40,15 +40,15 @@ CLAIM = {"claims": [{"name": "device"}]}
         (Driver("12.8", "535.1", 12, 1), {}, "check the node"),
     ],
 )
-def test_the_likely_cause(driver: Driver, variables: dict[str, str], advice: str) -> None:
+def test_missing_gpu_advice_names_the_likely_cause(driver: Driver, variables: dict[str, str], advice: str) -> None:
     assert advice in likely_cause(driver, variables)
 
 
 def run_as_in_a_pod(folder: Path, script: str, strategy: str, resources: Any, visible: str) -> tuple[int, str]:
-    asked = manifest(["python", "train.py"], strategy, workers=1)
+    document = manifest(["python", "train.py"], strategy, workers=1)
     variables = [{"name": "PACELINE_GPUS", "value": "1"}, {"name": "CUDA_VISIBLE_DEVICES", "value": visible}]
-    asked["spec"]["workers"]["template"]["spec"]["containers"][0] |= {"resources": resources, "env": variables}
-    how = command(write(folder, script, asked), folder / "run")
+    document["spec"]["workers"]["template"]["spec"]["containers"][0] |= {"resources": resources, "env": variables}
+    how = command(write(folder, script, document), folder / "run")
     done = subprocess.run(how, cwd=folder, env=environment(), capture_output=True, text=True, timeout=200)
     return done.returncode, done.stdout
 
@@ -56,7 +56,7 @@ def run_as_in_a_pod(folder: Path, script: str, strategy: str, resources: Any, vi
 @pytest.mark.slow
 @pytest.mark.sweep_except("distribute")
 @pytest.mark.parametrize("script", [DISTRIBUTED, NATIVE], ids=["distribute", "native"])
-def test_a_gpu_that_is_not_seen_fails_the_worker(script: str, tmp_path: Path) -> None:
+def test_invisible_gpu_fails_the_worker(script: str, tmp_path: Path) -> None:
     code, output = run_as_in_a_pod(tmp_path, script, "AllReduce", LIMIT, visible="-1")
     assert code == 1, output
     assert "GpuMissing: the pod was given nvidia.com/gpu, but PyTorch sees no GPU: " in output
@@ -91,9 +91,7 @@ print("sees", os.environ["CUDA_VISIBLE_DEVICES"], os.environ["LOCAL_RANK"], pace
 @pytest.mark.slow
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_a_worker_of_servers_has_a_local_rank_that_accelerate_ignores(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_accelerate_ignores_local_rank_with_parameter_servers(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "64,65")
     outcome = run(SELECTS_ITS_GPU + DISTRIBUTED)
     assert outcome.code == 0, outcome.output
@@ -104,7 +102,7 @@ def test_a_worker_of_servers_has_a_local_rank_that_accelerate_ignores(
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("device", "unused"), [("cpu", 0), ("sim", None)])
-def test_on_the_simulated_device_only_a_model_on_the_cpu_is_reported(
+def test_simulated_device_reports_only_a_cpu_model_as_unused(
     device: str, unused: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", simulated_device.variables()["PYTHONPATH"])

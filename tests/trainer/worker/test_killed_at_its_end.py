@@ -1,4 +1,4 @@
-"""A worker that is killed after it told that its script had come to its end has lost nothing, and ends no run."""
+"""A worker that is killed after reporting that its script finished does not fail the run."""
 
 import pytest
 
@@ -28,14 +28,14 @@ atexit.register(end)
 @pytest.mark.parametrize("saves", [False, True], ids=["plain", "saves"])
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous-plain-SIGKILL", "Asynchronous-saves-SIGKILL")
-def test_who_is_killed_after_its_end_has_lost_nothing(run: Run, strategy: str, saves: bool, how: str) -> None:
+def test_worker_killed_after_finishing_causes_no_restart(run: Run, strategy: str, saves: bool, how: str) -> None:
     more = {"checkpoint": {"everySteps": 2}} if saves else {}
     outcome = run(ENDS.replace("HOW", how) + TRAINS, strategy=strategy, workers=2, **more)
     assert outcome.code == 0, outcome.output
     assert outcome.result["restarts"] == []
     if how == "SIGKILL" or not saves:  # a worker of a training that saves heeds the other itself
-        said = f"worker-1 was killed by signal {how}"
-        assert said in outcome.output
+        message = f"worker-1 was killed by signal {how}"
+        assert message in outcome.output
         assert "after its script had finished: nothing is lost" in outcome.output
 
 
@@ -53,7 +53,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_who_is_killed_in_what_comes_after_the_training_has_failed(run: Run) -> None:
+def test_parent_killed_after_its_child_trained_fails_the_run(run: Run) -> None:
     outcome = run(LATER, workers=2)
     assert outcome.code == 1, outcome.output
     assert outcome.result["error"]["replica"] == "worker-1"

@@ -50,12 +50,12 @@ def test_sigterm_to_all_processes_saves_a_checkpoint(tmp_path: Path, method: str
 
 
 @pytest.mark.slow
-def test_a_script_exits_while_its_loader_still_has_processes(run: Run) -> None:
+def test_script_exits_while_loader_processes_are_alive(run: Run) -> None:
     outcome = run(SCRIPT.replace("METHOD", "fork").replace("STEPS", "2"), workers=1, checkpoint={"everySteps": 100})
     assert outcome.code == 0, outcome.output
 
 
-def test_the_fork_server_keeps_the_preloads_of_the_script() -> None:
+def test_fork_server_keeps_the_scripts_preloads() -> None:
     before = forkserver.preloaded()
     try:
         multiprocessing.set_forkserver_preload(["json"])

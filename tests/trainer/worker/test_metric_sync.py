@@ -1,4 +1,4 @@
-"""torchmetrics gives the right value, or a message names the cure."""
+"""torchmetrics gives the right value, or a message names the fix."""
 
 import pytest
 
@@ -29,9 +29,7 @@ score("default")
 
 @pytest.mark.sweep_except("Synchronous-True")
 @pytest.mark.parametrize(("strategy", "warns"), [("Synchronous", True), ("AllReduce", False)])
-def test_the_cures_give_the_right_value_and_a_partial_value_causes_a_warning(
-    run: Run, strategy: str, warns: bool
-) -> None:
+def test_unsynced_metric_warns_and_the_fixes_work(run: Run, strategy: str, warns: bool) -> None:
     outcome = run(START + CURES, strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert "alone 0.0" in outcome.output
@@ -42,13 +40,15 @@ def test_the_cures_give_the_right_value_and_a_partial_value_causes_a_warning(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("strategy", "code"), [("Synchronous", 0), ("AllReduce", 1)])
-def test_evaluation_on_rank_0_works_or_names_the_cure(run: Run, strategy: str, code: int) -> None:
+def test_evaluation_on_rank_0_works_or_names_the_fix(run: Run, strategy: str, code: int) -> None:
     outcome = run(START + "if paceline.rank() == 0: score('alone')", strategy=strategy)
     assert outcome.code == code, outcome.output
     assert ("sync_on_compute=False" in outcome.output) == bool(code)
 
 
-def test_a_waiting_worker_names_the_cure(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_blocked_in_metric_sync_names_the_fix(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(metric_sync, "WAIT_SECONDS", 0.0)
     monkeypatch.setattr(metric_sync, "_warned", set())
     with metric_sync.watched(launch(Role.WORKER), "Accuracy", is_distributed=True):

@@ -1,4 +1,4 @@
-"""Processes that are told to end: the training saves a checkpoint first, and loses no step."""
+"""On SIGTERM, the training saves a checkpoint first and loses no step."""
 
 import os
 import re
@@ -19,8 +19,8 @@ from tests.support.trainer.preemption import SLOW, gone_on, members, tell, told_
 from tests.support.trainer.restarts import ended, started, steps_of
 
 SELDOM = {"everySteps": 1000}  # so that whatever is saved was saved because of the signal
-EXACT = names(lambda it: it.knobs.waits_for_all)
-OTHERS = names(lambda it: not it.knobs.waits_for_all)
+EXACT = names(lambda mode: mode.knobs.waits_for_all)
+OTHERS = names(lambda mode: not mode.knobs.waits_for_all)
 TOLD = "received SIGTERM"
 
 
@@ -45,7 +45,7 @@ def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome
     ],
 )
 @pytest.mark.sweep_except("Synchronous-first server", "AllReduce-all")
-def test_a_process_that_is_told_to_end_costs_no_step(
+def test_sigterm_to_any_process_loses_no_step(
     tmp_path: Path, undisturbed: Outcome, who: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(timeouts.VARIABLE, '{"coordinator_exit": 25}')  # The last steps fit in, even on a busy machine.
@@ -66,7 +66,7 @@ def test_a_process_that_is_told_to_end_costs_no_step(
 
 @pytest.mark.slow
 @pytest.mark.sweep_except("Synchronous")
-def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: Path, undisturbed: Outcome) -> None:
+def test_interrupted_run_saves_and_prints_how_to_resume(tmp_path: Path, undisturbed: Outcome) -> None:
     outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
     assert (
@@ -84,11 +84,11 @@ def test_a_run_that_is_interrupted_saves_first_and_says_how_to_go_on(tmp_path: P
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
 @pytest.mark.sweep
-def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: str) -> None:
-    asked = saving(strategy)
-    container = asked["spec"]["workers"]["template"]["spec"]["containers"][0]
+def test_script_under_a_shell_saves_on_sigterm(tmp_path: Path, strategy: str) -> None:
+    document = saving(strategy)
+    container = document["spec"]["workers"]["template"]["spec"]["containers"][0]
     container["command"] = ["sh", "-c", "echo begins; python train.py; exit $?"]
-    outcome = told_at(tmp_path, asked, "runner")
+    outcome = told_at(tmp_path, document, "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
     assert "saved: step " in outcome.output
 
@@ -96,7 +96,7 @@ def test_what_a_shell_runs_saves_before_it_ends_too(tmp_path: Path, strategy: st
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OTHERS)
 @pytest.mark.sweep_except("Asynchronous")
-def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path: Path, strategy: str) -> None:
+def test_terminated_worker_saves_before_it_is_replaced(tmp_path: Path, strategy: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), "worker-1")
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
@@ -109,7 +109,7 @@ def test_a_worker_that_is_replaced_alone_has_a_checkpoint_saved_before(tmp_path:
 @pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=pytest.mark.sweep), "all"])
 @pytest.mark.parametrize("strategy", OTHERS)
 @pytest.mark.sweep
-def test_where_workers_do_not_wait_at_most_a_step_of_each_is_lost(tmp_path: Path, strategy: str, who: str) -> None:
+def test_asynchronous_sigterm_loses_at_most_a_step_per_worker(tmp_path: Path, strategy: str, who: str) -> None:
     outcome = told_at(tmp_path, saving(strategy), who)
     if who == "runner":
         assert outcome.code == 130, outcome.output
@@ -140,22 +140,22 @@ for step in range(10):
 """
 
 
-def with_endless_grace(asked: dict[str, Any]) -> dict[str, Any]:
+def with_endless_grace(document: dict[str, Any]) -> dict[str, Any]:
     """Return the manifest with a grace period that outlasts the test, so that waiting for it fails the test."""
-    asked["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 3600
-    return asked
+    document["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 3600
+    return document
 
 
-def in_the_long_step(tmp_path: Path, asked: dict[str, Any]) -> subprocess.Popen[str]:
-    """A run of which worker 1 is in a step that takes longer than the test, and worker 0 waits for it."""
-    runner = started(tmp_path, asked, STUCK)
+def in_the_long_step(tmp_path: Path, document: dict[str, Any]) -> subprocess.Popen[str]:
+    """Start a run in which worker 1 is stuck in a step and worker 0 waits for it."""
+    runner = started(tmp_path, document, STUCK)
     eventually(lambda: steps_of(tmp_path) >= 4 or runner.poll() is not None)
     return runner
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-def test_a_second_signal_ends_at_once(tmp_path: Path, strategy: str) -> None:
+def test_second_signal_stops_the_run_immediately(tmp_path: Path, strategy: str) -> None:
     runner = in_the_long_step(tmp_path, with_endless_grace(saving(strategy)))
     tell(runner, "runner")
     eventually(lambda: (tmp_path / "output").read_text().count(TOLD) == 2)
@@ -169,8 +169,8 @@ def test_a_second_signal_ends_at_once(tmp_path: Path, strategy: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
 @pytest.mark.sweep_except("AllReduce")
-def test_a_second_signal_ends_a_worker_that_waits_for_the_others(tmp_path: Path, strategy: str) -> None:
-    """In a ring in torch's C++, where Python calls no handler."""
+def test_second_signal_stops_a_blocked_worker(tmp_path: Path, strategy: str) -> None:
+    """With AllReduce the worker blocks in torch's C++ code, where Python runs no signal handler."""
     runner = in_the_long_step(tmp_path, saving(strategy, runPolicy={"backoffLimit": 0}))
     pid = members(runner)["worker-0"]
     os.kill(pid, signal.SIGTERM)
@@ -193,10 +193,10 @@ def test_a_second_signal_ends_a_worker_that_waits_for_the_others(tmp_path: Path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-def test_nobody_waits_longer_than_the_time_of_grace(tmp_path: Path, strategy: str) -> None:
-    asked = saving(strategy)
-    asked["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 2
-    runner = in_the_long_step(tmp_path, asked)
+def test_workers_exit_within_the_grace_period(tmp_path: Path, strategy: str) -> None:
+    document = saving(strategy)
+    document["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 2
+    runner = in_the_long_step(tmp_path, document)
     began = time.monotonic()
     tell(runner, "all")
     eventually(
@@ -209,7 +209,7 @@ def test_nobody_waits_longer_than_the_time_of_grace(tmp_path: Path, strategy: st
 
 
 @pytest.mark.slow
-def test_nothing_is_waited_for_when_there_is_nothing_to_save(tmp_path: Path) -> None:
+def test_workers_exit_at_once_with_nothing_to_save(tmp_path: Path) -> None:
     script = STUCK.replace(
         "for step in range(10):", "print('here', file=seen, flush=True); time.sleep(3600)\nfor step in ():"
     )
@@ -232,9 +232,9 @@ def mine(*_):
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [True, False], ids=["before", "after"])
 @pytest.mark.sweep_except("after")
-def test_a_scripts_own_handler_stays_its_own(tmp_path: Path, before: bool) -> None:
-    sets, place = "signal.signal(signal.SIGTERM, mine)\n", "torch.manual_seed(100"
-    script = OWN + (sets + SLOW if before else SLOW.replace(place, sets + place))
+def test_scripts_own_sigterm_handler_is_kept(tmp_path: Path, before: bool) -> None:
+    sets, anchor = "signal.signal(signal.SIGTERM, mine)\n", "torch.manual_seed(100"
+    script = OWN + (sets + SLOW if before else SLOW.replace(anchor, sets + anchor))
     outcome = told_at(tmp_path, saving("Synchronous", runPolicy={"backoffLimit": 0}), "worker-1", script=script)
     assert outcome.code == 1, outcome.output
     assert "[worker-1] mine" in outcome.output
@@ -253,7 +253,7 @@ for method in ("fork", "spawn"):
 
 
 @pytest.mark.slow
-def test_a_process_that_the_script_ends_is_not_the_worker(tmp_path: Path) -> None:
+def test_terminating_a_child_process_does_not_stop_the_worker(tmp_path: Path) -> None:
     main = "if __name__ == '__main__':\n" + "".join(
         f"    {line}\n" for line in (STUCK.replace("3600", "0") + FORKS).splitlines()
     )
@@ -264,10 +264,10 @@ def test_a_process_that_the_script_ends_is_not_the_worker(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_without_checkpoints_a_run_ends_as_ever(tmp_path: Path) -> None:
-    asked = saving("Synchronous")
-    del asked["spec"]["checkpoint"]
-    outcome = told_at(tmp_path, asked, "runner")
+def test_sigterm_without_checkpoints_saves_nothing(tmp_path: Path) -> None:
+    document = saving("Synchronous")
+    del document["spec"]["checkpoint"]
+    outcome = told_at(tmp_path, document, "runner")
     assert outcome.code == 130, outcome.output
     assert TOLD not in outcome.output
     assert not re.search("sav(ed|ing)", outcome.output)

@@ -1,4 +1,4 @@
-"""What a script sets for its own tensors (device, dtype, modes of autograd) is not what ours are made by."""
+"""A script's default device, dtype and autograd mode do not affect Paceline's own tensors."""
 
 import ast
 from pathlib import Path
@@ -10,9 +10,22 @@ from tests.support.runs import Run
 
 SOURCE = Path(paceline.__file__).parent
 MAKERS = {  # what torch.set_default_device and set_default_dtype change
-    "arange", "as_tensor", "asarray", "empty", "eye", "full", "linspace", "ones", "rand", "randint", "randn", "randperm",
-    "scalar_tensor", "tensor", "zeros",
-}  # fmt: skip
+    "arange",
+    "as_tensor",
+    "asarray",
+    "empty",
+    "eye",
+    "full",
+    "linspace",
+    "ones",
+    "rand",
+    "randint",
+    "randn",
+    "randperm",
+    "scalar_tensor",
+    "tensor",
+    "zeros",
+}
 SCRIPT = """
 import contextlib, torch, paceline
 torch.manual_seed(0)
@@ -44,7 +57,7 @@ print("gathered", paceline.mean(torch.ones(2, device="cpu")).tolist(), len(pacel
 STRATEGIES = ["Synchronous", "AllReduce"]
 
 
-def test_every_tensor_of_ours_names_its_device_and_dtype() -> None:
+def test_every_tensor_constructor_sets_device_and_dtype() -> None:
     bare = [
         f"{file.relative_to(SOURCE)}:{node.lineno}: torch.{node.func.attr}"
         for file in SOURCE.rglob("*.py")
@@ -59,7 +72,7 @@ def test_every_tensor_of_ours_names_its_device_and_dtype() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_a_script_may_set_a_default_device(strategy: str, run: Run) -> None:
+def test_script_can_set_a_default_device(strategy: str, run: Run) -> None:
     text = SCRIPT.replace("BEFORE", "").replace("CONTEXT", "torch.device('meta')")
     outcome = run(
         text.replace("AFTER", "torch.set_default_device('meta')"), strategy=strategy, gradients={"bucketMib": 0.02}
@@ -70,7 +83,7 @@ def test_a_script_may_set_a_default_device(strategy: str, run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_script_may_join_in_inference_mode_with_another_dtype(run: Run) -> None:
+def test_distribute_works_in_inference_mode_with_float64(run: Run) -> None:
     before = "torch.set_default_dtype(torch.float64); torch.use_deterministic_algorithms(True)"
     text = SCRIPT.replace("BEFORE", before).replace("CONTEXT", "torch.inference_mode()").replace("AFTER", "")
     outcome = run(text, strategy="AllReduce", gradients={"bucketMib": 0.02})

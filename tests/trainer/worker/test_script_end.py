@@ -1,4 +1,4 @@
-"""Ends of a script that Python, or Paceline, is not told of, and what keeps a process alive after the end."""
+"""Scripts that exit without Python's normal shutdown, and threads or processes that outlive the script."""
 
 import re
 import signal
@@ -29,7 +29,7 @@ SOON = "import paceline.worker.script_end as end; end.FIRST_SECONDS = 0.5\n"
     ],
 )
 @pytest.mark.sweep_except("Synchronous-import os; os._exit(0)-2")
-def test_a_script_that_ends_in_silence_is_told_at_once(strategy: str, end: str, workers: int, run: Run) -> None:
+def test_silent_exit_fails_the_run_immediately(strategy: str, end: str, workers: int, run: Run) -> None:
     outcome = run(
         script(5, 0) + "\n" + end + "\n", strategy=strategy, workers=workers, gradients={"timeoutSeconds": 3600}
     )
@@ -39,14 +39,14 @@ def test_a_script_that_ends_in_silence_is_told_at_once(strategy: str, end: str, 
 
 
 @pytest.mark.slow
-def test_what_keeps_a_worker_alive_is_named_and_waited_for(run: Run) -> None:
+def test_lingering_thread_and_process_are_named_and_awaited(run: Run) -> None:
     after = "\n".join(text.replace("SECONDS", "2") for text in (THREAD, PROCESS))
     outcome = run(SOON + script(3, 0) + "\n" + after + "\n", workers=1)
     assert outcome.code == 0, outcome.output
-    said = (
+    pattern = (
         r"script of worker-0 has ended, but Python is waiting for its thread 'uploader', process 'saver' \(\d+\); stop"
     )
-    assert re.search(said, outcome.output), outcome.output
+    assert re.search(pattern, outcome.output), outcome.output
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_ctrl_c_ends_a_run_that_waits_for_a_thread(tmp_path: Path) -> None:
     running.process.stdout.close()
 
 
-def test_threads_that_python_waits_for() -> None:
+def test_only_non_daemon_threads_are_listed_as_lingering() -> None:
     over = threading.Event()
     threads = [threading.Thread(target=over.wait, name=name, daemon=name == "daemon") for name in ("one", "daemon")]
     for thread in threads:
