@@ -20,27 +20,33 @@ PRETRAINED = "EleutherAI/pythia-14m"  # the smallest that learns at once: 28 MB 
 
 
 def test_every_strategy_has_an_example() -> None:
-    found = {training(yaml.safe_load(path.read_text())).spec.mode for path in EXAMPLES.glob("*.yaml")}
-    assert found == {*MODES}
+    covered = {training(yaml.safe_load(path.read_text())).spec.mode for path in EXAMPLES.glob("*.yaml")}
+    assert covered == {*MODES}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
-        "digits", "digits-async", "digits-allreduce", "digits-backup-workers", "digits-stale-synchronous",
-        "digits-ringmaster", "digits-delay-adaptive", "digits-local-steps",
+        "digits",
+        "digits-async",
+        "digits-allreduce",
+        "digits-backup-workers",
+        "digits-stale-synchronous",
+        "digits-ringmaster",
+        "digits-delay-adaptive",
+        "digits-local-steps",
     ],
-)  # fmt: skip
+)
 @pytest.mark.sweep
-def test_digits_are_read(tmp_path: Path, name: str) -> None:
+def test_digits_examples_reach_97_percent_accuracy(tmp_path: Path, name: str) -> None:
     subprocess.run(command(EXAMPLES / f"{name}.yaml", tmp_path / "run"), env=environment(), check=True, timeout=280)
     assert json.loads((tmp_path / "run/result.json").read_text())["reported"]["accuracy"] >= 0.97
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_the_language_model_learns_and_goes_on_to_the_same_end(tmp_path: Path) -> None:
+def test_language_model_learns_and_resumes_exactly(tmp_path: Path) -> None:
     text = (EXAMPLES / "language.yaml").read_text().replace("language]", "language, --steps, '12']")
     (tmp_path / "short.yaml").write_text(text + "  checkpoint: {everySteps: 8}\n")
     results = []
@@ -49,13 +55,13 @@ def test_the_language_model_learns_and_goes_on_to_the_same_end(tmp_path: Path) -
         subprocess.run(whole, env=environment(), check=True, timeout=280)
         results.append(json.loads((tmp_path / name / "result.json").read_text()))
     assert results[0]["reported"]["bits_per_byte"] < 5.5
-    assert [it["version"] for it in results] == [12, 12]
+    assert [result["version"] for result in results] == [12, 12]
     assert results[0]["weights_sha256"] == results[1]["weights_sha256"]
 
 
 @pytest.fixture(scope="session")
 def pretrained() -> str:
-    """The name of a model that is here, or can be had."""
+    """Download the pretrained model, or skip the test, and return the model's name."""
     from huggingface_hub import snapshot_download
 
     try:
@@ -71,14 +77,14 @@ def pretrained() -> str:
 )
 @pytest.mark.cluster
 @pytest.mark.sweep
-def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, strategy: str) -> None:
+def test_fine_tuning_lowers_a_pretrained_models_loss(tmp_path: Path, pretrained: str, strategy: str) -> None:
     example = yaml.safe_load((EXAMPLES / "fine-tuning.yaml").read_text())
     [trainer] = example["spec"]["workers"]["template"]["spec"]["containers"]
     script = [*trainer["command"], "--model", pretrained, "--characters", "10000", "--length", "32", "--save", "tuned"]
     how = command(write(tmp_path, "", manifest(script, strategy)), tmp_path / "run")
     done = subprocess.run(how, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=230)
     assert done.returncode == 0, done.stdout
-    before, after = (float(it) for it in re.findall(r"(?:before|after): loss ([\d.]+)", done.stdout))
+    before, after = (float(loss) for loss in re.findall(r"(?:before|after): loss ([\d.]+)", done.stdout))
     assert after < before
     files = (tmp_path / "tuned/model.safetensors", tmp_path / "run/weights.safetensors")
     saved, ours = (load_file(file)["gpt_neox.final_layer_norm.weight"] for file in files)
@@ -89,7 +95,7 @@ def test_a_pretrained_model_goes_on_learning(tmp_path: Path, pretrained: str, st
 @pytest.mark.sweep
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
-def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
+def test_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
     file = tmp_path / "lora.yaml"
     file.write_text((EXAMPLES / file.name).read_text().replace("/tmp/checkpoints", str(tmp_path / "checkpoints")))
     whole = command(file, tmp_path / "run", "--kill", "worker-1@20s")
@@ -109,7 +115,7 @@ def test_the_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> 
         ("digits", "sklearn", "the extra `examples`: pip install '/path/to/paceline[examples]'"),
     ],
 )
-def test_an_example_says_what_it_needs(example: str, module: str, needs: str) -> None:
+def test_example_names_its_missing_dependency(example: str, module: str, needs: str) -> None:
     without = f"import runpy, sys; sys.modules['{module}'] = None; sys.argv = ['']; "
     without += f"runpy.run_module('paceline.examples.{example}', run_name='__main__')"
     done = subprocess.run([sys.executable, "-P", "-c", without], capture_output=True, text=True, timeout=60)
@@ -118,7 +124,7 @@ def test_an_example_says_what_it_needs(example: str, module: str, needs: str) ->
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_an_example_runs_alone() -> None:
+def test_digits_example_runs_standalone() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "paceline.examples.digits", "--epochs", "3"], capture_output=True, text=True, timeout=60
     )
@@ -128,7 +134,7 @@ def test_an_example_runs_alone() -> None:
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("example", ["digits --epochs 1", "language --steps 1 --batch-size 1"])
-def test_an_example_uses_the_simulated_device(example: str, tmp_path: Path) -> None:
+def test_example_uses_the_simulated_device(example: str, tmp_path: Path) -> None:
     name, *arguments = example.split()
     code = f"import torch, paceline.examples.{name} as e; e.main(); assert torch.sim.max_memory_allocated()"
     how = [sys.executable, "-c", code, *arguments, "--save", tmp_path / "weights"]

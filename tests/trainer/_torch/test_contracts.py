@@ -60,7 +60,7 @@ def test_this_torch_has_the_private_api(name):
     assert compat.find(name) is not None
 
 
-def test_process_groups_count_their_operations_and_ddp_shows_join():
+def test_collective_count_and_ddp_join_are_observable():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         before = collective_waits.operation_count()
@@ -74,7 +74,7 @@ def test_process_groups_count_their_operations_and_ddp_shows_join():
         dist.destroy_process_group()
 
 
-def test_a_renamed_api_or_module_is_not_found():
+def test_missing_api_or_module_returns_none():
     assert compat.find("torch._C:_no_such_function") is None
     assert compat.find("torch._no_such_module:function") is None
 
@@ -97,7 +97,7 @@ def test_list_operations_agree_with_their_fallbacks(fused, request):
     assert [norm.item() for norm in tensors.norm_each(targets, torch.float64)] == [10, 2]
 
 
-def test_module_tables_are_the_live_ones():
+def test_module_tables_reflect_later_changes():
     module = torch.nn.BatchNorm1d(2)
     module.register_buffer("scratch", torch.zeros(1), persistent=False)
     table = tensors.buffer_table(module)
@@ -109,7 +109,7 @@ def test_module_tables_are_the_live_ones():
 
 
 @pytest.mark.parametrize("partial", [False, True])
-def test_a_callback_runs_after_backward_and_can_tell_a_partial_pass(partial):
+def test_after_backward_callback_detects_a_partial_pass(partial):
     weight = torch.ones(2, requires_grad=True)
     inputs = torch.ones(2, requires_grad=True)
     loss = (weight * inputs).sum()
@@ -140,7 +140,7 @@ def test_step_hooks_run_once_if_a_step_calls_its_base_class():
     assert events == ["before", "after"]
 
 
-def test_a_scheduler_accepts_a_skipped_step():
+def test_scheduler_accepts_a_skipped_step():
     weight, optimizer = an_optimizer()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     weight.grad = torch.ones(2)
@@ -152,7 +152,7 @@ def test_a_scheduler_accepts_a_skipped_step():
     assert weight.tolist() != [1, 1]
 
 
-def test_grad_scaler_shares_its_scale_and_learns_of_a_remote_overflow():
+def test_grad_scaler_shares_scale_and_sees_remote_overflow():
     weight, optimizer = an_optimizer()
     seen = []
 
@@ -170,13 +170,13 @@ def test_grad_scaler_shares_its_scale_and_learns_of_a_remote_overflow():
     assert scaler.get_scale() == 4.0
 
 
-def test_a_copied_loader_takes_other_attributes():
+def test_copy_loader_overrides_attributes():
     loader = DataLoader(range(4), batch_size=2)
     assert [batch.tolist() for batch in introspection.copy_loader(loader, batch_sampler=[[3]])] == [[3]]
     assert len(loader) == 2
 
 
-def test_a_cycle_is_found_among_the_referrers():
+def test_iterator_held_by_itertools_cycle_is_detected():
     iterator = (number for number in range(2))
     assert not introspection.is_held_by_cycle(iterator)
     endless = cycle(iterator)
@@ -184,7 +184,7 @@ def test_a_cycle_is_found_among_the_referrers():
     assert next(endless) == 0
 
 
-def test_the_default_group_can_be_initialized_again(monkeypatch):
+def test_default_group_can_be_initialized_again(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
     default = process_groups.DefaultGroup()
@@ -198,7 +198,7 @@ def test_the_default_group_can_be_initialized_again(monkeypatch):
             dist.destroy_process_group()
 
 
-def test_a_private_gloo_group_reduces():
+def test_private_gloo_group_works_without_a_default_group():
     timeout = timedelta(seconds=30)
     group = process_groups.gloo_group(dist.HashStore(), 0, 1, "127.0.0.1", timeout, timeout)
     total = torch.full((1,), 3.0)
@@ -208,7 +208,7 @@ def test_a_private_gloo_group_reduces():
 
 
 @pytest.mark.usefixtures("without_private_apis")
-def test_missing_apis_disable_their_features_with_one_warning_each(caplog):
+def test_missing_apis_disable_features_with_one_warning_each(caplog):
     tensor = torch.zeros(2)
     watcher = TensorWatcher(lambda: [tensor])
     tensor.add_(1)
@@ -220,14 +220,14 @@ def test_missing_apis_disable_their_features_with_one_warning_each(caplog):
 
 
 @pytest.mark.usefixtures("without_private_apis")
-def test_all_reduce_is_refused_if_it_could_not_average_within_backward():
+def test_all_reduce_is_rejected_without_queue_callback():
     with pytest.raises(UsageError, match=r"has no .*queue_callback, which all-reduce needs"):
         autograd.after_backward(lambda: None)
 
 
 @pytest.mark.slow
 @pytest.mark.real_start
-def test_a_worker_starts_without_the_compiler_api():
+def test_worker_starts_without_the_compiler_api():
     script = """
 import torch
 del torch._C._dynamo.eval_frame.set_code_exec_strategy
@@ -242,7 +242,7 @@ model(torch.ones(1))
     assert "has no torch._C._dynamo.eval_frame.set_code_exec_strategy" in done.stderr
 
 
-def test_the_modules_that_block_on_collectives_exist():
+def test_modules_that_block_on_collectives_exist():
     root = Path(torch.__file__).parents[1]
     assert all((root / name).is_file() for name in thread_stacks.COLLECTIVES)
     assert thread_stacks.is_collective(dist.distributed_c10d.__file__)

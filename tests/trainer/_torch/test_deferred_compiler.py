@@ -1,4 +1,4 @@
-"""torch's compiler is loaded by a process that uses it, and then is as it would have been."""
+"""torch's compiler is imported only on first use, and then behaves as if it had been imported normally."""
 
 import subprocess
 import sys
@@ -65,24 +65,31 @@ assert not errors, errors
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.real_start
 @pytest.mark.sweep_except("a step")
-def test_a_script_does_not_see_that_it_was_not_there(use: str) -> None:
+def test_deferred_compiler_import_is_transparent(use: str) -> None:
     ended = subprocess.run(
-        [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"], env={"PYTHONPATH": str(STARTUP)},
-        capture_output=True, text=True, timeout=120,
-    )  # fmt: skip
+        [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"],
+        env={"PYTHONPATH": str(STARTUP)},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
     assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_torch_marks_its_own_functions_once_it_is_there() -> None:
-    """Else a compiled script would trace into what torch leaves out."""
+def test_torch_functions_are_marked_after_deferred_import() -> None:
+    """Otherwise a compiled script would trace into functions that torch excludes."""
     shows = "\ntorch._dynamo.config\nprint(type(torch._dynamo), optimizer.add_param_group.__wrapped__.__dict__.keys())"
     marks = []
     for begins in (BEGINS, BEGINS.replace("paceline_deferred_compiler.defer()", "").replace("\nassert", "\n# ")):
         ended = subprocess.run(
-            [sys.executable, "-c", begins + shows], env={"PYTHONPATH": str(STARTUP)},
-            capture_output=True, text=True, timeout=120, check=True,
-        )  # fmt: skip
+            [sys.executable, "-c", begins + shows],
+            env={"PYTHONPATH": str(STARTUP)},
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=True,
+        )
         marks.append(ended.stdout)
     assert marks[0] == marks[1]

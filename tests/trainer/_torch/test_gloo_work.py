@@ -1,4 +1,4 @@
-"""Waits of a ring end when its connections have, also where gloo does not tell an operation."""
+"""A wait on a gloo operation ends when its connections close, even if gloo does not fail the operation."""
 
 import socket
 import subprocess
@@ -33,7 +33,7 @@ else:
 
 
 def of_two(script: str, *arguments: str) -> list[str]:
-    """What the first of two processes prints; the second goes on until it has ended."""
+    """Run the script as two ranks, and return rank 0's output. Rank 1 stays alive until rank 0 exits."""
 
     def started(rank: int) -> "subprocess.Popen[str]":
         command = [sys.executable, "-c", textwrap.dedent(script), str(rank), *arguments]
@@ -49,7 +49,7 @@ def of_two(script: str, *arguments: str) -> list[str]:
     return [line for line in output.splitlines() if not line.startswith("[Gloo] Rank")]  # torch 2.8 prints these.
 
 
-def test_a_wait_ends_with_the_connections_and_not_before(tmp_path: object) -> None:
+def test_wait_ends_only_when_the_connection_closes(tmp_path: object) -> None:
     assert of_two(WAITS, f"{tmp_path}/store") == [
         "[2.0, 2.0, 2.0]",
         "gloo: Connection closed by peer, while an operation was waiting",
@@ -89,7 +89,7 @@ else:
 
 
 @pytest.mark.parametrize("late", [0, 1])
-def test_what_one_gives_another_may_take_long(tmp_path: object, late: int) -> None:
+def test_send_and_receive_tolerate_a_slow_peer(tmp_path: object, late: int) -> None:
     assert of_two(GIVES, f"{tmp_path}/store", str(late)) == [
         "30000000",
         "gloo: Connection closed by peer, while an operation was waiting",
@@ -122,8 +122,8 @@ sys.stdin.read()
 
 
 @pytest.mark.skipif(not tcp_state.KNOWN, reason="machine: only Linux reports the state of a TCP connection")
-def test_what_a_process_connects_while_a_ring_is_made_is_not_the_ring_s(tmp_path: object) -> None:
-    """A scrape of its metrics ends soon, and would end each wait; what a thread of the script opens is its own."""
+def test_process_group_does_not_track_unrelated_sockets(tmp_path: object) -> None:
+    """A metrics scrape closes quickly, and would otherwise end every wait."""
     assert of_two(CONNECTS, f"{tmp_path}/store") == ["1 set()", "2 set()"]  # gloo's, and that of small sums
 
 
@@ -143,23 +143,23 @@ raise ValueError("of the script")
 """
 
 
-def test_a_traceback_is_marked_once_however_often_a_ring_was_made() -> None:
+def test_traceback_has_one_rank_prefix_after_regrouping() -> None:
     done = subprocess.run([sys.executable, "-c", MADE_ANEW], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.splitlines()[-1] == "[rank0]: ValueError: of the script", done.stderr
 
 
 class EndsAtTheTimeOut:
-    """An operation of gloo that ends just when a wait for it has been given up."""
+    """A fake gloo operation that completes just as a wait for it times out."""
 
     def __init__(self, failure: str | None) -> None:
         self._failure, self._is_over = failure, False
 
     def is_completed(self) -> bool:
-        """Whether it has ended."""
+        """Return True once the operation has ended."""
         return self._is_over
 
     def wait(self, _: object) -> None:
-        """Wait so long."""
+        """Time out on the first call, then succeed or raise the failure."""
         if not self._is_over:
             self._is_over = True
             raise RuntimeError("Operation timed out!")
@@ -168,7 +168,7 @@ class EndsAtTheTimeOut:
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_an_operation_that_ends_with_a_slice_of_the_wait_is_no_failure(has_ended: bool) -> None:
+def test_operation_completing_at_the_timeout_succeeds(has_ended: bool) -> None:
     RingWork(EndsAtTheTimeOut(None), None, lambda: has_ended).wait()
     with pytest.raises(RuntimeError, match="reset by peer"):
         RingWork(EndsAtTheTimeOut("Connection reset by peer"), None, lambda: has_ended).wait()
@@ -176,7 +176,7 @@ def test_an_operation_that_ends_with_a_slice_of_the_wait_is_no_failure(has_ended
 
 @pytest.mark.skipif(not tcp_state.KNOWN, reason="machine: only Linux reports the state of a TCP connection")
 @pytest.mark.parametrize("end", [lambda a, b: a.shutdown(socket.SHUT_RDWR), lambda a, b: b.close()])
-def test_either_end_of_a_connection_may_end_it(end: object) -> None:
+def test_close_is_detected_from_either_end(end: object) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         a = socket.create_connection(server.getsockname())
         b, _ = server.accept()

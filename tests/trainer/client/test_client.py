@@ -1,4 +1,4 @@
-"""The client in clusters that the tests' own cannot imitate: the real kubectl asks a server that answers like them."""
+"""The client against broken clusters, with the real kubectl and a fake API server."""
 
 import shutil
 from pathlib import Path
@@ -35,7 +35,7 @@ TRAINING = Script("train.py").manifest()
         ),
     ],
 )
-def test_a_cluster_that_cannot_run_the_training_gets_one_line(
+def test_unusable_cluster_gives_a_one_line_error(
     pages: Any, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "training.yaml").write_text(yaml.safe_dump(TRAINING))

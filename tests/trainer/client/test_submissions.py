@@ -57,13 +57,13 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"../.gitignore": "a\n", "a": ""}, ["a"]),
     ],
 )
-def test_which_files_are_sent(project: Path, files: dict[str, str], sent: list[str]) -> None:
+def test_submit_skips_ignored_and_private_files(project: Path, files: dict[str, str], sent: list[str]) -> None:
     write(project, files)
     names = [name for name in CodeFiles.of(project).sizes if not name.endswith(".gitignore")]
     assert sorted(names) == sorted([*sent, "train.py", "training.yaml"])
 
 
-def test_the_same_code_gives_the_same_archive_and_links_are_not_followed(project: Path, tmp_path: Path) -> None:
+def test_archive_is_reproducible_and_keeps_symlinks(project: Path, tmp_path: Path) -> None:
     write(tmp_path, {"keys/id": "secret"})
     (project / "keys").symlink_to(tmp_path / "keys")
     os.mkfifo(project / "pipe")
@@ -85,7 +85,7 @@ def dry_run(words: str, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     return yaml.safe_load(capsys.readouterr().out)
 
 
-def test_a_dry_run_prints_a_manifest_that_can_be_submitted(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_dry_run_prints_a_submittable_manifest(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = "--workers 8 --gpus 2 --memory 1Gi --env A=b=c --image mine:1 --queue team --priority high"
     document = dry_run(f"{project}/train.py {options} -- --workers 3 -- x", capsys)
     assert validation.training(document).spec.world_size == 16
@@ -105,19 +105,19 @@ def test_a_dry_run_prints_a_manifest_that_can_be_submitted(project: Path, capsys
 
 
 @pytest.mark.parametrize("strategy", modes.names())
-def test_a_script_can_have_any_strategy(strategy: str) -> None:
+def test_submitted_script_accepts_every_strategy(strategy: str) -> None:
     assert validation.training(Script("a.py", workers=4, strategy=strategy).manifest()).spec.mode == strategy
 
 
 @pytest.mark.parametrize(
     ("path", "name"), [("src/Train_GPT2.py", "train-gpt2"), ("01.py", "training-01"), ("模型.py", "training")]
 )
-def test_a_training_is_named_after_its_script(path: str, name: str) -> None:
+def test_training_is_named_after_its_script(path: str, name: str) -> None:
     assert Script(path).manifest()["metadata"]["name"] == name
 
 
 @pytest.mark.parametrize("text", ["$(RANK)", "$$", "a$b $(c) $$$"])
-def test_a_scripts_arguments_stay_text(text: str) -> None:
+def test_script_arguments_are_not_expanded(text: str) -> None:
     assert expanded(code_delivery.trainer_of(Script("a.py", [text]).manifest())["command"][-1], {"RANK": "1"}) == text
 
 
@@ -146,7 +146,7 @@ def test_a_scripts_arguments_stay_text(text: str) -> None:
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
 )
-def test_bad_input_gets_one_line(
+def test_bad_input_gets_a_one_line_error(
     project: Path, words: str, files: dict[str, str], cause: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write(project, files)
@@ -156,7 +156,7 @@ def test_bad_input_gets_one_line(
 
 
 @pytest.mark.parametrize(("claim", "mounted"), [("data", "mine"), ("other", "paceline-archive")])
-def test_a_claim_is_in_a_pod_only_once(claim: str, mounted: str) -> None:
+def test_volume_claim_is_not_duplicated_in_a_pod(claim: str, mounted: str) -> None:
     document = manifest(["python", "train.py"])
     own = {"name": "mine", "persistentVolumeClaim": {"claimName": "data"}}
     document["spec"]["workers"]["template"]["spec"]["volumes"] = [own]
@@ -167,7 +167,7 @@ def test_a_claim_is_in_a_pod_only_once(claim: str, mounted: str) -> None:
 
 
 @pytest.mark.parametrize("optimizers", [[], ["mine:Mine"]])
-def test_the_operator_builds_pods_that_run_the_code(optimizers: list[str]) -> None:
+def test_operator_builds_pods_for_submitted_code(optimizers: list[str]) -> None:
     document = manifest(["python", "train.py"])
     document["metadata"] |= {"namespace": "team", "uid": "1"}
     document["spec"]["parameterServer"]["optimizers"] = optimizers

@@ -27,13 +27,13 @@ def rows(output: str, prefix: str = "") -> dict[str, tuple[str, str]]:
     return {check: (result, detail) for check, result, detail in cells}
 
 
-def assert_passed(found: dict[str, tuple[str, str]], checks: list[str]) -> None:
-    assert {check: found[check][0] for check in checks} == dict.fromkeys(checks, "ok"), found
+def assert_passed(findings: dict[str, tuple[str, str]], checks: list[str]) -> None:
+    assert {check: findings[check][0] for check in checks} == dict.fromkeys(checks, "ok"), findings
 
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-def test_it_passes_on_cpus(tmp_path: Path) -> None:
+def test_doctor_passes_on_cpus(tmp_path: Path) -> None:
     variables = environment() | {"CUDA_VISIBLE_DEVICES": "", "TMPDIR": str(tmp_path)}
     done = subprocess.run(DOCTOR, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -45,28 +45,28 @@ def test_it_passes_on_cpus(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.exclusive
 @pytest.mark.sweep
-def test_it_passes_as_a_training(tmp_path: Path) -> None:
+def test_doctor_passes_when_run_as_a_training(tmp_path: Path) -> None:
     file = write(tmp_path, "", manifest(DOCTOR, "AllReduce", workers=3))
     done = subprocess.run(
         command(file, tmp_path / "run"), env=environment(), capture_output=True, text=True, timeout=280
     )
     assert done.returncode == 0, done.stdout
-    found = rows(done.stdout, "[worker-0] ")
-    assert_passed(found, [*MACHINE, "AllReduce across pods", *TRAININGS])
-    assert "on 3 workers" in found["collectives"][1]
+    findings = rows(done.stdout, "[worker-0] ")
+    assert_passed(findings, [*MACHINE, "AllReduce across pods", *TRAININGS])
+    assert "on 3 workers" in findings["collectives"][1]
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_broken_network_setting_fails_the_ring_and_keeps_its_logs(tmp_path: Path) -> None:
+def test_bad_network_setting_fails_all_reduce_and_keeps_logs(tmp_path: Path) -> None:
     variables = environment() | {"GLOO_SOCKET_IFNAME": "missing0", "TMPDIR": str(tmp_path)}
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)
-    found = rows(done.stdout)
+    findings = rows(done.stdout)
     assert done.returncode == 1
-    assert found["settings"] == ("ok", "GLOO_SOCKET_IFNAME=missing0")
-    assert found["AllReduce run"][0] == "FAILED"
-    assert "missing0" in found["AllReduce run"][1]
-    assert found["Synchronous"][0] == "ok"
+    assert findings["settings"] == ("ok", "GLOO_SOCKET_IFNAME=missing0")
+    assert findings["AllReduce run"][0] == "FAILED"
+    assert "missing0" in findings["AllReduce run"][1]
+    assert findings["Synchronous"][0] == "ok"
     (log,) = tmp_path.glob("paceline-doctor-*/logs/worker-0.log")
     assert str(log.parent) in done.stderr
 
@@ -86,7 +86,7 @@ def test_ctrl_c_prints_the_findings_so_far(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", ["1", "-3", "65"])
-def test_a_bad_number_of_workers_is_refused(workers: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_worker_count_is_rejected(workers: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--workers", workers]) == 2
     assert "must be from 2 to 64" in capsys.readouterr().err
 
@@ -100,7 +100,9 @@ def test_a_bad_number_of_workers_is_refused(workers: str, capsys: pytest.Capture
         (Driver("13.2", "535.1", 12, 1), {"CUDA_VISIBLE_DEVICES": ""}, Result.OK),
     ],
 )
-def test_a_gpu_that_torch_does_not_see_fails(driver: Driver, variables: dict[str, str], result: Result) -> None:
+def test_gpu_invisible_to_torch_fails_the_driver_check(
+    driver: Driver, variables: dict[str, str], result: Result
+) -> None:
     assert machine.check_driver(torch.device("cpu"), driver, variables).result is result
 
 
@@ -108,16 +110,16 @@ def test_a_gpu_that_torch_does_not_see_fails(driver: Driver, variables: dict[str
     ("has_library", "locked", "text"),
     [(False, -1, "libibverbs1"), (True, 8 << 20, "only 8 MiB"), (True, -1, "available")],
 )
-def test_rdma(has_library: bool, locked: int, text: str) -> None:
+def test_rdma_check_reports_library_and_memory_limit(has_library: bool, locked: int, text: str) -> None:
     assert text in machine.check_rdma(has_library, locked).detail
 
 
 @pytest.mark.parametrize("named", [None, {"worker": 0}])
-def test_another_verdict_than_the_slowed_worker_fails(named: Any) -> None:
+def test_wrong_straggler_verdict_fails_the_check(named: Any) -> None:
     assert local_runs.check_straggler("mode", named).result is Result.FAILED
 
 
-def test_the_table_names_the_workers_that_differ_and_keeps_text_in_its_cell() -> None:
+def test_table_names_differing_workers_and_escapes_cells() -> None:
     same = Finding("software", Result.OK, "1.0")
     good = Finding("driver", Result.OK, "580")
     bad = Finding("driver", Result.FAILED, "a | b\nc")
@@ -131,11 +133,11 @@ def test_the_table_names_the_workers_that_differ_and_keeps_text_in_its_cell() ->
 @pytest.mark.slow
 @pytest.mark.exclusive
 @pytest.mark.sweep
-def test_it_passes_on_the_simulated_device() -> None:
+def test_doctor_passes_on_the_simulated_device() -> None:
     variables = environment() | simulated_device.variables()
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
-    found = rows(done.stdout)
-    assert_passed(found, MACHINE + TRAININGS)
-    assert "simccl" in found["collectives"][1]
-    assert "(sim)" in found["LocalSteps"][1]
+    findings = rows(done.stdout)
+    assert_passed(findings, MACHINE + TRAININGS)
+    assert "simccl" in findings["collectives"][1]
+    assert "(sim)" in findings["LocalSteps"][1]

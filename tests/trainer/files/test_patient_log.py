@@ -1,4 +1,4 @@
-"""A log whose disk is full for a while loses nothing; one whose disk stays full says so."""
+"""A log loses nothing while its disk is briefly full, and raises an error if it stays full."""
 
 from pathlib import Path
 from typing import Any
@@ -9,7 +9,7 @@ from paceline.files import patient_log
 from paceline.files.patient_log import BufferingLog, retry_on_full_disk
 
 
-def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys: Any) -> None:
+def test_writes_are_buffered_while_the_disk_is_full(tmp_path: Path, capsys: Any) -> None:
     log = BufferingLog(tmp_path / "log")
     with Path("/dev/full").open("wb", buffering=0) as full:
         log.write(b"1\n")
@@ -23,7 +23,7 @@ def test_what_a_full_disk_does_not_take_is_written_later(tmp_path: Path, capsys:
     assert capsys.readouterr().err.count("No space left on device; the run continues for up to 10 min") == 1
 
 
-def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanently_full_disk_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     log = BufferingLog(Path("/dev/full"))
     log.write(b"1")
     monkeypatch.setattr(patient_log, "TIMEOUT_SECONDS", -1.0)
@@ -33,7 +33,7 @@ def test_a_disk_that_stays_full_is_an_error(monkeypatch: pytest.MonkeyPatch) -> 
         log.close()
 
 
-def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any) -> None:
+def test_close_does_not_restart_the_full_disk_timeout(capsys: Any) -> None:
     log = BufferingLog(Path("/dev/full"))
     log.write(b"1")
     log._since -= patient_log.TIMEOUT_SECONDS  # as when the weights were waited for meanwhile
@@ -42,9 +42,9 @@ def test_a_log_that_has_waited_does_not_begin_anew_when_it_is_closed(capsys: Any
     assert "min for free space" not in capsys.readouterr().err
 
 
-def test_what_a_full_disk_refuses_is_tried_again_until_the_run_is_over(tmp_path: Path, capsys: Any) -> None:
-    places = iter([Path("/dev/full"), Path("/dev/full"), tmp_path / "file"])
-    assert retry_on_full_disk(lambda: next(places).write_text("12"), lambda: False) == 2
+def test_full_disk_write_is_retried_until_the_run_ends(tmp_path: Path, capsys: Any) -> None:
+    paths = iter([Path("/dev/full"), Path("/dev/full"), tmp_path / "file"])
+    assert retry_on_full_disk(lambda: next(paths).write_text("12"), lambda: False) == 2
     assert capsys.readouterr().err.count("No space left on device") == 1
     with pytest.raises(OSError, match="No space left"):
         retry_on_full_disk(lambda: Path("/dev/full").write_text("12"), lambda: True)

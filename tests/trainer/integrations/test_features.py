@@ -96,7 +96,7 @@ def weights(outcome):
         ("lightning-manual", "AllReduce", "KILL"),
     ],
 )
-def test_a_disturbed_run_ends_with_the_same_weights(run, monkeypatch, tmp_path, name, strategy, disturbance):
+def test_disturbed_run_ends_with_the_same_weights(run, monkeypatch, tmp_path, name, strategy, disturbance):
     spec = {"strategy": strategy, "checkpoint": {"everySteps": 4}}
     expected = weights(run(START + SCRIPTS[name], **spec))
     monkeypatch.setenv(disturbance, "1")
@@ -107,7 +107,7 @@ def test_a_disturbed_run_ends_with_the_same_weights(run, monkeypatch, tmp_path, 
     assert not re.search("learning rate|completed_steps", disturbed.output)
 
 
-def test_lightnings_loss_scale_is_removed_before_clipping_on_servers(run):
+def test_lightning_unscales_before_clipping_on_servers(run):
     plugin = "lightning.pytorch.plugins.MixedPrecision('16-mixed', 'cpu', torch.amp.GradScaler('cpu', init_scale=64))"
     script = START + LIGHTNING % (f"plugins={plugin}, gradient_clip_val=0.1, gradient_clip_algorithm='value'", "Module")
     script = script.replace("Adam(self.parameters(), lr=0.01)", "SGD(self.parameters(), lr=0.1)")
@@ -116,7 +116,7 @@ def test_lightnings_loss_scale_is_removed_before_clipping_on_servers(run):
 
 
 @pytest.mark.parametrize(("script", "updates"), [(TRAINER % ("", "ROWS"), 15), (LIGHTNING % ("", "Module"), 15)])
-def test_a_run_resumes_with_another_number_of_workers(run, script, updates):
+def test_run_resumes_with_a_different_worker_count(run, script, updates):
     first = run(START + script, checkpoint={"everySteps": 9, "keep": 5})
     (middle,) = (first.folder / "checkpoints").glob("step-*09")
     resumed = run(START + script, "--resume", str(middle), workers=3, checkpoint={"everySteps": 9})

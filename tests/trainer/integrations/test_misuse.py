@@ -59,7 +59,7 @@ lightning.Trainer(strategy=PacelineStrategy(), %s, max_epochs=1).fit(Module(), [
         "tuner",
     ],
 )
-def test_misuse_is_refused(run, script, advice):
+def test_integration_misuse_is_rejected_with_advice(run, script, advice):
     outcome = run(MODEL + script)
     assert outcome.code == 1
     assert advice in outcome.output, outcome.output

@@ -15,7 +15,7 @@ def build():
     return model, optimizer, ModelChanges(model, [optimizer])
 
 
-def test_changes_are_repeated_once():
+def test_model_changes_are_restored_idempotently():
     model, optimizer, changes = build()
     assert not changes.has_grown()
     prune.l1_unstructured(model[0], "weight", 0.5)
@@ -32,13 +32,13 @@ def test_changes_are_repeated_once():
     assert not fresh[1].weight.requires_grad
 
 
-def test_a_new_buffer_cannot_be_repeated():
+def test_new_buffer_cannot_be_restored():
     model, _, changes = build()
     model.register_buffer("attention_mask", torch.ones(2))
     assert not changes.is_complete()
 
 
-def test_a_parameter_outside_the_model_cannot_be_repeated():
+def test_parameter_outside_the_model_cannot_be_restored():
     _, optimizer, changes = build()
     optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
     assert not changes.is_complete()

@@ -131,7 +131,7 @@ def results(outcome):
 
 @pytest.mark.sweep_except("finetuning-and-pruning", "trainer")
 @pytest.mark.parametrize("name", RESUMES)
-def test_a_resumed_run_has_the_same_results(run, name):
+def test_resumed_run_has_the_same_results(run, name):
     script, strategy, step = RESUMES[name]
     spec = {"strategy": strategy, "checkpoint": {"everySteps": step, "keep": 10}}
     first = run(START + script, **spec)
@@ -142,7 +142,7 @@ def test_a_resumed_run_has_the_same_results(run, name):
 
 
 @pytest.mark.sweep
-def test_a_replaced_worker_0_knows_the_best_model(run, monkeypatch, tmp_path):
+def test_replaced_worker_0_keeps_the_best_model(run, monkeypatch, tmp_path):
     spec = {"strategy": "AllReduce", "checkpoint": {"everySteps": 9}}
     expected = results(run(START + lightning(), **spec))
     shutil.rmtree(tmp_path / "lightning_logs")
@@ -153,7 +153,7 @@ def test_a_replaced_worker_0_knows_the_best_model(run, monkeypatch, tmp_path):
 
 
 @pytest.mark.sweep
-def test_a_state_that_cannot_be_saved_causes_a_warning(run):
+def test_unsavable_callback_state_warns(run):
     callback = "type('Odd', (pl.Callback,), {'state_dict': lambda self: {'value': range(3)}})()"
     outcome = run(START + lightning(callback), workers=1, checkpoint={"everySteps": 9})
     assert outcome.code == 0, outcome.output

@@ -1,4 +1,4 @@
-"""The files of several servers made into one by their bytes: as torch would write it."""
+"""Merging the servers' weight files byte by byte gives the file that torch would write."""
 
 import hashlib
 import math
@@ -32,7 +32,7 @@ class Model(torch.nn.Module):
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_it_is_the_file_that_torch_writes(tmp_path: Path, shards: int) -> None:
+def test_merged_file_equals_the_one_torch_writes(tmp_path: Path, shards: int) -> None:
     torch.manual_seed(0)
     model = Model()
     written(tmp_path, model, shards)
@@ -48,7 +48,7 @@ def test_it_is_the_file_that_torch_writes(tmp_path: Path, shards: int) -> None:
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64", "bfloat16", "complex64"])
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_is_named(dtype: str, value: float) -> None:
+def test_non_finite_tensor_is_named(dtype: str, value: float) -> None:
     def stored(*values: float) -> Stored:
         tensor = torch.tensor(values).to(getattr(torch, dtype))
         return Stored(dtype, (len(values),), bytes(tensor.view(torch.uint8).numpy()))
@@ -59,7 +59,7 @@ def test_what_is_not_finite_is_named(dtype: str, value: float) -> None:
     assert merged_weights.first_not_finite({"a": good}, {"b": odd}) == ("b" if math.isnan(value) else None)
 
 
-def test_it_takes_no_more_memory_than_the_weights(tmp_path: Path) -> None:
+def test_merge_needs_little_more_memory_than_the_weights(tmp_path: Path) -> None:
     """A run of a pretrained model may leave many gigabytes on a laptop."""
     model = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(16)))
     written(tmp_path, model, shards=3)
@@ -69,10 +69,10 @@ def test_it_takes_no_more_memory_than_the_weights(tmp_path: Path) -> None:
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 1.2 * sum(it.nbytes for it in model.parameters())
+    assert peak < 1.2 * sum(parameter.nbytes for parameter in model.parameters())
 
 
-def test_a_missing_part_is_said(tmp_path: Path) -> None:
+def test_missing_shard_is_reported(tmp_path: Path) -> None:
     written(tmp_path, torch.nn.Linear(4, 2), 2)
     (tmp_path / weight_files.shard_file(1)).unlink()
     with pytest.raises(ValueError, match="weight has 16 bytes, expected 32"):

@@ -14,7 +14,7 @@ from tests.support.run_builders import a_row, write_steps
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.floats(-1e6, 1e6)), min_size=1, max_size=300), st.integers(2, 20))
-def test_curves_keep_every_value_in_few_bins(values: list[tuple[float, float]], most: int) -> None:
+def test_curves_keep_their_extremes_in_bounded_bins(values: list[tuple[float, float]], most: int) -> None:
     curves = Curves(most)
     for time, value in values:
         curves.add("x", time, value)
@@ -26,7 +26,7 @@ def test_curves_keep_every_value_in_few_bins(values: list[tuple[float, float]], 
     assert all(p.least - 1e-6 <= p.mean <= p.greatest + 1e-6 for p in points)
 
 
-def test_a_bin_holds_the_mean_the_least_and_the_greatest() -> None:
+def test_bin_holds_the_mean_minimum_and_maximum() -> None:
     curves = Curves(most=4, width=1.0)
     for time, value in ((0.5, 1.0), (1.5, 3.0), (7.5, 10.0)):
         curves.add("x", time, value)
@@ -35,7 +35,7 @@ def test_a_bin_holds_the_mean_the_least_and_the_greatest() -> None:
     assert curves.points("y") == []
 
 
-def test_half_a_line_and_rubbish_are_counted_and_left_out(tmp_path: Path) -> None:
+def test_malformed_step_rows_are_counted_and_skipped(tmp_path: Path) -> None:
     write_steps(
         tmp_path, [a_row(0, 1), a_row(0, 2, loss="x"), a_row(0, 3, loss="nan"), a_row(0, 4, loss="")], "0,5,5,1."
     )
@@ -45,12 +45,12 @@ def test_half_a_line_and_rubbish_are_counted_and_left_out(tmp_path: Path) -> Non
     assert [p.mean for p in read.loss.points("loss")] == [1.0]
 
 
-def test_there_may_be_no_file(tmp_path: Path) -> None:
+def test_missing_steps_file_reads_as_empty(tmp_path: Path) -> None:
     assert steps_csv.read(tmp_path, 4, rounds=True).workers == {}
 
 
 @pytest.mark.parametrize(
-    ("made", "labels"),
+    ("scale", "labels"),
     [
         (axes.linear(0), ["0", "0.2", "0.4", "0.6", "0.8", "1"]),
         (axes.linear(7), ["0", "2", "4", "6", "8"]),
@@ -65,10 +65,10 @@ def test_there_may_be_no_file(tmp_path: Path) -> None:
         (axes.values(-3, -3), ["-3", "-2"]),
     ],
 )
-def test_axes_have_round_numbers(made: axes.Scale, labels: list[str]) -> None:
-    assert [text for _, text in made.ticks] == labels
-    assert made.low < made.high
-    assert 0 <= made.place(made.low) < made.place(made.high) <= 1
+def test_axes_have_round_numbers(scale: axes.Scale, labels: list[str]) -> None:
+    assert [text for _, text in scale.ticks] == labels
+    assert scale.low < scale.high
+    assert 0 <= scale.place(scale.low) < scale.place(scale.high) <= 1
 
 
 MANIFEST = """# a comment
@@ -91,7 +91,7 @@ spec:
 """
 
 
-def test_values_of_variables_are_left_out_of_a_manifest() -> None:
+def test_variable_values_are_redacted_from_a_manifest() -> None:
     shown = redaction.redacted(MANIFEST)
     assert "hunter" not in shown
     assert "# a comment" in shown

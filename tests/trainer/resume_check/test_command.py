@@ -43,7 +43,7 @@ def check(folder, *arguments):
     )
 
 
-def test_a_script_that_registers_everything_is_exact_and_its_checkpoints_are_untouched(tmp_path):
+def test_exact_script_passes_and_keeps_its_checkpoints(tmp_path):
     real = tmp_path / "real" / "test"
     real.mkdir(parents=True)
     checkpoint = {"everySteps": 1, "to": str(real.parent), "resume": "Auto"}
@@ -74,7 +74,7 @@ def test_a_script_that_registers_everything_is_exact_and_its_checkpoints_are_unt
     ids=["scheduler", "counter", "sampler"],
 )
 @pytest.mark.sweep_except("counter")
-def test_forgotten_state_is_found_with_its_cure(tmp_path, forgotten, difference, cure):
+def test_unregistered_state_is_found_with_a_fix(tmp_path, forgotten, difference, cure):
     (tmp_path / "train.py").write_text(SCRIPT.replace("FORGOTTEN", forgotten))
     done = check(tmp_path, "train.py", "--steps", 16)
     assert done.returncode == 1, done.stdout + done.stderr
@@ -82,21 +82,21 @@ def test_forgotten_state_is_found_with_its_cure(tmp_path, forgotten, difference,
     assert done.stdout.count(cure) == 3, done.stdout
 
 
-def test_a_script_without_a_seed_is_not_deterministic(tmp_path):
+def test_unseeded_script_is_reported_as_nondeterministic(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT.replace("torch.manual_seed(0)", "torch.seed()"))
     done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "The script is not deterministic" in done.stdout
 
 
-def test_a_failing_script_shows_its_error(tmp_path):
+def test_failing_script_shows_its_error(tmp_path):
     (tmp_path / "train.py").write_text("import paceline\npaceline.steps([1], 5)")
     done = check(tmp_path, "train.py", "--workers", 1)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "undisturbed: the run failed: worker-0: UsageError: paceline.steps() takes the result of" in done.stdout
 
 
-def test_a_script_that_saves_by_itself_is_refused(tmp_path):
+def test_plain_ddp_script_is_rejected(tmp_path):
     ddp = "torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))"
     (tmp_path / "train.py").write_text(f"import torch\ntorch.distributed.init_process_group('gloo')\n{ddp}")
     done = check(tmp_path, "train.py", "--workers", 1)
@@ -105,7 +105,7 @@ def test_a_script_that_saves_by_itself_is_refused(tmp_path):
 
 
 @pytest.mark.sweep
-def test_a_state_that_cannot_be_saved_is_named(tmp_path):
+def test_unsavable_state_is_named(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT + "    counter['model'] = model\n")
     done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
     assert done.returncode == 1, done.stdout + done.stderr

@@ -34,14 +34,14 @@ def records(steps=10, since=0, **changes):
         ({"weights": ""}, Cause.WEIGHTS, "the weights differ"),
     ],
 )
-def test_the_first_difference_is_named(changes, cause, text):
+def test_first_differing_step_is_named(changes, cause, text):
     difference = first_different_step(records(), records(since=7, **changes))
     assert difference.cause is cause
     assert "step 7," in difference.text
     assert text in difference.text
 
 
-def test_replayed_steps_and_passes_that_train_nothing_are_no_difference():
+def test_replayed_steps_and_dry_runs_are_not_differences():
     other = records(inputs=0)
     del other[5][1]
     assert first_different_step(records(), other) is None
@@ -51,17 +51,17 @@ def test_replayed_steps_and_passes_that_train_nothing_are_no_difference():
     ("steps", "has_same_weights", "cause"),
     [(9, False, Cause.STEPS), (11, False, Cause.STEPS), (10, False, Cause.FINAL_WEIGHTS), (10, True, None)],
 )
-def test_the_ends_are_compared(steps, has_same_weights, cause):
+def test_step_counts_and_final_weights_are_compared(steps, has_same_weights, cause):
     difference = different_end(records(), records(steps), has_same_weights)
     assert (difference and difference.cause) is cause
 
 
 @pytest.mark.parametrize(("second_epoch", "expected"), [(20, 51), (80, 80), (98, 51), (200, 51)])
-def test_the_kill_follows_the_first_epoch_if_it_is_in_reach(second_epoch, expected):
+def test_kill_step_follows_the_first_epoch_if_in_range(second_epoch, expected):
     assert checkpoint_step(Trial(records(100, second_epoch, epoch=1), {}, was_killed=False)) == expected
 
 
-def test_the_last_record_of_a_repeated_step_counts(tmp_path):
+def test_last_record_of_a_repeated_step_wins(tmp_path):
     plan = CheckPlan(folder=tmp_path, last_step=10)
     plan.append(record(0, 1, weights="first attempt"))
     plan.append(record(0, 1))

@@ -22,7 +22,7 @@ def test_each_warning_is_kept_once_whatever_the_log_format(caplog):
     assert warnings.messages() == ["50% of the data is lost"]
 
 
-def test_the_number_of_warnings_is_bounded():
+def test_number_of_warnings_is_bounded():
     warnings = ScriptWarnings()
     for number in range(100):
         warnings.add_line(f"{script_warnings.PREFIX}{number}")
@@ -32,7 +32,7 @@ def test_the_number_of_warnings_is_bounded():
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_the_summary_reports_a_run_without_updates(run, strategy):
+def test_summary_warns_about_a_run_without_updates(run, strategy):
     outcome = run(NEW_OPTIMIZER, strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert "warning: the training applied no update" in outcome.output.partition("Succeeded in")[2]

@@ -1,4 +1,4 @@
-"""What takes long says so, and what does not is silent."""
+"""Slow work is announced, and quick work is not."""
 
 import threading
 
@@ -7,15 +7,15 @@ import pytest
 from paceline.terminal import slow_work
 
 
-def test_it_is_told_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_work_is_announced_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slow_work, "SECONDS", 0.0)
-    said = threading.Event()
-    with slow_work.announce("reading", lambda text: said.set() if text == "reading" else None):
-        assert said.wait(10)
+    announced = threading.Event()
+    with slow_work.announce("reading", lambda text: announced.set() if text == "reading" else None):
+        assert announced.wait(10)
 
 
-def test_what_is_over_at_once_says_nothing() -> None:
-    told: list[str] = []
-    with slow_work.announce("reading", told.append):
+def test_quick_work_is_not_announced() -> None:
+    messages: list[str] = []
+    with slow_work.announce("reading", messages.append):
         pass
-    assert told == []
+    assert messages == []
