@@ -15,7 +15,7 @@ MONITORING = ("PodMonitor", "ServiceMonitor", "PrometheusRule")
 def files(
     values: dict[str, Any] | None = None, kinds: Sequence[str] = MONITORING, name: str = "paceline"
 ) -> dict[str, str]:
-    """What `helm template --api-versions` says for a cluster with these kinds of the Prometheus Operator."""
+    """Return the files that Helm renders for a cluster with these Prometheus Operator kinds."""
     known = [f"monitoring.coreos.com/v1/{kind}" for kind in kinds]
     options = {"name": name, "namespace": "paceline-system", "api_versions": known}
     chart = Chart.load(str(CHART))  # whose own render() does not pass on `api_versions`, which Helm's library knows

@@ -16,12 +16,12 @@ def on(*values: str, **more: Any) -> dict[str, Any]:
 
 
 def only(values: dict[str, Any], kind: str) -> dict[str, Any]:
-    (found,) = of_kind(render(values), kind)
-    return found
+    (item,) = of_kind(render(values), kind)
+    return item
 
 
 def snippet(kind: str, name: str) -> dict[str, Any]:
-    """What stands in the page's fence after the comment `kind: name`."""
+    """Return the YAML block that follows the comment `kind: name` in docs/monitoring.md."""
     (text,) = re.findall(rf"<!-- {kind}: {name} -->\n```yaml\n(.*?)```", PAGE, re.DOTALL)
-    found: dict[str, Any] = yaml.safe_load(text)
-    return found
+    document: dict[str, Any] = yaml.safe_load(text)
+    return document

@@ -30,7 +30,7 @@ def a_training(epochs: int, steps: int, servers: int = 1, **checkpoint: Any) -> 
 
 
 def as_ring(manifest: dict[str, Any]) -> dict[str, Any]:
-    """The same without servers: the coordinator and each worker write to the volume."""
+    """Convert the manifest to AllReduce, where the coordinator and every worker mount the volume."""
     servers = manifest["spec"].pop("parameterServer")
     pod, mounted = servers["template"]["spec"], manifest["spec"]["workers"]["template"]["spec"]
     mounted |= {"volumes": pod["volumes"], "securityContext": pod["securityContext"]}
@@ -40,7 +40,7 @@ def as_ring(manifest: dict[str, Any]) -> dict[str, Any]:
 
 
 def undisturbed(manifest: dict[str, Any], folder: Path) -> str:
-    """The SHA-256 of the weights of a run on this machine that nothing happens to; run once for each training."""
+    """Return the SHA-256 of an undisturbed local run's weights, computed once for each training."""
     plain = deepcopy(manifest | {"spec": {k: v for k, v in manifest["spec"].items() if k != "checkpoint"}})
     command = container_of(plain)["command"]
     container_of(plain)["command"] = ["python", "-m", "paceline.examples.digits", *command[command.index("--epochs") :]]
@@ -51,9 +51,9 @@ def undisturbed(manifest: dict[str, Any], folder: Path) -> str:
 
 def sha(trainings: Trainings) -> str:
     log = trainings.kubectl("logs", f"{NAME}-worker-0")
-    found = re.search(r"SHA-256 ([0-9a-f]{64})", log)
-    assert found is not None, log
-    return found[1]
+    match = re.search(r"SHA-256 ([0-9a-f]{64})", log)
+    assert match is not None, log
+    return match[1]
 
 
 def saved(trainings: Trainings) -> int:
@@ -61,7 +61,7 @@ def saved(trainings: Trainings) -> int:
 
 
 def killed(trainings: Trainings, replica: str = "worker-1", by: str = "SIGKILL") -> None:
-    """As when its memory is exhausted: its script, by a signal, and not its first process."""
+    """Send a signal to the pod's script rather than its entrypoint, as the OOM killer would."""
     script = f"import os, signal; os.kill(int(open('/proc/1/task/1/children').read().split()[0]), signal.{by})"
     trainings.kubectl("exec", f"{NAME}-{replica}", "--", "python", "-c", script)
 
@@ -75,7 +75,7 @@ def taken_by_a_user(trainings: Trainings, replica: str = "worker-1") -> None:
 
 
 def out_of_memory(trainings: Trainings, replica: str = "worker-1") -> None:
-    """The kernel kills the script: it is offered first, and the container's memory is used up by smaller processes."""
+    """Make the kernel kill the script: raise its OOM score, then fill the container's memory."""
     script = """
 import os, time
 pid = int(open("/proc/1/task/1/children").read().split()[0])

@@ -21,7 +21,7 @@ def local_sha(manifest: dict[str, Any], folder: Path) -> str:
 
 
 def evict(trainings: Trainings, pod: str) -> None:
-    """As `kubectl drain` does it."""
+    """Evict a pod as `kubectl drain` does."""
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
     path = f"/api/v1/namespaces/{trainings.namespace}/pods/{pod}/eviction"
     trainings.kubectl("create", "--raw", path, "-f", "-", text=json.dumps(eviction))

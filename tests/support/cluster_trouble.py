@@ -35,12 +35,12 @@ def explained(status: dict[str, Any]) -> None:
 
 
 def shown(line: str) -> str:
-    """A line of `kubectl get dt`, without its age, and without a step 0, which is there if somebody asked in time."""
+    """Normalize a line of `kubectl get dt`: drop the age, and a step 0 that depends on the timing of polls."""
     return re.sub(r"(?<=\d/\d) 0(?= )| (\d+m)?\d+s$", "", " ".join(line.split()))
 
 
 def pattern(message: str) -> str:
-    """The message with its numbers, names of namespaces and identifiers left open."""
+    """Return a regular expression for the message that accepts any numbers and namespace."""
     message = re.sub(r"-n \S+", "-n NAMESPACE", " ".join(message.split()))
     parts = re.split(r"(\d+|NAMESPACE)", re.escape(message))
     return "".join(r"\S+?" if p == "NAMESPACE" else r"\d+" if p.isdigit() else p for p in parts)

@@ -21,20 +21,20 @@ PAUSE_SECONDS = 0.5  # between two deeds of one: an API server that has no time 
 
 
 def nested(depth: int, key: str = "x") -> Any:
-    """An object in an object, and so on."""
-    found: Any = {}
+    """Return a mapping nested to this depth."""
+    value: Any = {}
     for _ in range(depth):
-        found = {key: found}
-    return found
+        value = {key: value}
+    return value
 
 
 class Hostile(Life):
-    """A training whose owner means no good, until it is over; `change` is applied to its manifest."""
+    """A training whose owner misbehaves until `over` is set."""
 
     over = False
 
     async def begin(self, change: Callable[[Object], None] = lambda _: None) -> None:
-        """Create it, as far as the API server takes it."""
+        """Create the training with `change` applied to its manifest, unless the API server rejects it."""
         about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND, "metadata": {"name": self.name}}
         training: Object = {**about, "spec": a_spec(strategy="Asynchronous", runPolicy={"backoffLimit": 1000})}
         change(training)
@@ -42,65 +42,73 @@ class Hostile(Life):
             await self.admin.create(self._folder, training)
 
 
-async def deep(it: Hostile) -> None:
-    """Its pod template is a thousand levels deep."""
+async def deep(training: Hostile) -> None:
+    """Nest the pod template a thousand levels deep."""
 
     def change(training: Object) -> None:
         training["spec"]["workers"]["template"]["spec"]["affinity"] = nested(DEPTH)
 
-    await it.begin(change)
+    await training.begin(change)
 
 
-async def talks(it: Hostile) -> None:
-    """What its server says of itself is 32 MiB long; of every other one, just short enough to be read to its end."""
-    size = LARGE_BYTES if len(it.kubelet.pages.odd) % 2 else BYTES
-    it.kubelet.pages.odd[it.name] = b"[" + b"[]," * (size // 3) + b"[]]"
-    await it.begin()
+async def talks(training: Hostile) -> None:
+    """Serve a status of 32 MiB, or for every other training one at the size limit."""
+    size = LARGE_BYTES if len(training.kubelet.pages.odd) % 2 else BYTES
+    training.kubelet.pages.odd[training.name] = b"[" + b"[]," * (size // 3) + b"[]]"
+    await training.begin()
 
 
-async def edits(it: Hostile) -> None:
-    """Labels and the status are edited all the time."""
-    await it.begin()
+async def edits(training: Hostile) -> None:
+    """Edit labels and the status continuously."""
+    await training.begin()
     turn = 0
-    while not it.over:
+    while not training.over:
         turn += 1
         with suppress(Refused, KeyError):
-            await it.admin.change(f"{it.path}/status", {"status": {"attempt": turn, "message": "x" * 100_000}})
-            await it.admin.change(path(it.pod("worker-0")), {"metadata": {"labels": {labels.ATTEMPT: str(turn)}}})
+            await training.admin.change(
+                f"{training.path}/status", {"status": {"attempt": turn, "message": "x" * 100_000}}
+            )
+            await training.admin.change(
+                path(training.pod("worker-0")), {"metadata": {"labels": {labels.ATTEMPT: str(turn)}}}
+            )
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def fails(it: Hostile) -> None:
-    """Its scripts fail at once, with last words that are hard to read."""
-    await it.begin()
-    while not it.over:
-        for pod in it.pods():
+async def fails(training: Hostile) -> None:
+    """Fail every pod immediately, with a termination message that is expensive to parse."""
+    await training.begin()
+    while not training.over:
+        for pod in training.pods():
             with suppress(Refused):
-                await it.kubelet.end(pod, 1, "[" * 4096)
+                await training.kubelet.end(pod, 1, "[" * 4096)
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def warns(it: Hostile) -> None:
-    """There are thousands of events about a pod that does not begin."""
-    await it.begin()
+async def warns(training: Hostile) -> None:
+    """Create thousands of events about one pod."""
+    await training.begin()
     for turn in range(EVENTS):
-        if it.over:
+        if training.over:
             return
-        about = {"kind": "Pod", "namespace": it.namespace, "name": f"{it.name}-worker-0"}
-        event = {"metadata": {"name": f"{it.name}-{turn}"}, "involvedObject": about, "message": "x" * 1000}
+        about = {"kind": "Pod", "namespace": training.namespace, "name": f"{training.name}-worker-0"}
+        event = {"metadata": {"name": f"{training.name}-{turn}"}, "involvedObject": about, "message": "x" * 1000}
         with suppress(Refused):
-            await it.admin.create(f"/api/v1/namespaces/{it.namespace}/events", {**event, "type": "Warning"})
+            await training.admin.create(f"/api/v1/namespaces/{training.namespace}/events", {**event, "type": "Warning"})
         await asyncio.sleep(EVENT_SECONDS)
 
 
 KINDS: Mapping[str, Callable[[Hostile], Awaitable[None]]] = {
-    "deep": deep, "talks": talks, "edits": edits, "fails": fails, "warns": warns,
-}  # fmt: skip
+    "deep": deep,
+    "talks": talks,
+    "edits": edits,
+    "fails": fails,
+    "warns": warns,
+}
 
 
-async def live(it: Operated, name: str) -> float:
-    """An honest training's life; gives its seconds."""
-    training, begun = Life(it, "Asynchronous", name=name), time.perf_counter()
+async def live(operated: Operated, name: str) -> float:
+    """Run an honest training to its end, and return the seconds it took."""
+    training, begun = Life(operated, "Asynchronous", name=name), time.perf_counter()
     await training.start()
     await training.lose_a_worker()
     await training.succeed()

@@ -14,13 +14,13 @@ from tests.control_plane.proxy import Answer, Ask, Call, Proxy
 
 
 class Recorder:
-    """Who wrote, and when; leases are left out."""
+    """A record of which operator wrote what and when, except for leases."""
 
     def __init__(self) -> None:
         self.writes: list[tuple[str, float, str]] = []
 
     def of(self, name: str) -> Callable[[Call, Ask], Awaitable[Answer]]:
-        """A fault that changes nothing."""
+        """Return a proxy fault that only records writes under this name."""
 
         async def seen(call: Call, ask: Ask) -> Answer:
             answer = await ask()
@@ -32,14 +32,14 @@ class Recorder:
 
 
 @asynccontextmanager
-async def two(plane: ControlPlane, it: Nodes, folder: Path) -> AsyncIterator[tuple[Operated, Proxy, Recorder]]:
-    """The one that works, and the proxy of the one that waits."""
+async def two(plane: ControlPlane, cluster: Nodes, folder: Path) -> AsyncIterator[tuple[Operated, Proxy, Recorder]]:
+    """Start two operators, and yield the leader, the standby's proxy and the recorder."""
     recorder, second = Recorder(), Proxy(plane)
     async with second.serving():
         plane.write_kubeconfig(folder / "second.kubeconfig", second.url)
         # A lease of its own: one that an earlier test left behind would have to expire first.
         election = {"LEADER_ELECTION": "true", "LEASE": f"lease-{secrets.token_hex(3)}"}
-        async with it.operated("leaders", IDENTITY="first", **election) as first:
+        async with cluster.operated("leaders", IDENTITY="first", **election) as first:
             first.proxy.faults.append(recorder.of("first"))
             second.faults.append(recorder.of("second"))
             settings = {"WATCH": first.namespace, "IDENTITY": "second", **election}

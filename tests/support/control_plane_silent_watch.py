@@ -5,7 +5,7 @@ from tests.control_plane.proxy import Call
 
 
 class Silence:
-    """From `begins` on nothing comes through the watches that had told something by then."""
+    """An event fault that, once `begins` is set, drops all events of the watches that were already open."""
 
     def __init__(self) -> None:
         self._open, self.begins = list[Call](), False

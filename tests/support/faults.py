@@ -1,4 +1,4 @@
-"""What can happen to the processes of a run, by real means, and a machine of its own on which it does."""
+"""Real faults for a run's processes, and an isolated network and disk to inject them in."""
 
 import os
 import random
@@ -25,32 +25,48 @@ DISK = "1m"
 
 @cache
 def kinds() -> dict[str, int]:
-    """What can happen on this machine."""
-    found = SIGNALS | FLIP
+    """Return the kinds of fault that this machine supports, with their weights."""
+    supported = SIGNALS | FLIP
     for more, what, tried in (
-        (WITH_NAMESPACES, "no connection is cut and no disk is full: namespaces and iptables are for root",
-         ["unshare", "--net", "--mount", "iptables", "--append", "INPUT", "--protocol", "tcp", "--sport", "1", "--jump", "DROP"]),
+        (
+            WITH_NAMESPACES,
+            "no connection is cut and no disk is full: namespaces and iptables are for root",
+            [
+                "unshare",
+                "--net",
+                "--mount",
+                "iptables",
+                "--append",
+                "INPUT",
+                "--protocol",
+                "tcp",
+                "--sport",
+                "1",
+                "--jump",
+                "DROP",
+            ],
+        ),
         (CLOCK, "no clock is wrong: that needs a C compiler", ["cc", "--version"]),
-    ):  # fmt: skip
+    ):
         try:
             subprocess.run(tried, capture_output=True, check=True)
-            found |= more
+            supported |= more
         except (OSError, subprocess.CalledProcessError) as error:
             print(f"{what}: {error}", flush=True)
-    return found
+    return supported
 
 
 def clock_library(folder: Path) -> Path | None:
-    """The library that makes clocks wrong, made in this folder; None where it cannot be."""
+    """Build the library that shifts clocks in this folder, or return None without a compiler."""
     if "clock" not in kinds():
         return None
-    made, source = folder / "wrong_clock.so", Path(__file__).with_name("wrong_clock.c")
-    subprocess.run(["cc", "-shared", "-fPIC", "-O2", "-o", str(made), str(source), "-ldl"], check=True)
-    return made
+    library, source = folder / "wrong_clock.so", Path(__file__).with_name("wrong_clock.c")
+    subprocess.run(["cc", "-shared", "-fPIC", "-O2", "-o", str(library), str(source), "-ldl"], check=True)
+    return library
 
 
 class Machine:
-    """A network and a small disk for checkpoints that a run has for itself, where the kernel can give them."""
+    """A run's private network and small checkpoint disk, where the kernel allows them."""
 
     def __init__(self, folder: Path, clock: Path | None, holder: "subprocess.Popen[str] | None") -> None:
         self.folder, self.disk, self.clocks = folder, folder / "disk", folder / "clocks"
@@ -58,23 +74,23 @@ class Machine:
 
     @property
     def checkpoints(self) -> Path:
-        """Where they are seen from outside."""
+        """The checkpoint folder, as seen from outside the mount namespace."""
         seen = Path(f"/proc/{self._holder.pid}/root{self.disk}") if self._holder else self.disk
         return seen / "test"
 
     def variables(self) -> dict[str, str]:
-        """Of the environment of a run, so that its clocks can be wrong."""
+        """Return the environment variables that let a fault shift the run's clocks."""
         return {"LD_PRELOAD": str(self._clock), "CLOCKS": str(self.clocks)} if self._clock else {}
 
     def inside(self, *command: str) -> list[str]:
-        """A command that runs on it, in its folder."""
+        """Wrap a command so that it runs in this machine's namespaces and folder."""
         if self._holder is None:
             return list(command)
         entered = ["nsenter", f"--target={self._holder.pid}", "--net", "--mount"]
         return [*entered, "sh", "-c", 'cd "$0" && exec "$@"', str(self.folder), *command]
 
     def do(self, *command: str) -> None:
-        """Run a command on it; what it is about may be gone."""
+        """Run a command on this machine, ignoring failure because its target may be gone."""
         subprocess.run(self.inside(*command), capture_output=True, check=False)
 
 
@@ -96,7 +112,7 @@ def machine(folder: Path, clock: Path | None, isolated: bool = True) -> Iterator
 
 
 class Fault(NamedTuple):
-    """What happens to whom; after how many seconds, and for how many, if it ends."""
+    """One fault: its kind, its target, its delay and its duration in seconds."""
 
     what: str
     who: str
@@ -104,7 +120,7 @@ class Fault(NamedTuple):
     seconds: float
 
     def happen(self, runner: int, machine: Machine) -> None:
-        """Wait, and do it, if who it is about is there."""
+        """Wait, then inject the fault if its target exists."""
         time.sleep(self.after)
         pid = runner if self.who == "runner" else process_of(runner, self.who)
         if pid is None:
@@ -126,12 +142,12 @@ class Fault(NamedTuple):
         os.kill(pid, signal.SIGCONT)
 
     def _cut(self, pid: int, machine: Machine) -> None:
-        """All its connections: it is told, and the other ends are sent a reset."""
+        """Reset all of the process's TCP connections."""
         for port, peer in connections(pid):
             machine.do("ss", "--kill", "--tcp", "sport", "=", str(port), "and", "dport", "=", str(peer))
 
     def _delay(self, pid: int, machine: Machine) -> None:
-        """Nothing that it sends arrives; then TCP sends it again."""
+        """Drop the process's packets for a while, so that TCP retransmits them."""
         rules = [("INPUT", "--protocol", "tcp", "--sport", str(a), "--dport", str(b)) for a, b in connections(pid)]
         for rule in rules:
             machine.do("iptables", "--append", *rule, "--jump", "DROP")
@@ -140,7 +156,7 @@ class Fault(NamedTuple):
             machine.do("iptables", "--delete", *rule, "--jump", "DROP")
 
     def _fill(self, _: int, machine: Machine) -> None:
-        """The disk under the checkpoints has no room."""
+        """Fill the checkpoint disk for a while."""
         full = machine.checkpoints.parent / "full"
         with full.open("wb", buffering=0) as file:
             try:
@@ -151,24 +167,24 @@ class Fault(NamedTuple):
         full.unlink()
 
     def _flip(self, pid: int, machine: Machine) -> None:
-        """A bit of the newest checkpoint, if there is one before it, and then all is killed."""
+        """Flip a bit in the newest checkpoint if an older one exists, then kill the process."""
         for checkpoint, _ in pairwise(checkpoint_folder.complete(machine.checkpoints)[:2]):
-            chance = random.Random(self.seconds)
-            file = chance.choice(sorted(it for it in checkpoint.iterdir() if it.stat().st_size))
+            rng = random.Random(self.seconds)
+            file = rng.choice(sorted(path for path in checkpoint.iterdir() if path.stat().st_size))
             data = bytearray(file.read_bytes())
-            data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
+            data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
             file.write_bytes(data)
             print(f"  flipped: {checkpoint.name}/{file.name}", flush=True)
         self._kill(pid, machine)
 
     def _clock(self, _: int, machine: Machine) -> None:
-        """From now on its wall clock is wrong."""
+        """Shift the process's wall clock by a day."""
         seconds = random.Random(self.seconds).choice((-WRONG, WRONG))
         (machine.clocks / self.who).write_text(str(seconds))
 
 
 def connections(pid: int) -> Sequence[tuple[int, int]]:
-    """The ports of each TCP connection of a process, its own first."""
+    """Return the local and remote port of each of a process's TCP connections."""
     held = set()
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         try:

@@ -30,9 +30,21 @@ READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH_", "MKL_", "MALLOC_", "T
 IMITATED = {("PYTHONUNBUFFERED", "1"), ("PYTHONIOENCODING", "utf-8"), ("PYTHONHASHSEED", startup.HASH_SEED)}
 IMITATED_PATHS = (STARTUP_FOLDER, simulated_device.SITE)
 PLAIN_OPTIONS = {
-    "args", "env", "cwd", "stdin", "stdout", "stderr", "pass_fds", "umask", "start_new_session", "process_group",
-    "text", "encoding", "errors", "bufsize",
-}  # fmt: skip
+    "args",
+    "env",
+    "cwd",
+    "stdin",
+    "stdout",
+    "stderr",
+    "pass_fds",
+    "umask",
+    "start_new_session",
+    "process_group",
+    "text",
+    "encoding",
+    "errors",
+    "bufsize",
+}
 RealPopen = subprocess.Popen
 
 
@@ -90,9 +102,9 @@ class Template:
 
 
 def _read_at_start(environment: Mapping[str, str]) -> dict[str, str]:
-    found = {name: value for name, value in environment.items() - IMITATED if name.startswith(READ_AT_START)}
-    paths = found.get("PYTHONPATH", "").split(os.pathsep)
-    return found | {"PYTHONPATH": os.pathsep.join(path for path in paths if path not in IMITATED_PATHS)}
+    variables = {name: value for name, value in environment.items() - IMITATED if name.startswith(READ_AT_START)}
+    paths = variables.get("PYTHONPATH", "").split(os.pathsep)
+    return variables | {"PYTHONPATH": os.pathsep.join(path for path in paths if path not in IMITATED_PATHS)}
 
 
 class ForkingPopen(RealPopen):

@@ -6,7 +6,7 @@ from pathlib import Path
 from tests.hostile import folders
 from tests.hostile.folders import FOLDERS
 
-ROWS = [(name, command) for name, it in FOLDERS.items() for command in it.commands]
+ROWS = [(name, command) for name, case in FOLDERS.items() for command in case.commands]
 
 
 def arguments(command: str, run: Path) -> list[str]:

@@ -1,7 +1,7 @@
-"""Threads that outlive their test reach nobody any more.
+"""Keeps threads that outlive their test from connecting to a later test's server.
 
-A worker in a thread stands for a process. One that has failed would be gone, but here its threads stay, and try the
-port of their server for minutes. The server of a later test may get that port, and would take them for its worker.
+A worker in a thread stands in for a process. A failed process would be gone, but these threads keep retrying their
+server's port for minutes. A later test's server may get that port and mistake them for its own workers.
 """
 
 import threading
@@ -18,16 +18,16 @@ LEFT, HALTED = WeakSet[threading.Thread](), WeakSet[threading.Thread]()
 
 @contextmanager
 def leaving_threads() -> Iterator[None]:
-    """Threads that begin within it, and still run at its end, are left over."""
+    """Mark as left over the daemon threads that start in this block and outlive it."""
     before = set(threading.enumerate())
     try:
         yield
     finally:
-        LEFT.update(it for it in threading.enumerate() if it.daemon and it not in before)
+        LEFT.update(thread for thread in threading.enumerate() if thread.daemon and thread not in before)
 
 
 def halt_at_next_connection(patch: pytest.MonkeyPatch) -> None:
-    """A thread that is left over stands still for ever before its next attempt to connect."""
+    """Block each left-over thread forever at its next attempt to connect."""
     parse = endpoint._host_and_port
 
     def unless_left(address: str) -> tuple[str, int]:

@@ -1,4 +1,4 @@
-"""Sequences of frames as honest peers sent them, and what is made of them: structure-aware, from a seed."""
+"""Seeded, structure-aware mutations of the frame sequences that honest peers send."""
 
 import json
 import random
@@ -13,97 +13,125 @@ Frame = tuple[Header, bytes]  # and its payload
 NUMBERS = (0, 1, 2, 3, 255, (1 << 31) - 1, (1 << 32) - 1)
 LONG_NUMBERS = (*NUMBERS, 1 << 40, (1 << 63) - 1, (1 << 64) - 1)
 ODD_TEXTS = (
-    "NaN", "-Infinity", "1e999", "-1", "0.5", "null", "true", "[]", "{}", '""', '"x"', "1" + "0" * 400, '"\\ud800"', '"nan"',
-    "[" * 200 + "]" * 200, "9223372036854775808", '"' + "a" * 2000 + '"', "[[1]]", '{"a":{"b":[]}}', '"__class__"',
-)  # fmt: skip
+    "NaN",
+    "-Infinity",
+    "1e999",
+    "-1",
+    "0.5",
+    "null",
+    "true",
+    "[]",
+    "{}",
+    '""',
+    '"x"',
+    "1" + "0" * 400,
+    '"\\ud800"',
+    '"nan"',
+    "[" * 200 + "]" * 200,
+    "9223372036854775808",
+    '"' + "a" * 2000 + '"',
+    "[[1]]",
+    '{"a":{"b":[]}}',
+    '"__class__"',
+)
 
 
 def frames(data: bytes) -> list[Frame]:
-    """What one side of a connection sent."""
-    found = []
+    """Split the bytes from one side of a connection into frames."""
+    parsed = []
     while data:
         header = Header.unpack(data[:HEADER_BYTES])
         end = HEADER_BYTES + header.nbytes
-        found.append((header, data[HEADER_BYTES:end]))
+        parsed.append((header, data[HEADER_BYTES:end]))
         data = data[end:]
-    return found
+    return parsed
 
 
 class Mutator:
-    """Makes something of a sequence, which may be mutated once more."""
+    """Applies random mutations to a sequence of frames."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self.chance = rng
         self._ways: Sequence[Callable[[list[Frame]], None]] = (
-            self._drop, self._repeat, self._swap, self._number, self._number, self._kind, self._json, self._json,
-            self._json, self._payload, self._length, self._move,
-        )  # fmt: skip
+            self._drop,
+            self._repeat,
+            self._swap,
+            self._number,
+            self._number,
+            self._kind,
+            self._json,
+            self._json,
+            self._json,
+            self._payload,
+            self._length,
+            self._move,
+        )
 
     def __call__(self, sequence: Sequence[Frame]) -> list[Frame]:
-        """Its frames, of which some are changed, gone, repeated or elsewhere."""
-        made = list(sequence)
+        """Return the frames with some changed, dropped, repeated or moved."""
+        mutated = list(sequence)
         for _ in range(self.chance.choice((1, 1, 1, 2, 3, 5))):
-            if made:
-                self.chance.choice(self._ways)(made)
-        return made
+            if mutated:
+                self.chance.choice(self._ways)(mutated)
+        return mutated
 
     def packed(self, sequence: Sequence[Frame]) -> list[bytes]:
-        """What is sent of each frame; the last may be cut."""
+        """Return each frame's bytes, sometimes with the last frame damaged."""
         out = [header.pack() + payload for header, payload in sequence]
         if out and self.chance.random() < 0.15:
             out[-1] = self._damaged(out[-1])
         return out
 
-    def _place(self, made: list[Frame]) -> int:
-        return self.chance.randrange(len(made))
+    def _place(self, mutated: list[Frame]) -> int:
+        return self.chance.randrange(len(mutated))
 
-    def _drop(self, made: list[Frame]) -> None:
-        del made[self._place(made)]
+    def _drop(self, mutated: list[Frame]) -> None:
+        del mutated[self._place(mutated)]
 
-    def _repeat(self, made: list[Frame]) -> None:
-        made.insert(self._place(made), made[self._place(made)])
+    def _repeat(self, mutated: list[Frame]) -> None:
+        mutated.insert(self._place(mutated), mutated[self._place(mutated)])
 
-    def _swap(self, made: list[Frame]) -> None:
-        a, b = self._place(made), self._place(made)
-        made[a], made[b] = made[b], made[a]
+    def _swap(self, mutated: list[Frame]) -> None:
+        a, b = self._place(mutated), self._place(mutated)
+        mutated[a], mutated[b] = mutated[b], mutated[a]
 
-    def _move(self, made: list[Frame]) -> None:
-        made.insert(self._place(made), made.pop(self._place(made)))
+    def _move(self, mutated: list[Frame]) -> None:
+        mutated.insert(self._place(mutated), mutated.pop(self._place(mutated)))
 
-    def _number(self, made: list[Frame]) -> None:
-        place, name = (
-            self._place(made),
+    def _number(self, mutated: list[Frame]) -> None:
+        index, name = (
+            self._place(mutated),
             self.chance.choice(("worker", "incarnation", "step", "version", "bucket", "flags")),
         )
-        header, payload = made[place]
+        header, payload = mutated[index]
         numbers = (0, 1, 65535) if name == "flags" else LONG_NUMBERS if name in ("step", "version") else NUMBERS
         near = max(0, getattr(header, name) + self.chance.choice((-1, 1))) & 0xFFFF
-        made[place] = replace(header, **{name: self.chance.choice((*numbers, near))}), payload
+        mutated[index] = replace(header, **{name: self.chance.choice((*numbers, near))}), payload
 
-    def _kind(self, made: list[Frame]) -> None:
-        place = self._place(made)
-        header, payload = made[place]
-        made[place] = replace(header, kind=self.chance.choice(list(FrameKind))), payload
+    def _kind(self, mutated: list[Frame]) -> None:
+        index = self._place(mutated)
+        header, payload = mutated[index]
+        mutated[index] = replace(header, kind=self.chance.choice(list(FrameKind))), payload
 
-    def _length(self, made: list[Frame]) -> None:
-        place = self._place(made)
-        header, payload = made[place]
+    def _length(self, mutated: list[Frame]) -> None:
+        index = self._place(mutated)
+        header, payload = mutated[index]
         nbytes = self.chance.choice((0, 1, len(payload) + 1, max(0, len(payload) - 1), 1 << 16, 1 << 32, (1 << 64) - 1))
-        made[place] = replace(header, nbytes=nbytes), payload
+        mutated[index] = replace(header, nbytes=nbytes), payload
 
-    def _payload(self, made: list[Frame]) -> None:
-        place = self._place(made)
-        header, payload = made[place]
+    def _payload(self, mutated: list[Frame]) -> None:
+        index = self._place(mutated)
+        header, payload = mutated[index]
         if payload:
-            made[place] = header, self._damaged(payload)[: len(payload)].ljust(len(payload), b"\x00")
+            mutated[index] = header, self._damaged(payload)[: len(payload)].ljust(len(payload), b"\x00")
 
-    def _json(self, made: list[Frame]) -> None:
-        """Another value in the place of one in some control frame, or another name."""
-        places = [i for i, (header, payload) in enumerate(made) if header.kind not in BULK and payload]
-        if not places:
+    def _json(self, mutated: list[Frame]) -> None:
+        """Replace one value or key in a control frame's JSON."""
+        indices = [i for i, (header, payload) in enumerate(mutated) if header.kind not in BULK and payload]
+        if not indices:
             return
-        place = self.chance.choice(places)
-        header, payload = made[place]
+        index = self.chance.choice(indices)
+        header, payload = mutated[index]
         try:
             value = json.loads(payload)
         except ValueError:
@@ -111,10 +139,10 @@ class Mutator:
         mark = "\x00here\x00"
         text = json.dumps(self._marked(value, mark), separators=(",", ":"))
         new = text.replace(json.dumps(mark), self.chance.choice(ODD_TEXTS)).encode()
-        made[place] = replace(header, nbytes=len(new)), new
+        mutated[index] = replace(header, nbytes=len(new)), new
 
     def _marked(self, value: object, mark: str) -> object:
-        """The value with one place of it replaced."""
+        """Return the value with one random element replaced by `mark`."""
         items = (
             list(value.items())
             if isinstance(value, dict)

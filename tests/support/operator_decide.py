@@ -8,7 +8,7 @@ VICTIM = {"kind": "PeerLost", "message": "worker-1 was lost", "victim": True}
 
 
 def settle(scene: Scene) -> Decision:
-    """Decide until the state changes no more."""
+    """Run decisions until the state stops changing, and return the last one."""
     for _ in range(20):
         decision = decide(scene.observed)
         if decision.state == scene.state:

@@ -17,5 +17,5 @@ def status_of(
     return status.status(scene.observed, decide(scene.observed), progress, {}, before or {})
 
 
-def condition(found: dict[str, Any], name: str) -> dict[str, Any]:
-    return next(c for c in found["conditions"] if c["type"] == name)
+def condition(training_status: dict[str, Any], name: str) -> dict[str, Any]:
+    return next(c for c in training_status["conditions"] if c["type"] == name)

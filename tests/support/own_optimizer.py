@@ -1,5 +1,4 @@
-"""Optimizers of a user's own that treat each element by itself: Lion (arXiv 2302.06675, algorithm 2), and one that
-counts its steps in the parameter group."""
+"""Custom element-wise optimizers: Lion (arXiv 2302.06675, algorithm 2), and one that counts steps in its group."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +23,7 @@ class Lion(torch.optim.Optimizer):
 
 
 class Counting(torch.optim.Optimizer):
-    """Its learning rate falls with its steps, which it counts under a name with a default, and under one without."""
+    """An optimizer whose rate decays with two step counters in its group, only one of which has a default."""
 
     def __init__(self, params: Any, lr: float) -> None:
         super().__init__(params, {"lr": lr, "k": 0})

@@ -24,7 +24,7 @@ def promtool(*arguments: str | Path) -> None:
 
 
 def metrics(expr: str) -> set[str]:
-    """The scraped series that an expression names, without what a counter or histogram adds."""
+    """Return the scraped metrics that an expression names, without histogram suffixes."""
     names = set(re.findall(r"(?<![:\w])paceline_\w+(?![\w:(])", expr))
     for first, choice, last in re.findall(r'__name__=~"(\w+)\(([\w|]+)\)(\w+)"', expr):
         names |= {first + each + last for each in choice.split("|")}

@@ -1,4 +1,4 @@
-"""Builders for what is read of a run: answers of /status and /trace, run folders, and servers that give answers."""
+"""Builders for /status and /trace responses, run folders, and HTTP servers that serve them."""
 
 import csv
 import gzip
@@ -20,28 +20,56 @@ COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "stal
 BEGAN = 1_800_000_000.0
 MEANS = {"data": 0.001, "forward": 0.004, "backward": 0.006, "send": 0.002, "wait": 0.027}
 VERDICT = {
-    "worker": 2, "lag_share": 0.97, "lag_seconds": 0.028, "round_seconds": 0.042, "cause": "compute", "cost": 0.38, "since": 0.0,
-}  # fmt: skip
+    "worker": 2,
+    "lag_share": 0.97,
+    "lag_seconds": 0.028,
+    "round_seconds": 0.042,
+    "cause": "compute",
+    "cost": 0.38,
+    "since": 0.0,
+}
 GOODPUT = {"seconds": 20.0, "productive": 14.0, "lost": {"startup": 4.0, "straggler": 2.0}}
 
 
 def a_worker(worker: int, **given: Any) -> dict[str, Any]:
     usual: dict[str, Any] = {
-        "worker": worker, "state": "training", "step": 100, "total_steps": 330, "loss": 0.5, "step_seconds": 0.04,
-        "latency_seconds": 0.03, "lag_seconds": 0.001, "lag_share": 0.01, "last_arrivals": 3, "staleness": 0.0,
-        "applied": 100, "rejected": 0, "rejected_by_reason": {}, "phases": MEANS, "reported": {"loss": 0.5, "accuracy": 0.99},
-        "verdicts": [], "cause": None,
-    }  # fmt: skip
+        "worker": worker,
+        "state": "training",
+        "step": 100,
+        "total_steps": 330,
+        "loss": 0.5,
+        "step_seconds": 0.04,
+        "latency_seconds": 0.03,
+        "lag_seconds": 0.001,
+        "lag_share": 0.01,
+        "last_arrivals": 3,
+        "staleness": 0.0,
+        "applied": 100,
+        "rejected": 0,
+        "rejected_by_reason": {},
+        "phases": MEANS,
+        "reported": {"loss": 0.5, "accuracy": 0.99},
+        "verdicts": [],
+        "cause": None,
+    }
     return usual | given
 
 
 def a_status(workers: list[dict[str, Any]] | None = None, **given: Any) -> dict[str, Any]:
     usual: dict[str, Any] = {
-        "training": "digits", "topology": "ParameterServer", "strategy": "Synchronous", "version": 100,
-        "finished": False, "uptime_seconds": 20.0, "missing": [], "level": "Detailed",
-        "workers": workers or [a_worker(w) for w in range(4)], "verdict": None, "overall_verdict": None,
+        "training": "digits",
+        "topology": "ParameterServer",
+        "strategy": "Synchronous",
+        "version": 100,
+        "finished": False,
+        "uptime_seconds": 20.0,
+        "missing": [],
+        "level": "Detailed",
+        "workers": workers or [a_worker(w) for w in range(4)],
+        "verdict": None,
+        "overall_verdict": None,
         "goodput": GOODPUT,
-    }  # fmt: skip
+    }
     return usual | given
 
 
@@ -50,14 +78,24 @@ def straggling(**given: Any) -> dict[str, Any]:
     return a_status([a_worker(0), a_worker(1), slow, a_worker(3)], verdict=VERDICT, overall_verdict=VERDICT, **given)
 
 
-def a_result(found: dict[str, Any], result: str = "Succeeded", **given: Any) -> dict[str, Any]:
+def a_result(run_status: dict[str, Any], result: str = "Succeeded", **given: Any) -> dict[str, Any]:
     usual: dict[str, Any] = {
-        "result": result, "training": "digits", "topology": found["topology"], "strategy": found["strategy"],
-        "started": "2026-01-01T10:00:00+00:00", "duration_seconds": 20.0, "version": found["version"],
-        "workers": found["workers"], "verdict": found["overall_verdict"], "goodput": GOODPUT, "error": None,
-        "weights_sha256": None, "replay_of": None, "reported": {"loss": 0.5, "accuracy": 0.99},
+        "result": result,
+        "training": "digits",
+        "topology": run_status["topology"],
+        "strategy": run_status["strategy"],
+        "started": "2026-01-01T10:00:00+00:00",
+        "duration_seconds": 20.0,
+        "version": run_status["version"],
+        "workers": run_status["workers"],
+        "verdict": run_status["overall_verdict"],
+        "goodput": GOODPUT,
+        "error": None,
+        "weights_sha256": None,
+        "replay_of": None,
+        "reported": {"loss": 0.5, "accuracy": 0.99},
         "machine": {"cpus": 2, "python": "3.11", "torch": "2.13"},
-    }  # fmt: skip
+    }
     return usual | given
 
 
@@ -75,7 +113,7 @@ Pages = dict[str, tuple[int, Any]]
 
 @contextmanager
 def serving(pages: Pages) -> Iterator[str]:
-    """A server that answers these paths with (code, JSON or text); gives its address."""
+    """Serve these paths, each as (code, JSON or text), and yield the server's address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

@@ -18,7 +18,7 @@ Reference = Callable[..., "Outcome"]
 
 @dataclass
 class Outcome:
-    """What came of `paceline run`."""
+    """The result of one `paceline run`."""
 
     code: int
     output: str
@@ -78,22 +78,22 @@ def command(file: Path, folder: Path, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", "paceline.cli", "run", str(file), "--run-dir", str(folder), *arguments]
 
 
-def write(tmp_path: Path, script: str, asked: dict[str, Any]) -> Path:
+def write(tmp_path: Path, script: str, document: dict[str, Any]) -> Path:
     (tmp_path / "train.py").write_text(textwrap.dedent(script))
     file = tmp_path / "training.yaml"
-    file.write_text(yaml.safe_dump(asked))
+    file.write_text(yaml.safe_dump(document))
     return file
 
 
 def damage(file: Path, at: int = -1) -> None:
-    """Turn one bit of the file's byte there: whatever it was, it is another."""
+    """Flip one bit of the byte at this offset."""
     content = bytearray(file.read_bytes())
     content[at] ^= 1
     file.write_bytes(content)
 
 
 def eventually(condition: Callable[[], bool]) -> None:
-    """Wait until it holds."""
+    """Wait until the condition is true."""
     limit = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < limit

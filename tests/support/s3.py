@@ -1,4 +1,4 @@
-"""A real S3 server on this machine, and a proxy before it that goes wrong where a test says."""
+"""A real local S3 server, and a proxy in front of it that injects faults."""
 
 import http.client
 import itertools
@@ -29,13 +29,13 @@ Hook = Callable[[int, str, str], int | None]
 
 @dataclass(frozen=True)
 class S3Server:
-    """Its buckets are folders in `folder`, and its objects files in them."""
+    """An S3 server whose buckets are folders in `folder` and whose objects are files."""
 
     folder: Path
     endpoint: str
 
     def bucket(self) -> str:
-        """A new bucket's name: the library keeps what it knows of one."""
+        """Create a bucket with a new name, because the client library caches what it knows of each."""
         name = f"bucket-{next(NUMBERS)}"
         (self.folder / name).mkdir()
         return name
@@ -50,23 +50,23 @@ class S3Server:
 
 
 def certificate(folder: Path) -> Path:
-    """A certificate of 127.0.0.1 that only itself vouches for, with its key beside it in key.pem."""
+    """Write a self-signed certificate for 127.0.0.1, with its key beside it in key.pem."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "s3")])
-    made = (
+    signed = (
         x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, now + timedelta(days=1))
         .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
         .sign(key, hashes.SHA256())
     )
     plain, pem = serialization.NoEncryption(), serialization.Encoding.PEM
     (folder / "key.pem").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
-    (folder / "cert.pem").write_bytes(made.public_bytes(pem))
+    (folder / "cert.pem").write_bytes(signed.public_bytes(pem))
     return folder / "cert.pem"
 
 
 @contextmanager
 def running(root: Path, cert: Path | None = None) -> Iterator[S3Server]:
-    """A server with what it keeps in `root`; with a certificate it speaks TLS."""
+    """Run a server that stores its data in `root`, with TLS if `cert` is given."""
     data, about = root / "objects", root / "about"
     data.mkdir()
     about.mkdir()
@@ -74,9 +74,9 @@ def running(root: Path, cert: Path | None = None) -> Iterator[S3Server]:
         port = free.getsockname()[1]
     tls = ["--cert", str(cert), "--key", str(cert.with_name("key.pem"))] if cert else []
     own = ["posix", "--sidecar", str(about), str(data)]
-    asked = [str(PROGRAM), "--port", f"127.0.0.1:{port}", "--quiet", *tls, *own]
-    told = os.environ | {"ROOT_ACCESS_KEY": ACCESS, "ROOT_SECRET_KEY": SECRET}
-    with (root / "log").open("wb") as log, subprocess.Popen(asked, env=told, stdout=log, stderr=log) as process:
+    command = [str(PROGRAM), "--port", f"127.0.0.1:{port}", "--quiet", *tls, *own]
+    variables = os.environ | {"ROOT_ACCESS_KEY": ACCESS, "ROOT_SECRET_KEY": SECRET}
+    with (root / "log").open("wb") as log, subprocess.Popen(command, env=variables, stdout=log, stderr=log) as process:
         try:
             while not answers(port):
                 assert process.poll() is None, (root / "log").read_text()
@@ -94,8 +94,11 @@ def answers(port: int) -> bool:
 
 
 class Proxy:
-    """Passes requests on. `before` and `after` are given each one's number, method and path, before it is passed on and
-    when it was carried out; they give the code of an answer in place of the server's, or None."""
+    """An HTTP proxy with fault hooks.
+
+    `before` and `after` receive each request's number, method and path, before and after it is forwarded. They return
+    a status code to send instead of the server's response, or None.
+    """
 
     def __init__(
         self,
@@ -123,40 +126,45 @@ class Proxy:
         self.endpoint = f"http://127.0.0.1:{self.server.server_port}"
         threading.Thread(target=self.server.serve_forever, args=(0.05,), daemon=True).start()
 
-    def pass_on(self, it: BaseHTTPRequestHandler) -> None:
+    def pass_on(self, request: BaseHTTPRequestHandler) -> None:
         number = next(self._numbers)
-        self.seen.append(f"{it.command} {it.path}")
-        body = it.rfile.read(int(it.headers.get("Content-Length", 0)))
-        if (code := self.before(number, it.command, it.path)) is not None:
-            self.answer(it, code, {}, b"")
+        self.seen.append(f"{request.command} {request.path}")
+        body = request.rfile.read(int(request.headers.get("Content-Length", 0)))
+        if (code := self.before(number, request.command, request.path)) is not None:
+            self.answer(request, code, {}, b"")
             return
         connection = http.client.HTTPConnection(self.target, timeout=30)
         try:
-            connection.putrequest(it.command, it.path, skip_host=True, skip_accept_encoding=True)
-            for name, value in it.headers.items():  # as they are: they are signed
+            connection.putrequest(request.command, request.path, skip_host=True, skip_accept_encoding=True)
+            for name, value in request.headers.items():  # as they are: they are signed
                 connection.putheader(name, value)
             connection.endheaders(body)
             answer = connection.getresponse()
             data = answer.read()
         finally:
             connection.close()
-        code = self.after(number, it.command, it.path)
+        code = self.after(number, request.command, request.path)
         kept = {k: v for k, v in answer.getheaders() if k.lower() not in OWN_HEADERS}
-        length = answer.getheader("Content-Length") if it.command == "HEAD" else None
-        self.answer(it, code or answer.status, kept, b"" if code else data, length)
+        length = answer.getheader("Content-Length") if request.command == "HEAD" else None
+        self.answer(request, code or answer.status, kept, b"" if code else data, length)
 
     def answer(
-        self, it: BaseHTTPRequestHandler, code: int, headers: Mapping[str, str], data: bytes, length: str | None = None
+        self,
+        request: BaseHTTPRequestHandler,
+        code: int,
+        headers: Mapping[str, str],
+        data: bytes,
+        length: str | None = None,
     ) -> None:
         try:
-            it.send_response(code)
+            request.send_response(code)
             for name, value in headers.items():
-                it.send_header(name, value)
-            it.send_header("Content-Length", length or str(len(data)))
-            it.end_headers()
-            it.wfile.write(data)
+                request.send_header(name, value)
+            request.send_header("Content-Length", length or str(len(data)))
+            request.end_headers()
+            request.wfile.write(data)
         except OSError:
-            it.close_connection = True  # who asked is gone
+            request.close_connection = True  # who asked is gone
 
     def close(self) -> None:
         self.server.shutdown()

@@ -19,7 +19,7 @@ from tests.support.sessions import new_session
 
 @dataclass
 class Worker:
-    """One worker, as a script sees itself."""
+    """One worker, as its script sees it."""
 
     rank: int
     session: ServerSession
@@ -31,16 +31,16 @@ class Worker:
 def together(
     script: Callable[[Worker], Any], output: Path, workers: int = 2, shards: int = 1, **more: Any
 ) -> list[Any]:
-    """Run the script on each worker; gives what each returned. What a server or a worker raises is raised."""
-    asked = {"workers": workers, "shards": shards, **more}
-    servers = [Served(output, **asked)]
+    """Run the script on each worker and return the results. Errors in servers or workers are raised."""
+    settings = {"workers": workers, "shards": shards, **more}
+    servers = [Served(output, **settings)]
     first = servers[0].address
-    servers += [Served(output, addresses=first, ordinal=k, **asked) for k in range(1, shards)]
+    servers += [Served(output, addresses=first, ordinal=k, **settings) for k in range(1, shards)]
     addresses = ",".join(s.address for s in servers)
 
     def run(rank: int) -> Any:
-        it = launch(Role.WORKER, addresses, ordinal=rank, **asked)
-        worker = Worker(rank, new_session(it))
+        worker_launch = launch(Role.WORKER, addresses, ordinal=rank, **settings)
+        worker = Worker(rank, new_session(worker_launch))
         result = script(worker)
         worker.session.leave()
         return result

@@ -24,7 +24,7 @@ def network() -> nn.Module:
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, after: Script, rank: int) -> None:
-    """Steps on the same batch on every worker, so that one process does the same."""
+    """Train on the same batches on every worker, so that the result equals a single process's."""
     for step in range(STEPS):
         optimizer.zero_grad()
         x = torch.randn(8, 20, generator=torch.Generator().manual_seed(step))

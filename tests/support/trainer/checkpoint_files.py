@@ -17,6 +17,6 @@ def saved(root: CheckpointLocation, step: int, content: bytes = b"weights") -> C
 
 
 def newest(root: CheckpointLocation) -> tuple[CheckpointLocation, list[str]]:
-    found = lookup.newest(root)
-    assert found is not None
-    return found[0], found[2]
+    latest = lookup.newest(root)
+    assert latest is not None
+    return latest[0], latest[2]

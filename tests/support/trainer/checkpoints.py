@@ -57,30 +57,30 @@ def seen(folder: Path, worker: int) -> list[str]:
 
 
 def to_the_end(reference: Reference, strategy: str = "Synchronous") -> Outcome:
-    """Return a run that nobody kills."""
+    """Return an undisturbed run."""
     return reference(manifest(["python", "train.py"], strategy, servers=2, checkpoint=CHECKPOINT), SCRIPT)
 
 
 def stops() -> list[tuple[int, int, bool]]:
-    """Step, worker, and whether everything is killed at once."""
+    """Return random kill points: the step, the worker, and whether the whole run is killed."""
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     first = CHECKPOINT["everySteps"] + 2  # the checkpoint of step 4 is awaited
-    steps = sorted(chance.sample(range(first, STEPS + 1), min(SAMPLE, STEPS + 1 - first)))
-    return [(step, chance.randrange(2), chance.random() < 0.5) for step in steps]
+    steps = sorted(rng.sample(range(first, STEPS + 1), min(SAMPLE, STEPS + 1 - first)))
+    return [(step, rng.randrange(2), rng.random() < 0.5) for step in steps]
 
 
 def killed(tmp_path: Path, step: int, worker: int, cut: bool, strategy: str = "Synchronous") -> Path:
-    """The folder of a run in which a worker was killed after this step, or, as by a power cut, everything."""
+    """Kill one worker after this step, or the whole run if `cut`, and return the run folder."""
     folder = tmp_path / f"killed-{step}"
     stopped = tmp_path / "seen-stopped"
     stopped.unlink(missing_ok=True)
-    asked = manifest(["python", "train.py"], strategy, servers=2, checkpoint=CHECKPOINT)
-    asked["spec"]["runPolicy"]["backoffLimit"] = 0
-    file = write(tmp_path, SCRIPT, asked)
-    told = environment() | {"SEEN": str(tmp_path / "seen"), "STOP": f"{worker}:{step}"}
-    with subprocess.Popen(command(file, folder), cwd=tmp_path, env=told, stdout=subprocess.DEVNULL) as process:
+    document = manifest(["python", "train.py"], strategy, servers=2, checkpoint=CHECKPOINT)
+    document["spec"]["runPolicy"]["backoffLimit"] = 0
+    file = write(tmp_path, SCRIPT, document)
+    variables = environment() | {"SEEN": str(tmp_path / "seen"), "STOP": f"{worker}:{step}"}
+    with subprocess.Popen(command(file, folder), cwd=tmp_path, env=variables, stdout=subprocess.DEVNULL) as process:
         eventually(lambda: stopped.exists() and stopped.read_text().endswith("\n"))
         eventually(lambda: bool(checkpoint_folder.complete(folder / "checkpoints")))
         os.kill(process.pid if cut else int(stopped.read_text()), signal.SIGKILL)
@@ -89,30 +89,30 @@ def killed(tmp_path: Path, step: int, worker: int, cut: bool, strategy: str = "S
 
 
 def kill_and_go_on(tmp_path: Path, run: Run, undisturbed: Outcome, strategy: str) -> None:
-    """The run that goes on ends with the weights of the one that nobody killed, and reads what that one read."""
+    """Check that a killed and resumed run reads the same batches and ends with the undisturbed weights."""
     for step, worker, cut in stops():
         print(f"killed after step {step}: {'everything' if cut else f'worker-{worker}'}")
         folder = killed(tmp_path, step, worker, cut, strategy)
         newest = checkpoint_folder.complete(folder / "checkpoints")[0]
-        made = int(newest.name[5:])
+        saved_step = int(newest.name[5:])
         for rank in (0, 1):
             (tmp_path / f"seen-{rank}").unlink()
         resumed = run(SCRIPT, "--resume", str(folder), strategy=strategy, servers=2, checkpoint=CHECKPOINT)
         assert resumed.code == 0, resumed.output
         assert resumed.result["weights_sha256"] == undisturbed.result["weights_sha256"]
         assert resumed.result["version"] == STEPS
-        assert f"resumed    from step {made} of {newest}" in resumed.output
+        assert f"resumed    from step {saved_step} of {newest}" in resumed.output
         for rank in (0, 1):
-            assert seen(tmp_path, rank) == seen(undisturbed.folder.parent, rank)[made:]
+            assert seen(tmp_path, rank) == seen(undisturbed.folder.parent, rank)[saved_step:]
             (tmp_path / f"seen-{rank}").unlink()
 
 
-def a_file(tmp_path: Path, **asked: Any) -> Path:
-    return write(tmp_path, SCRIPT, manifest([sys.executable, "train.py"], **asked))
+def a_file(tmp_path: Path, **spec: Any) -> Path:
+    return write(tmp_path, SCRIPT, manifest([sys.executable, "train.py"], **spec))
 
 
 def a_checkpoint(root: Path, step: int = 4) -> Path:
-    """One without files, of two workers."""
+    """Create a checkpoint of two workers that has no data files."""
     path = checkpoint_folder.of_step(root, step)
     path.mkdir(parents=True)
     checkpoint_folder.commit(path, Manifest(step, (step,), "test", "ab", 1.5, 1, 2))

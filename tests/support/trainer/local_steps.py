@@ -9,7 +9,7 @@ from tests.support.runs import Outcome
 
 
 def local(**settings: Any) -> dict[str, Any]:
-    """What a manifest says of the servers."""
+    """Return a manifest's parameterServer section for LocalSteps."""
     return {"strategy": "LocalSteps", "replicas": 2, "localSteps": settings}
 
 

@@ -4,4 +4,4 @@ from tests.support.runs import Outcome
 
 
 def restarts(outcome: Outcome) -> list[tuple[str, bool]]:
-    return [(it["replica"], it["alone"]) for it in outcome.result["restarts"]]
+    return [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]]

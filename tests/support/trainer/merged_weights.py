@@ -12,7 +12,7 @@ from paceline.model.signature import Signature
 
 
 def written(folder: Path, model: torch.nn.Module, shards: int) -> Signature:
-    """What so many servers leave of a model."""
+    """Write the weight files that this many servers would leave for a model."""
     signature = describe(model, torch.optim.SGD(model.parameters(), lr=1.0))
     (folder / weight_files.signature_file()).write_text(json.dumps(signature.to_json()))
     state, parts = model.state_dict(), [dict[str, torch.Tensor]() for _ in range(shards)]

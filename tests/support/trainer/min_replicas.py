@@ -39,9 +39,11 @@ for epoch in range(int(os.environ.get("EPOCHS", {EPOCHS}))):
 
 
 def asked(least: int = 2, how: str = "Continue", **checkpoint: Any) -> dict[str, Any]:
-    made = manifest(["python", "train.py"], workers=WORKERS, servers=2, checkpoint={"everySteps": 1000} | checkpoint)
-    made["spec"]["workers"] |= {"minReplicas": least, "onLoss": how}
-    return made
+    document = manifest(
+        ["python", "train.py"], workers=WORKERS, servers=2, checkpoint={"everySteps": 1000} | checkpoint
+    )
+    document["spec"]["workers"] |= {"minReplicas": least, "onLoss": how}
+    return document
 
 
 def seen(folder: Path, worker: int) -> list[str]:
@@ -50,7 +52,7 @@ def seen(folder: Path, worker: int) -> list[str]:
 
 
 def applied(log: Path, until: float = math.inf) -> list[Entry]:
-    """What counted: the pushes of all updates up to version `until`, which are the same on every shard."""
+    """Return the applied pushes up to version `until`, and check that both shards agree."""
     logs = [read_arrivals(log / f"arrivals-ps-{shard}.csv") for shard in (0, 1)]
     first, second = ([e for e in entries if e.kind == "apply" and e.version <= until] for entries in logs)
     assert first == second
@@ -58,7 +60,7 @@ def applied(log: Path, until: float = math.inf) -> list[Entry]:
 
 
 def every_sample_once(folder: Path, counted: list[Entry], epochs: int = EPOCHS) -> None:
-    """Each worker's steps counted once, in order, and its batches of an epoch are its whole share."""
+    """Check that each worker's steps were applied once, in order, and that each epoch covered every sample."""
     shares = []
     for worker in range(WORKERS):
         assert [e.step for e in counted if e.worker == worker] == list(range(1, epochs * BATCHES + 1)), worker

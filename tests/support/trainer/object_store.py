@@ -8,8 +8,8 @@ from tests.support.s3 import Hook, Proxy, S3Server
 
 @contextmanager
 def proxy(server: S3Server, *hooks: Hook) -> Iterator[Proxy]:
-    it = Proxy(server.endpoint, *hooks)
+    started = Proxy(server.endpoint, *hooks)
     try:
-        yield it
+        yield started
     finally:
-        it.close()
+        started.close()

@@ -16,15 +16,15 @@ SAVED = re.compile(r"saved: step (\d+); to resume: paceline run \S+ --resume (\S
 
 
 def members(runner: subprocess.Popen[str]) -> dict[str, int]:
-    """The processes of a run, by the names of its replicas."""
-    found = {
+    """Return the pids of a run's processes, by replica name."""
+    pids = {
         f"{role}-{i}": process_of(runner.pid, f"{role}-{i}") for role in ("worker", "ps", "coordinator") for i in (0, 1)
     }
-    return {name: pid for name, pid in found.items() if pid is not None}
+    return {name: pid for name, pid in pids.items() if pid is not None}
 
 
 def tell(runner: subprocess.Popen[str], who: str) -> None:
-    """SIGTERM to the runner, to one replica, or to all of them at once."""
+    """Send SIGTERM to the runner, to one replica, or to all replicas at once."""
     every = members(runner)
     servers = [name for name in every if not name.startswith("worker")]
     chosen = {"all": list(every), "first server": servers[:1], "last server": servers[-1:]}.get(who, [who])
@@ -32,9 +32,9 @@ def tell(runner: subprocess.Popen[str], who: str) -> None:
         os.kill(pid, signal.SIGTERM)
 
 
-def told_at(tmp_path: Path, asked: dict[str, Any], who: str, step: int = 6, script: str = SLOW) -> Outcome:
-    """A run in which somebody was told to end after so many steps."""
-    runner = started(tmp_path, asked, script)
+def told_at(tmp_path: Path, document: dict[str, Any], who: str, step: int = 6, script: str = SLOW) -> Outcome:
+    """Start a run, send SIGTERM to `who` after this many steps, and return the outcome."""
+    runner = started(tmp_path, document, script)
     try:
         eventually(lambda: steps_of(tmp_path) >= step or runner.poll() is not None)
         tell(runner, who)
@@ -44,10 +44,10 @@ def told_at(tmp_path: Path, asked: dict[str, Any], who: str, step: int = 6, scri
 
 
 def gone_on(tmp_path: Path, interrupted: Outcome) -> Outcome:
-    """The run that goes on with the command that the interrupted one said."""
-    said = SAVED.search(interrupted.output)
-    assert said is not None, interrupted.output
-    folder, told = tmp_path / "again", environment() | {"SEEN": str(tmp_path / "seen")}
-    whole = command(tmp_path / "training.yaml", folder, "--resume", said[2])
-    done = subprocess.run(whole, cwd=tmp_path, env=told, capture_output=True, text=True, timeout=110, check=False)
+    """Resume an interrupted run with the command that it printed."""
+    match = SAVED.search(interrupted.output)
+    assert match is not None, interrupted.output
+    folder, variables = tmp_path / "again", environment() | {"SEEN": str(tmp_path / "seen")}
+    whole = command(tmp_path / "training.yaml", folder, "--resume", match[2])
+    done = subprocess.run(whole, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=110, check=False)
     return Outcome(done.returncode, done.stdout + done.stderr, folder)

@@ -53,73 +53,116 @@ DISTRIBUTE = "model, optimizer = paceline.distribute(model, optimizer)\n"
 SCRIPTS = {  # script, whether the worker is replaced alone
     "plain": (BASE + ADAM + DISTRIBUTE + LOOP, True),
     "weights that are loaded after distribute": (
-        BASE + ADAM + DISTRIBUTE + "model.load_state_dict({k: v * 0.5 for k, v in model.state_dict().items()})\n" + LOOP,
+        BASE
+        + ADAM
+        + DISTRIBUTE
+        + "model.load_state_dict({k: v * 0.5 for k, v in model.state_dict().items()})\n"
+        + LOOP,
         True,
     ),
     "its own scheduler and average": (
-        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)\n" + DISTRIBUTE
+        BASE
+        + ADAM
+        + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)\n"
+        + DISTRIBUTE
         + "average = torch.optim.swa_utils.AveragedModel(model); paceline.state(scheduler=scheduler, average=average)\n"
-        + LOOP.replace('        dies("stepped")', '        dies("stepped"); scheduler.step(); average.update_parameters(model)'),
+        + LOOP.replace(
+            '        dies("stepped")', '        dies("stepped"); scheduler.step(); average.update_parameters(model)'
+        ),
         True,
     ),
     "two batches for a step": (
-        BASE + ADAM + DISTRIBUTE
+        BASE
+        + ADAM
+        + DISTRIBUTE
         + LOOP.replace("optimizer.zero_grad()", "optimizer.zero_grad() if step % 2 else None")
-        .replace("loss.backward()", "\n        with paceline.no_sync() if step % 2 else __import__('contextlib').nullcontext(): loss.backward()")
+        .replace(
+            "loss.backward()",
+            "\n        with paceline.no_sync() if step % 2 else __import__('contextlib').nullcontext(): loss.backward()",
+        )
         .replace("optimizer.step()", "optimizer.step() if step % 2 == 0 else None"),
         True,
     ),
     "an optimizer that calls a closure": (
-        BASE + ADAM + DISTRIBUTE
-        + LOOP.replace("        loss.backward()\n", "").replace("optimizer.zero_grad()", "pass")
-        .replace("loss = nn", "closure = lambda: (optimizer.zero_grad(), nn").replace("model(x), y)", "model(x), y).backward())")
-        .replace("optimizer.step()", "optimizer.step(closure)").replace("paceline.report(loss=loss.item())", "pass"),
+        BASE
+        + ADAM
+        + DISTRIBUTE
+        + LOOP.replace("        loss.backward()\n", "")
+        .replace("optimizer.zero_grad()", "pass")
+        .replace("loss = nn", "closure = lambda: (optimizer.zero_grad(), nn")
+        .replace("model(x), y)", "model(x), y).backward())")
+        .replace("optimizer.step()", "optimizer.step(closure)")
+        .replace("paceline.report(loss=loss.item())", "pass"),
         True,
     ),
     "two models by turns": (
         BASE + "model, other = net(), net()\n"
         "optimizer = torch.optim.Adam(model.parameters(), lr=0.01); second = torch.optim.SGD(other.parameters(), lr=0.05, momentum=0.9)\n"
-        + DISTRIBUTE + "other, second = paceline.distribute(other, second)\n"
-        + LOOP + "        second.zero_grad(); (other(x) - model(x).detach()).square().mean().backward(); second.step()\n",
+        + DISTRIBUTE
+        + "other, second = paceline.distribute(other, second)\n"
+        + LOOP
+        + "        second.zero_grad(); (other(x) - model(x).detach()).square().mean().backward(); second.step()\n",
         True,
     ),
     "a gradient that is not finite": (
-        BASE + ADAM + DISTRIBUTE
-        + LOOP.replace("loss.backward()", "(loss * (float('nan') if step == 4 and paceline.rank() == 0 else 1)).backward()"),
+        BASE
+        + ADAM
+        + DISTRIBUTE
+        + LOOP.replace(
+            "loss.backward()", "(loss * (float('nan') if step == 4 and paceline.rank() == 0 else 1)).backward()"
+        ),
         True,
     ),
     "weights that are clipped after each step": (
-        BASE + ADAM + DISTRIBUTE + LOOP + "        for p in model.parameters(): p.data.clamp_(-0.2, 0.2)\n", True),
+        BASE + ADAM + DISTRIBUTE + LOOP + "        for p in model.parameters(): p.data.clamp_(-0.2, 0.2)\n",
+        True,
+    ),
     "an evaluation that is shared out, and a scheduler, in each epoch": (
-        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)\n" + DISTRIBUTE
+        BASE
+        + ADAM
+        + "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)\n"
+        + DISTRIBUTE
         + "paceline.state(scheduler=scheduler)\nlooked_at = paceline.shard(torch.utils.data.DataLoader(data, batch_size=24))\n"
-        + LOOP + "    scheduler.step()\n    for x, y in looked_at: model(x); time.sleep(0.1)\n",
+        + LOOP
+        + "    scheduler.step()\n    for x, y in looked_at: model(x); time.sleep(0.1)\n",
         True,
     ),
     "two loaders at once": (
-        BASE + ADAM + DISTRIBUTE
+        BASE
+        + ADAM
+        + DISTRIBUTE
         + "second = paceline.shard(torch.utils.data.DataLoader(torch.randn(96, 6), batch_size=8, shuffle=True))\n"
-        + LOOP.replace("for x, y in loader:", "for (x, y), z in zip(loader, second):").replace("model(x), y", "model(x + z), y"),
+        + LOOP.replace("for x, y in loader:", "for (x, y), z in zip(loader, second):").replace(
+            "model(x), y", "model(x + z), y"
+        ),
         True,
     ),
     "a mean over all workers": (
-        BASE + ADAM + "scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)\n" + DISTRIBUTE
-        + "paceline.state(scheduler=scheduler); paceline.all_gather(paceline.rank())\n" + LOOP
+        BASE
+        + ADAM
+        + "scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)\n"
+        + DISTRIBUTE
+        + "paceline.state(scheduler=scheduler); paceline.all_gather(paceline.rank())\n"
+        + LOOP
         + "        if paceline.mean(loss.item()) > 1: scheduler.step()\n"
         + "    model.eval(); accuracy = paceline.mean({'a': model(data[:8][0]).mean().item()}); model.train()\n",
         True,
     ),
     "batches of its own": (
-        BASE + ADAM + """
+        BASE
+        + ADAM
+        + """
 class Steps:
     made = 0
     def state_dict(self): return {"made": self.made}
     def load_state_dict(self, held): self.made = held["made"]
 steps = Steps()
-""" + DISTRIBUTE + "paceline.state(steps=steps)\n"
+"""
+        + DISTRIBUTE
+        + "paceline.state(steps=steps)\n"
         + LOOP.replace("for epoch in range(3):", "while steps.made < 12:")
         .replace("for x, y in loader:", "for x, y in [data[torch.randint(96, (8,)) + 0]]:")
         .replace("step += 1", "steps.made += 1; step = steps.made"),
         False,
     ),
-}  # fmt: skip
+}

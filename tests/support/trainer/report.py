@@ -8,12 +8,12 @@ from tests.support.run_builders import a_result, a_run, a_status
 
 
 def a_run_without_steps(folder: Path) -> run_folders.Run:
-    """It was interrupted before the workers had joined."""
+    """Create a run that was interrupted before its workers joined."""
     return a_run(folder, result=a_result(a_status(version=0), "Interrupted", workers=[], goodput=None))
 
 
 class Reader(HTMLParser):
-    """What a page loads, which elements it has, and the words on it."""
+    """A parser that collects a page's loaded resources, elements and text."""
 
     def __init__(self, text: str) -> None:
         super().__init__()

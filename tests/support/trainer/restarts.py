@@ -33,9 +33,9 @@ def wait_until_kept():  # at most 10 s: some scripts' places are not
 
 
 def started(
-    tmp_path: Path, asked: dict[str, Any], script: str = SCRIPT, arguments: Sequence[str] = (), **told: str
+    tmp_path: Path, document: dict[str, Any], script: str = SCRIPT, arguments: Sequence[str] = (), **overrides: str
 ) -> subprocess.Popen[str]:
-    file, variables = write(tmp_path, script, asked), environment() | {"SEEN": str(tmp_path / "seen")} | told
+    file, variables = write(tmp_path, script, document), environment() | {"SEEN": str(tmp_path / "seen")} | overrides
     with (tmp_path / "output").open("w") as output:
         return subprocess.Popen(
             command(file, tmp_path / "run", *arguments),
@@ -56,7 +56,7 @@ def ended(process: subprocess.Popen[str], tmp_path: Path, seconds: float = LONGE
 
 
 def process_of(runner: int, name: str) -> int | None:
-    """The process of a replica, by its environment; None while there is none."""
+    """Return a replica's pid, found by its environment, or None if it is not running."""
     role, _, ordinal = name.rpartition("-")
     wanted = {f"PACELINE_ROLE={role}".encode(), f"PACELINE_ORDINAL={ordinal}".encode()}
     children = list[str]()

@@ -24,18 +24,18 @@ def kind(script: Kind) -> Kind:
 
 
 class Feeding(Nothing):
-    """The training that a loader feeds, with a state of its own."""
+    """A fake training that forwards loader events to a `Resume`."""
 
     def __init__(self, own: Resume) -> None:
         super().__init__()
         self.own = own
 
-    def batch_requested(self, data_set: Any, it: Any) -> None:
+    def batch_requested(self, data_set: Any, iteration: Any) -> None:
         self.sets.record_request(data_set.number)
-        self.own.batch_requested(data_set.number, it)
+        self.own.batch_requested(data_set.number, iteration)
 
-    def iteration_ended(self, it: Any) -> None:
-        self.own.iteration_ended(it)
+    def iteration_ended(self, iteration: Any) -> None:
+        self.own.iteration_ended(iteration)
 
     def counts_steps(self) -> bool:
         return self.own.script_counts_steps
@@ -49,7 +49,7 @@ class Feeding(Nothing):
 
 @dataclass
 class Counter:
-    """An object of a script's own."""
+    """A stateful object that a script registers."""
 
     count: int = 0
 
@@ -61,11 +61,11 @@ class Counter:
 
 
 class Script(ResumeHost):
-    """A script on one worker, and what it sees; stopped after `most` steps, if it says so."""
+    """A script on one worker, which records its batches and takes snapshots after the steps in `ask`."""
 
-    def __init__(self, rank: int, said: dict[str, Any], state: bytes, ask: tuple[int, ...]) -> None:
+    def __init__(self, rank: int, store: dict[str, Any], state: bytes, ask: tuple[int, ...]) -> None:
         torch.manual_seed(7)
-        self.worker = Worker(rank, WORLD_SIZE, said, lambda: self.own.position_reached())
+        self.worker = Worker(rank, WORLD_SIZE, store, lambda: self.own.position_reached())
         self.groups = [self]
         self.gradient_time = self.forward_time = lambda: None
         self.script_state = ScriptState(LoopTracker(self.worker.sets, self))
@@ -100,7 +100,7 @@ class Script(ResumeHost):
         return self.worker.shard(loader)
 
     def step(self, *batches: Any) -> None:
-        """Train with these batches, at this learning rate, with a random number, as of dropout."""
+        """Record these batches, the learning rate and a random number, as dropout would draw one."""
         lr = self.optimizer.param_groups[0]["lr"]
         self.seen.append((*(b[0].tolist() if isinstance(b, list) else b.tolist() for b in batches), lr, torch.rand(1)))
         self.own.step_started(0)
@@ -114,7 +114,7 @@ class Script(ResumeHost):
         self.mean()
 
     def mean(self) -> None:
-        """Call it, as StoreClient.gather is."""
+        """Record a call of paceline.mean under the label that StoreClient.gather would use."""
         data, _ = self.worker.sets.position_label()
         here = sum(call.partition("#")[0] == data for call in self.calls)
         self.calls.append(f"{data}#{here}")

@@ -49,13 +49,13 @@ for epoch in range(1000):
 
 
 def asked() -> dict[str, Any]:
-    made = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 1000})
-    made["spec"]["workers"] |= {"minReplicas": 2, "onLoss": "Continue"}
-    return made
+    document = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 1000})
+    document["spec"]["workers"] |= {"minReplicas": 2, "onLoss": "Continue"}
+    return document
 
 
 def soon_enough(folder: Path) -> None:
-    """Name the last epoch: one that no worker has come to."""
+    """End the script at an epoch that no worker has reached yet."""
     epochs = [line[1] for worker in range(WORKERS) for line in lines(folder, worker)]
     (folder / "last").write_text(str(max(epochs) + 3))
     (folder / "last").rename(folder / "seen-last")
@@ -67,24 +67,27 @@ def lines(folder: Path, worker: int) -> list[list[int]]:
 
 
 def trained(folder: Path, tellers: Sequence[int]) -> dict[int, list[int]]:
-    """Of each epoch the samples of all steps, of which every worker tells the same; who repeats a step tells its own."""
+    """Return each epoch's samples, and check that the workers' records of each step agree."""
     steps: dict[tuple[int, int], set[int]] = defaultdict(set)
     for worker in tellers:
         for step, epoch, *items in lines(folder, worker):
             known = steps[step, epoch]
             assert known.issubset(items) or known.issuperset(items), (worker, step)
             known.update(items)
-    found: dict[int, list[int]] = defaultdict(list)
+    samples: dict[int, list[int]] = defaultdict(list)
     for (_, epoch), each in sorted(steps.items()):
-        found[epoch] += each
-    return found
+        samples[epoch] += each
+    return samples
 
 
 def each_sample_once(folder: Path, tellers: Sequence[int] = range(WORKERS)) -> None:
-    """As these workers tell. One that repeats steps may read other samples in them, where they were divided anew since."""
-    found = trained(folder, tellers)
-    assert sorted(found) == list(range(len(found)))
-    for epoch, samples in found.items():
+    """Check that each epoch used every sample once, according to these workers.
+
+    Leave out a worker that replays steps: after resharding it may read other samples in them.
+    """
+    by_epoch = trained(folder, tellers)
+    assert sorted(by_epoch) == list(range(len(by_epoch)))
+    for epoch, samples in by_epoch.items():
         assert set(samples) == set(range(SAMPLES)), f"epoch {epoch}: none is lost"
         assert len(samples) < SAMPLES + WORKERS, (
             f"epoch {epoch}: none is there twice, but for filling up an uneven rest"

@@ -31,7 +31,7 @@ def script(steps: int, pause: float) -> str:
 
 
 class Running:
-    """A run that goes on until the test ends it."""
+    """A run that continues until the test stops it."""
 
     def __init__(self, tmp_path: Path, text: str) -> None:
         self.folder = tmp_path / "run"
@@ -62,8 +62,8 @@ class Running:
                 except OSError:
                     continue
                 if f"PACELINE_OUTPUT={self.folder}".encode() in variables:
-                    found = [v for v in variables if v.startswith(b"PACELINE_TRAINING_ID=")]
-                    return found[0].split(b"=")[1].decode()
+                    matching = [v for v in variables if v.startswith(b"PACELINE_TRAINING_ID=")]
+                    return matching[0].split(b"=")[1].decode()
         raise AssertionError("no process of the run")
 
 

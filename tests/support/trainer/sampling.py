@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import (
     DataLoader,
     TensorDataset,
-)  # fmt: skip
+)
 
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.loader_kinds import batch_source
@@ -21,22 +21,22 @@ SAVES = DataPolicy(saves_checkpoints=True)
 
 
 class Told:
-    """What workers in one process hold in common."""
+    """An in-memory store that the workers of one process share."""
 
-    def __init__(self, rank: int, world_size: int, said: dict[str, Any]) -> None:
-        self.rank, self.world_size, self._said = rank, world_size, said
+    def __init__(self, rank: int, world_size: int, store: dict[str, Any]) -> None:
+        self.rank, self.world_size, self._said = rank, world_size, store
 
     def first(self, name: str, value: str, waits_for: str) -> str:
         assert self.rank == 0 or name in self._said, "worker-0 would be waited for"
         return self._said.setdefault(name, value)
 
     def differs_from(self, name: str, text: str) -> int | None:
-        first, said = self._said.setdefault(f"agree/{name}", (self.rank, text))
-        return None if said == text else first
+        first, first_text = self._said.setdefault(f"agree/{name}", (self.rank, text))
+        return None if first_text == text else first
 
 
 class Nothing:
-    """A clock, an injected delay and their training, which do nothing."""
+    """A no-op training, which is also its own clock and injected delay."""
 
     recomputes = needs_dry_runs = False
 
@@ -79,17 +79,17 @@ class Nothing:
     def accepted_steps(self) -> int:
         return self.accepted
 
-    def batch_requested(self, data_set: object, it: object) -> None: ...
+    def batch_requested(self, data_set: object, iteration: object) -> None: ...
 
-    def iteration_ended(self, it: object) -> None: ...
+    def iteration_ended(self, iteration: object) -> None: ...
 
 
 class Worker:
     """One worker's view of its script."""
 
-    def __init__(self, rank: int, world_size: int, said: dict[str, Any], on_position_reached=lambda: None) -> None:
+    def __init__(self, rank: int, world_size: int, store: dict[str, Any], on_position_reached=lambda: None) -> None:
         self.rank, self.world_size = rank, world_size
-        self.sets, self.training = DataSets(Told(rank, world_size, said), on_position_reached, SAVES), Nothing()
+        self.sets, self.training = DataSets(Told(rank, world_size, store), on_position_reached, SAVES), Nothing()
         self.training.sets = self.sets
 
     def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
@@ -122,8 +122,8 @@ def no_counting_for_others() -> Iterator[None]:
 
 
 def workers(count: int) -> list[Worker]:
-    said: dict[str, Any] = {}
-    return [Worker(rank, count, said) for rank in range(count)]
+    store: dict[str, Any] = {}
+    return [Worker(rank, count, store) for rank in range(count)]
 
 
 def numbers(count: int) -> TensorDataset:

@@ -21,9 +21,9 @@ Script = Callable[[Worker], None]
 
 
 def train(worker: Worker, steps: int = STEPS, width: int = 300, ready: Callable[[int], bool] = lambda _: True) -> None:
-    """A batch of its own for each worker and step; the learning rate falls.
+    """Train on a different batch for each worker and step, with a decaying learning rate.
 
-    A step begins when `ready` says so of the step before the last, whose state was sent with the last one's begin.
+    Each step waits for `ready` of the step before the last, whose state was sent when the last one began.
     """
     model = seeded(lambda: nn.Sequential(nn.Linear(20, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 2)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -37,17 +37,17 @@ def train(worker: Worker, steps: int = STEPS, width: int = 300, ready: Callable[
 
 
 def is_saved(folder: Path, step: int) -> bool:
-    """Whether the checkpoint of this step is whole, if one is due."""
+    """Return True if this step's checkpoint is complete or none is due."""
     return step % 2 == 1 or step == 0 or (str(folder / "checkpoints"), step) in SAVED
 
 
 @pytest.fixture(autouse=True)
 def notes_saves(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Note what is saved: the next checkpoint can only be begun then, some time after the manifest is there."""
+    """Record each completed save, because the next one can start only then, some time after the manifest appears."""
 
-    def saved(self: Completion, made: Manifest, seconds: float, does: Any = Completion.saved) -> None:
-        does(self, made, seconds)
-        SAVED.add((self._root.absolute, made.step))
+    def saved(self: Completion, manifest: Manifest, seconds: float, does: Any = Completion.saved) -> None:
+        does(self, manifest, seconds)
+        SAVED.add((self._root.absolute, manifest.step))
 
     monkeypatch.setattr(Completion, "saved", saved)
 
@@ -60,7 +60,7 @@ def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
     return one.keys() == other.keys() and all(torch.equal(tensor, other[name]) for name, tensor in one.items())
 
 
-def weights(folder: Path, script: Script, models: int = 1, **asked: Any) -> list[dict[str, torch.Tensor]]:
+def weights(folder: Path, script: Script, models: int = 1, **settings: Any) -> list[dict[str, torch.Tensor]]:
     folder.mkdir()
-    together(script, folder, **asked)
+    together(script, folder, **settings)
     return [saved(folder, model) for model in range(models)]

@@ -39,11 +39,11 @@ def is_on_device(value):
 def alias(tensor):
     """Return a CPU tensor with a device tensor's memory. It does not keep that memory alive."""
     storage = tensor.untyped_storage()
-    found = _empty(0, dtype=tensor.dtype, device=CPU)
-    found.set_(
+    host = _empty(0, dtype=tensor.dtype, device=CPU)
+    host.set_(
         _borrow(storage.data_ptr(), CPU, storage.nbytes()), tensor.storage_offset(), tensor.shape, tensor.stride()
     )
-    return found.conj() if tensor.is_conj() else found
+    return host.conj() if tensor.is_conj() else host
 
 
 def adopt(host, into=None):
