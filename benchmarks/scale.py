@@ -4,12 +4,12 @@ import random
 import statistics
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from benchmarks.prometheus import Prometheus
 from charts.dashboards import filled, queries
+from paceline.control.plane import ControlPlane
 from paceline.telemetry import http_pages, metrics
-from paceline.telemetry.server.training_status import TrainingStatus
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core import metric_series
 from paceline_core.attribution import PHASES
 from paceline_core.launch import Launch, Role
@@ -67,31 +67,26 @@ class Simulation:
         )
         launch = Launch(Role.SERVER, 0, "scale", "00" * 16, spec, ("127.0.0.1:1",))
         self.metrics = metrics.of_server("scale", 0, metric_series.level(spec))
-        self._training_status = TrainingStatus(launch, self.metrics, range(WORKERS))
+        self._plane = ControlPlane(launch, self.metrics)
         self._chance = random.Random(0)
 
     def run(self, seconds: float) -> None:
         """Rounds and reports, for so long."""
         for worker in range(WORKERS):
-            self._training_status.state(worker, "training")
+            self._plane.membership.joined(worker, None)
         limit, step = time.monotonic() + seconds, 0
         while (now := time.monotonic()) < limit:
             step += 1
             arrivals = {w: now + self._chance.gauss(0, 0.01) for w in range(WORKERS)}
             arrivals[SLOW] += LATE_SECONDS
-            self._training_status.applied(step, dict.fromkeys(range(WORKERS), 0), arrivals)
+            self._plane.statistics.applied(step, dict.fromkeys(range(WORKERS), 0), arrivals)
             for worker in range(step % 5, WORKERS, 5):  # at this level a worker reports every 5 s
-                self._training_status.report(worker, [self._row(step)], {})
+                self._plane.statistics.report(worker, [self._row(step)], {})
             time.sleep(max(0.0, now + ROUND_SECONDS - time.monotonic()))
 
-    def _row(self, step: int) -> dict[str, Any]:
+    def _row(self, step: int) -> ReportedStep:
         phases = dict.fromkeys(PHASES, ROUND_SECONDS / len(PHASES))
         latency = 0.1 + self._chance.random() / 10
-        return {
-            "step": step,
-            "wall": ROUND_SECONDS,
-            "latency": latency,
-            "phases": phases,
-            "accepted": True,
-            "loss": 1.0,
-        }
+        return ReportedStep(
+            step, step, time.time(), latency, ROUND_SECONDS, phases, 0, accepted=True, reason="", loss=1.0
+        )

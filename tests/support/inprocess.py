@@ -107,11 +107,11 @@ class Trainee:
 
     def vanish(self) -> None:
         """As a process that is killed: connections end without a word."""
-        self.session.reporter._stop.set()
-        self.session.reporter._wake.set()
-        self.session.reporter._thread.join()  # In the middle of a turn, it would reconnect.
+        self.session.control._stop.set()
+        self.session.control._wake.set()
+        self.session.control._thread.join()  # In the middle of a turn, it would reconnect.
         for channel in (
-            self.session.reporter._channel,
+            self.session.control._connection._channel,
             *(connection._channel for connection in self.session.exchanges[0]._connections),
         ):
             if channel is not None:

@@ -61,10 +61,10 @@ class Worker:
     def no_sync(self) -> Iterator[None]:
         reducers = [r for pair in self.pairs for r in pair.reducers]
         for each in reducers:
-            each.paused = True
+            each.pause(True)
         yield
         for each in reducers:
-            each.paused = False
+            each.pause(False)
 
     def before_update(self, pair: RingOptimizer) -> None:
         pass

@@ -9,9 +9,9 @@ def test_a_worker_that_was_left_does_not_join_the_next_server_at_its_port() -> N
     """Else its model would be the one with which that server compares all others."""
     with leaving_threads():
         first = Served()
-        reporter = Trainee(first.address, width=8).session.reporter
+        control = Trainee(first.address, width=8).session.control
         first.stop()
-    eventually(lambda: reporter._thread in HALTED or not reporter._thread.is_alive())
+    eventually(lambda: control._thread in HALTED or not control._thread.is_alive())
     second = Served(listen=first.address)
     try:
         train(second.address, 1)

@@ -44,6 +44,7 @@ from paceline_core.timeouts import Timeouts
 from tests.support.inprocess import Served, Trainee, launch
 from tests.support.run_builders import a_status, serving
 from tests.support.runs import eventually
+from tests.support.trainer.messages import reported_step
 
 SOURCE = Path(__file__).parents[2] / "trainer/paceline"
 TOLD, GOES_ON = "the worker ends with the error's text", "the training goes on"
@@ -84,7 +85,7 @@ IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
     ("backends/parameter_server/client/shard_connection.py", "self._run"): (
         lambda p: p.setattr(ShardConnection, "_send_early", raises), TOLD,
     ),
-    ("telemetry/worker/reporter.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), GOES_ON),
+    ("control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), GOES_ON),
     ("telemetry/http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), GOES_ON),
 }  # fmt: skip
 BY_THEMSELVES = {  # each has a test of its own below
@@ -169,9 +170,8 @@ def test_an_error_in_it_is_noticed(
 def test_what_a_server_cannot_order_ends_the_training(tmp_path: Path, monkeypatch: Patch) -> None:
     serve = FollowerConnections.serve_arrivals
 
-    def broken(self: FollowerConnections, *arguments: Any) -> None:
-        self._arrived = raises
-        serve(self, *arguments)
+    def broken(self: FollowerConnections, *arguments: Any, **callbacks: Any) -> None:
+        serve(self, *arguments, **callbacks | {"arrived": raises})
 
     monkeypatch.setattr(FollowerConnections, "serve_arrivals", broken)
     _, error = a_training_of_two_servers(tmp_path)
@@ -286,7 +286,7 @@ def test_advice_is_told_when_it_is_found_and_what_goes_wrong_there_is_a_line(
     for worker, it in workers.items():
         for _ in range(20):
             own = 0.5 if worker == 2 else 0.1
-            it.steps.add({"wall": 0.51, "latency": 0.1, "phases": {"forward": own, "wait": 0.51 - own}})
+            it.steps.add(reported_step(wall=0.51, phases={"forward": own, "wait": 0.51 - own}))
     advice = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
     assert advice.current(workers, someone_waits=True) is None, "it is looked for"
     eventually(lambda: advice.current(workers, someone_waits=True) is not None)

@@ -19,12 +19,14 @@ from paceline.backends.parameter_server.server.gradient_norm import NORM, Norms
 from paceline.control.gathering import Call, Gathering
 from paceline.control.key_value_store import KeyValueStore
 from paceline.control.membership import Membership
+from paceline.control.messages import RingAnswer
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Role
 from paceline_core.limits import START, STEP, Limit, words
 from tests.support.runs import eventually
+from tests.support.trainer.messages import store_request
 from tests.support.trainer.ring import launch
 
 ROOT = Path(paceline.__file__).parents[2]
@@ -63,12 +65,13 @@ START_LIMIT, STEP_LIMIT = Limit(0.01, START), Limit(0.01, STEP)
 
 def a_store() -> KeyValueStore:
     membership = Membership(2, START_LIMIT)
-    return KeyValueStore(membership, START_LIMIT, Gathering(membership, START_LIMIT, lambda _: None))
+    return KeyValueStore(membership, START_LIMIT)
 
 
 def ask(value: dict[str, Any]) -> None:
     store, header = a_store(), SimpleNamespace(worker=1, incarnation=0, number=0, channel=THERE)
-    store._operations[value["op"]](header, value)  # type: ignore[arg-type]
+    request = store_request(**value)
+    store._operations[type(request)](header, request)
 
 
 def nobody_listens() -> None:
@@ -141,12 +144,12 @@ def test_the_limits_of_a_launch_are_those_of_its_file() -> None:
 def test_who_runs_out_of_time_decides_the_words_whoever_reports_first() -> None:
     """Who gives up ends its connections, and so another may say before it that the ring broke."""
     diagnosis = RingDiagnosis(launch(Role.WORKER), Membership(4, START_LIMIT))
-    channel: Any = SimpleNamespace(training=b"", send_json=lambda *_: None)
+    channel: Any = SimpleNamespace(training=b"", reply=lambda *_: None)
     with ExitStack() as stack, ThreadPoolExecutor(2) as pool:
         for worker in range(4):
             stack.enter_context(diagnosis._lines.kept(worker, channel))
         for worker, step in ((0, 4), (1, 0), (3, 4)):  # worker 1 does not wait: it hangs
-            diagnosis._answered(worker, {"step": step})
+            diagnosis._answered(worker, RingAnswer(step))
         first = pool.submit(diagnosis.broken, 2, 4, False)
         eventually(lambda: 2 in diagnosis._answers)
         second = pool.submit(diagnosis.broken, 0, 4, True)

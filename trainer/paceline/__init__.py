@@ -179,7 +179,7 @@ def epochs(batches: Any, count: int) -> Sequence[int]:
         return range(count)
     from paceline.data.epoch_range import EpochRange
 
-    return EpochRange(training.shard(batches).epochs(count), lambda: training.backend.loop_ended())
+    return EpochRange(training.shard(batches).epochs(count), training.loop_ended)
 
 
 def steps(batches: Any, total: int) -> Iterable[tuple[int, Any]]:
@@ -316,7 +316,7 @@ def no_sync() -> AbstractContextManager[None]:
         optimizer.step()
     """
     training = _training()
-    return training.backend.no_sync() if training else nullcontext()
+    return training.no_sync() if training else nullcontext()
 
 
 def state(**objects: Any) -> None:

@@ -9,6 +9,7 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
+from paceline.control import status
 from paceline.telemetry import failure
 from paceline_core.errors import LaunchError, PacelineError
 from paceline_core.launch import Launch, Role
@@ -40,12 +41,12 @@ def main() -> int:
         signal.signal(signal.SIGTERM, service.termination.on_signal)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
         service.run()
-        if service.termination.is_replaced:
+        if service.is_replaced:
             return SIGTERM_EXIT_CODE
         if launch.ordinal == 0:
-            _write_summary(service.training_status.summary(), launch.termination_log)
+            _write_summary(status.summary(service.plane), launch.termination_log)
     except Exception as error:
-        known = service.training_status.at_failure() if service else {}
+        known = status.at_failure(service.plane) if service else {}
         failure.write(error, launch.termination_log, known)
         if isinstance(error, PacelineError):
             logging.getLogger("paceline").error("%s: %s", type(error).__name__, error)

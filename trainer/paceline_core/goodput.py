@@ -59,6 +59,10 @@ class Goodput:
         self._until = started  # All time before this is accounted for.
         self.begun = False  # True after the first update.
 
+    def resumed(self) -> None:
+        """Record that the training was already running at the start, so that no time counts as startup."""
+        self.begun = True
+
     def trained(self, at: float, shares: Mapping[Loss, float]) -> None:
         """Account for training up to `at`, where `shares` are the lost fractions of the time since the last call.
 

@@ -158,7 +158,7 @@ def test_grad_scaler_shares_scale_and_sees_remote_overflow():
 
     class Remote:
         def step(self):
-            seen.append((grad_scaler.start_scaling(optimizer)(), grad_scaler.current_scale(optimizer)))
+            seen.append((grad_scaler.start_scaling(optimizer)()._asdict(), grad_scaler.current_scale(optimizer)))
             grad_scaler.report_overflow(optimizer)
 
     optimizer_hooks.distribute_optimizer(optimizer, Remote())

@@ -26,6 +26,7 @@ from paceline.cli import commands
 from paceline.model import optimizers
 from paceline.model.description import describe, trained_parameters
 from paceline.model.signature import Signature
+from paceline.transport.messages import plain
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
@@ -123,7 +124,7 @@ def train(pair: Any, steps: int) -> None:
 def saved(root: Path, pair: Any, signature: Signature, shares: int) -> Restored:
     reports: list[dict[str, Any]] = []
     for ordinal in range(shares):
-        writer = PartWriter(ordinal, Folder(root), reports.append)
+        writer = PartWriter(ordinal, Folder(root), lambda report: reports.append(plain(report)))
         writer.write(pair.number, group_checkpoint.share(launch(ordinal, shares), [pair], [signature], 0))
         writer.close()
     assert [part.get("error") for part in reports] == [None] * shares
@@ -238,7 +239,7 @@ def test_model_changed_after_distribute_is_not_saved(tmp_path: Path, change: Cal
     train(pair, 1)
     changed = copy.copy(pair)
     change(changed)
-    writer = PartWriter(0, Folder(tmp_path), reports.append)
+    writer = PartWriter(0, Folder(tmp_path), lambda report: reports.append(plain(report)))
     writer.write(1, part_writer.attempt(lambda: group_checkpoint.share(launch(0, 1), [changed], [signature], 0)))
     writer.close()
     assert "has changed since paceline.distribute()" in reports[0]["error"]

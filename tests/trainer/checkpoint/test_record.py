@@ -16,8 +16,9 @@ from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
+from paceline.control import status
+from paceline.control.plane import ControlPlane
 from paceline.telemetry import failure, metrics
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline_core.errors import PeerLost, UsageError
 from paceline_core.launch import Role
 from paceline_core.spec import Level
@@ -25,6 +26,7 @@ from tests.support.inprocess import Served, launch
 from tests.support.together import together
 from tests.support.trainer.checkpoints import CHECKPOINT as EVERY_FOUR
 from tests.support.trainer.checkpoints import a_checkpoint, a_file
+from tests.support.trainer.messages import control_plane
 from tests.support.trainer.saving import (  # noqa: F401 - a fixture
     CHECKPOINT,
     is_saved,
@@ -96,27 +98,27 @@ def test_a_full_disk_is_told_from_other_trouble(number: int) -> None:
 
 
 def test_the_status_tells_of_checkpoints_if_any_are_saved() -> None:
-    assert status({}).to_json()["checkpoint"]["step"] is None
-    assert status(None).to_json()["checkpoint"] is None
+    assert status.current(plane({}))["checkpoint"]["step"] is None
+    assert status.current(plane(None))["checkpoint"] is None
 
 
-def status(more: dict[str, object] | None) -> TrainingStatus:
+def plane(more: dict[str, object] | None) -> ControlPlane:
     asked = launch(Role.SERVER, checkpoint=None if more is None else CHECKPOINT | more)
-    return TrainingStatus(asked, metrics.of_server("test", 0, Level.DETAILED), begun={0})
+    return control_plane(asked)
 
 
 def test_a_server_that_fails_leaves_what_it_has_saved_if_it_has_trained(tmp_path: Path) -> None:
-    it = status({})
-    assert it.at_failure() == {}, "what it goes on from is told by whoever saved it"
+    it = plane({})
+    assert status.at_failure(it) == {}, "what it goes on from is told by whoever saved it"
     it.checkpoints.saved(MADE, 1.0)
-    it.applied(162, {0: 0}, None)
+    it.statistics.applied(162, {0: 0}, None)
     file = tmp_path / "termination-log"
-    failure.write(PeerLost("worker-1 was lost"), str(file), it.at_failure())
+    failure.write(PeerLost("worker-1 was lost"), str(file), status.at_failure(it))
     told = json.loads(file.read_text())
     assert (told["kind"], told["victim"]) == ("PeerLost", True)
     assert (told["checkpoint"]["step"], told["checkpoint"]["updates_since"]) == (150, 12)
     file.unlink()
-    failure.write(RuntimeError("\N{SNOWMAN}" * 9000), str(file), it.at_failure())
+    failure.write(RuntimeError("\N{SNOWMAN}" * 9000), str(file), status.at_failure(it))
     assert json.loads(file.read_text())["checkpoint"]["step"] == 150, "a long message is cut, and not this"
 
 

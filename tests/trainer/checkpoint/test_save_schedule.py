@@ -13,11 +13,12 @@ from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.schedule import LONGEST_SECONDS, POLLS_PER_INTERVAL, REST_UPDATES, SaveSchedule, StepEnds
 from paceline.checkpoint.storage import checkpoint_folder, object_store
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.control.gathering import Gathering
-from paceline.control.journal import Journal
+from paceline.control.journal import Journal, StepAnswered
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
+from paceline.control.store_requests import AfterStep, StepEnded
 from paceline.telemetry import metrics
+from paceline.transport.messages import plain
 from paceline_core.checkpoint_policy import Checkpoint
 from paceline_core.errors import ProtocolError
 from paceline_core.launch import Launch, Role
@@ -25,6 +26,7 @@ from paceline_core.spec import Level, TrainingSpec
 from tests.support.inprocess import ID
 from tests.support.runs import damage, eventually
 from tests.support.trainer.checkpoint_files import saved
+from tests.support.trainer.messages import store_request
 
 
 def walked(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 0) -> tuple[list[int], int]:
@@ -91,13 +93,14 @@ class Asked:
         where = {"output": str(root), "in_place": in_place}
         launch = Launch(Role.COORDINATOR, 0, "test", ID, asked, ("127.0.0.1:1",), **where)  # type: ignore[arg-type]
         self.membership = Membership(2, 10)
-        store = KeyValueStore(self.membership, 10, Gathering(self.membership, 10, lambda _: None))
+        store = KeyValueStore(self.membership, 10)
         self.record = CheckpointRecord(metrics.of_server("test", 0, Level.DETAILED))
         self.checkpoints = CoordinatorCheckpoints(launch, self.membership, store, self.record)
         self._operations = self.checkpoints.operations
 
     def ask(self, worker: int, op: str, **more: Any) -> Any:
-        return self._operations[op](Requester(worker, 0, 0, None), more)  # type: ignore[arg-type]
+        request = store_request(op, **more)
+        return plain(self._operations[type(request)](Requester(worker, 0, 0, None), request))
 
     def saved(self, worker: int, step: int, versions: Sequence[int] = (5,)) -> None:
         """A worker has written an empty part, and told its state."""
@@ -126,7 +129,7 @@ def test_a_late_worker_gets_earlier_answers_even_from_a_new_coordinator(asked: A
     journal = Journal()
     answers = {step: asked.ask(0, "save", step=step) for step in (1, 3, 4)}
     for step, answer in answers.items():
-        journal.answered({"op": "save", "step": step}, answer)
+        journal.answered(StepEnded(step), AfterStep(**answer))
     replacement = Asked(tmp_path, in_place=True)
     for part in journal.parts():
         for entry in part:
@@ -217,9 +220,7 @@ def test_in_a_lost_coordinators_place_the_next_question_is_soon(tmp_path: Path) 
         before.saved(worker, 4, (4,))
     before.checkpoints.close()
     after = Asked(tmp_path, in_place=True, every=5000)
-    after.checkpoints.restore(
-        {"step": 1000, "answer": {"ask_after": 1001, "save": False, "last": False, "meet": False}}
-    )
+    after.checkpoints.restore(StepAnswered(1000, AfterStep(save=False, ask_after=1001, last=False, meet=False)))
     assert after.ask(0, "save", step=1001)["ask_after"] <= 1003
     after.checkpoints.close()
 
@@ -266,7 +267,7 @@ def test_while_the_others_go_on_without_a_worker_a_checkpoint_stays_due(asked: A
     ],
 )
 def test_what_is_no_part_of_this_worker_is_refused(asked: Asked, part: Any) -> None:
-    with pytest.raises(ProtocolError, match="malformed report of a checkpoint part"):
+    with pytest.raises(ProtocolError, match=r"malformed (report of a checkpoint part|.*`\$\.part`)"):
         asked.ask(1, "saved", part=part)
 
 

@@ -21,6 +21,7 @@ from torch import nn
 from paceline.backends.parameter_server.server import checkpointing
 from paceline.checkpoint import commit, manifest, part_writer, random_states
 from paceline.checkpoint.commit import Completion
+from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
@@ -30,6 +31,7 @@ from paceline.control import report_server as reports
 from paceline.model import optimizer_state, state_values
 from paceline.recovery import capture
 from paceline.telemetry import metrics
+from paceline.transport.messages import plain
 from paceline_core.buckets import Slice
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import NEWEST, Role
@@ -245,7 +247,7 @@ def test_checkpoint_does_not_wait_for_lost_worker(tmp_path: Path) -> None:
     away, recorded = set[int](), CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(server_launch, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     assert saving.begin(2)
-    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_part(0, PartReport(2, (2,), ()))
     saving.add_worker_state(0, 2, b"state")
     saving.poll()
     assert not saving.begin(4), "one is on its way"
@@ -293,7 +295,7 @@ def test_overdue_state_does_not_block_later_checkpoints(
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(server_launch, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
-    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_part(0, PartReport(2, (2,), ()))
     saving.add_worker_state(0, 2, b"state")
     assert not saving.begin(4), "it may be on its way"
     monkeypatch.setattr(commit, "STATE_SECONDS", 0.0)
@@ -328,7 +330,7 @@ def test_snapshot_supplies_state_of_lost_worker(tmp_path: Path, kept: bytes | No
     recorded = CheckpointRecord(metrics.of_server("digits", 0, Level.DETAILED))
     saving = Completion(server_launch, Folder(tmp_path), 2, 1, set, dict, recorded)
     assert saving.begin(2)
-    saving.add_part(0, {"step": 2, "versions": [2], "files": []})
+    saving.add_part(0, PartReport(2, (2,), ()))
     saving.add_worker_state(0, 2, b"state")
     saving.replaced(1, {2: kept}.__getitem__)
     eventually(lambda: not saving.busy)
@@ -349,7 +351,7 @@ def test_dropping_worker_abandons_pending_checkpoint(tmp_path: Path) -> None:
     saving = Completion(server_launch, Folder(tmp_path), 2, 1, lambda: away, dict, recorded)
     for step in (2, 4):
         assert saving.begin(step)
-        saving.add_part(0, {"step": step, "versions": [step], "files": []})
+        saving.add_part(0, PartReport(step, (step,), ()))
         saving.add_worker_state(0, step, b"state")
         if step == 2:
             saving.record_dropped(1, b"its last state, perhaps of step 3")
@@ -465,7 +467,7 @@ def test_corrupt_or_mismatched_checkpoint_is_refused(
 
 def test_nonfinite_weights_are_not_saved(tmp_path: Path) -> None:
     part_reports: list[dict[str, Any]] = []
-    writer = PartWriter(1, Folder(tmp_path), part_reports.append)
+    writer = PartWriter(1, Folder(tmp_path), lambda report: part_reports.append(plain(report)))
     for step, value in ((2, 1.0), (4, math.nan), (6, -math.inf)):
         tensors = {"0:0": torch.ones(3), "3:5": torch.tensor([1.0, value]), "mask": torch.tensor([-math.inf])}
         writer.write(step, Part(step, 0, 1, step, tensors, [], None))
@@ -479,7 +481,7 @@ def test_nonfinite_weights_are_not_saved(tmp_path: Path) -> None:
 def test_writer_neither_copies_nor_retains_tensors(tmp_path: Path) -> None:
     """Copying a large part into bytes would hold the GIL and pause the training."""
     part_reports: list[dict[str, Any]] = []
-    writer = PartWriter(0, Folder(tmp_path), part_reports.append)
+    writer = PartWriter(0, Folder(tmp_path), lambda report: part_reports.append(plain(report)))
     state = {"exp_avg": torch.ones(1 << 22), "step": torch.tensor(3.0)}
     kept = weakref.ref(state["exp_avg"])
     part = Part(2, 0, 1, 2, {"0:0": torch.ones(1 << 22)}, [(Slice(0, 0, 1 << 22, 0), state)], None)

@@ -20,7 +20,6 @@ from paceline.control.collectives.store_client import StoreClient
 from paceline.control.key_value_store import COMPARISONS, KEY_BYTES, Comparisons, Keys
 from paceline.control.membership import Membership
 from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError, UsageError
@@ -31,6 +30,7 @@ from tests.support import inprocess
 from tests.support.inprocess import Cutting, Served, end_at_once
 from tests.support.runs import eventually
 from tests.support.trainer import ring
+from tests.support.trainer.messages import reported_step
 
 WORKERS = 3
 
@@ -120,7 +120,7 @@ def test_nothing_is_kept_of_calls_that_all_have_made(common: Common) -> None:
 
     for found in common.on_each(call):
         assert found == [[[w, number] for w in range(WORKERS)] for number in range(100)]
-    gathering = common.server.store.gathering
+    gathering = common.server.gathering
     assert common.server.store.keys.count() == 0
     assert (gathering._open.values, len(gathering._last.values)) == ({}, WORKERS)
 
@@ -171,7 +171,7 @@ def test_who_is_behind_is_waited_for_as_long_as_it_makes_steps(common: Common) -
     began = time.monotonic()
 
     def makes_steps() -> bool:
-        common.server.training_status.stepped = time.monotonic()
+        common.server.statistics.stepped = time.monotonic()
         return time.monotonic() > began + 1.5
 
     def call(client: StoreClient) -> Any:
@@ -429,20 +429,9 @@ def test_losses_that_the_workers_average_are_the_same_for_that_reason(every: int
 
 def test_it_is_told_in_one_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
     served = Served(workers=2)
-    training_status: TrainingStatus = served.service.training_status
-    row = {
-        "version": 1,
-        "time": time.time(),
-        "latency": 0.1,
-        "wall": 0.2,
-        "phases": {},
-        "staleness": 0,
-        "accepted": True,
-        "reason": "",
-    }
     for step in range(1, 4 * STEPS):
         for worker in (0, 1):
-            training_status.report(worker, [row | {"step": step, "loss": 1 / step}], {})
+            served.service.statistics.report(worker, [reported_step(step=step, loss=1 / step)], {})
     served.stop()
     assert caplog.messages == [
         "paceline warning: all workers have reported the same loss for 20 steps: do they all read the same data? "

@@ -58,7 +58,7 @@ def test_the_process_of_a_worker_that_says_goodbye_may_end() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         membership.watch_process(1, 0, *listener.getsockname())
         eventually(lambda: "process-end" in {thread.name for thread in threading.enumerate()})
-        membership.unwatch_process(1)
+        membership.script_ended(1, is_done=True)
     eventually(lambda: "process-end" not in {thread.name for thread in threading.enumerate()})
     assert membership.exited() == set()
     membership.leave(1, 0)
@@ -195,11 +195,11 @@ def test_no_shard_ends_under_a_worker_that_took_the_place_of_another(shards: lis
     third = a_worker(shards, 1, incarnation=9)
     third.steps(range(2))
     first.weights()
-    assert shards[0].service.training_status.workers[1].state == "training"
+    assert shards[0].service.membership.members[1].activity == "training"
     third.steps(range(2, 30))
     third.weights()
     all_end_well(shards)
-    assert shards[0].service.training_status.version == 34
+    assert shards[0].service.statistics.version == 34
 
 
 @pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0)], ids=["no grace"])
@@ -212,7 +212,7 @@ def test_a_worker_that_was_cut_off_for_so_long_that_it_was_lost_goes_on(shards: 
     second.steps(range(2, 5))
     assert second.session.last is not None
     assert second.session.last.accepted
-    assert shards[0].service.training_status.version == 7
+    assert shards[0].service.statistics.version == 7
     for each in (first, second):
         each.weights()
     all_end_well(shards)
@@ -236,7 +236,7 @@ def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Se
     for each in (first, third):
         each.weights()
     all_end_well(shards)
-    assert shards[0].service.training_status.version == 11
+    assert shards[0].service.statistics.version == 11
 
 
 @pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0, refusal=0.0)], ids=["no grace"])
@@ -255,7 +255,7 @@ def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_lef
     third.steps(range(2))
     third.weights()
     all_end_well(shards)
-    assert shards[0].service.training_status.version == 6
+    assert shards[0].service.statistics.version == 6
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -277,7 +277,7 @@ def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(stra
         list(pool.map(lambda w: w.steps(range(2, 4)), workers))
         list(pool.map(lambda w: w.weights(), workers))
     all_end_well(servers)
-    applied = [w.applied + w.rejected.total() for w in servers[0].service.training_status.workers.values()]
+    applied = [w.applied + w.rejected.total() for w in servers[0].service.statistics.workers.values()]
     assert applied == [4, 4]
 
 
@@ -305,7 +305,7 @@ def test_a_lost_worker_is_waited_for_and_replaced() -> None:
     second.weights()
     server.thread.join(20)
     assert not server.thread.is_alive(), "the replacement was the last"
-    assert (server.error, server.service.training_status.version) == (None, 6)
+    assert (server.error, server.service.statistics.version) == (None, 6)
 
 
 def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodbye() -> None:
@@ -350,12 +350,12 @@ def test_in_the_place_of_one_that_had_trained_nobody_goes_on_from_the_old_checkp
     (saved,) = checkpoint_folder.complete(tmp_path / "test")
     server = Served(replaced=True, resume=str(saved), **told)
     second = Trainee(server.address, width=4, **told)
-    assert second.session.reporter.fetch_snapshot() == (b"a state", False)
+    assert second.session.control.fetch_snapshot() == (b"a state", False)
     second.steps(range(1))
     second.vanish()
     shutil.rmtree(saved)
     third = Trainee(server.address, width=4, incarnation=9, **told)
-    assert third.session.reporter.fetch_snapshot() == (b"", False)
+    assert third.session.control.fetch_snapshot() == (b"", False)
     third.weights()
     server.stop()
 
@@ -384,12 +384,12 @@ def test_a_successor_may_connect_anew_as_often_as_it_likes() -> None:
             list(pool.map(lambda it, n=number: it.steps(range(n, n + 1)), (first, third)))
         list(pool.map(lambda it: it.weights(), (first, third)))
     all_end_well([server])
-    assert server.service.training_status.version == 5
+    assert server.service.statistics.version == 5
 
 
 def test_buffers_of_a_push_that_never_counted_are_not_those_of_its_successor() -> None:
     server, first, second = waiting_for_each_other()
-    executor = server.service.connections.executors[0]
+    executor = server.service.executors[0]
     before = executor.untrained.all()
 
     def step_alone() -> None:

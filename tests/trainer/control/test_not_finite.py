@@ -23,6 +23,7 @@ from paceline_core.modes import MODES
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
 from tests.support.trainer.json_text import strictly
+from tests.support.trainer.messages import reported_step
 
 SCRIPT = """
 import torch, paceline
@@ -250,7 +251,7 @@ def test_steps_in_a_row_are_counted() -> None:
 def test_only_the_first_loss_is_a_line(caplog: pytest.LogCaptureFixture) -> None:
     record = FinitenessRecord(fails=False)
     for worker, step, loss in ((0, 1, 0.5), (1, 1, None), (1, 2, math.inf), (0, 2, math.nan), (1, 3, math.nan)):
-        record.record_loss(worker, {"step": step, "loss": loss, "version": 10 * step + worker})
+        record.record_loss(worker, reported_step(step=step, loss=loss, version=10 * step + worker))
     record.record_weights("a")
     record.record_weights("b")
     record.check(())
@@ -265,10 +266,10 @@ def test_only_the_first_loss_is_a_line(caplog: pytest.LogCaptureFixture) -> None
 def test_fail_names_the_first() -> None:
     record = FinitenessRecord(fails=True)
     record.check(range(4))
-    record.record_loss(3, {"step": 9, "version": 30, "loss": -math.inf})
+    record.record_loss(3, reported_step(step=9, version=30, loss=-math.inf))
     for worker in (0, 1, 2):
         record.check(range(4))  # another may have told of none yet, and have an earlier one
-        record.record_loss(worker, {"step": 9, "version": 29 if worker == 1 else 31, "loss": math.nan})
+        record.record_loss(worker, reported_step(step=9, version=29 if worker == 1 else 31, loss=math.nan))
     with pytest.raises(NotFinite, match="worker-1: loss is nan at step 9"):
         record.check(range(4))
     with pytest.raises(NotFinite, match="worker-1: loss is nan at step 9"):

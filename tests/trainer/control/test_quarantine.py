@@ -8,14 +8,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
+from paceline.backends.all_reduce.non_finite_steps import RingGradients
+from paceline.control.finiteness_record import GradientReports
 from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership
 from paceline.control.non_finite_gradients import GradientRecord
 from paceline.transport.channel import Channel
-from paceline_core.errors import NotFinite, WorkerQuarantined
+from paceline_core.errors import NotFinite, ProtocolError, WorkerQuarantined
 from paceline_core.finiteness import MAX_CONSECUTIVE, QUARANTINE_THRESHOLD
 from tests.support.runs import Run, eventually
+from tests.support.trainer.messages import store_request
 
 SCRIPT = """
 import os, time, torch, paceline
@@ -264,7 +266,9 @@ class Ring:
         self, worker: int, step: int, name: str | None = None, incarnation: int = 0, pair: int = 0
     ) -> "Future[None]":
         asker = Requester(worker, incarnation, 1, self.channel)
-        return self.pool.submit(self.gradients.report, asker, {"step": step, "pair": pair, "name": name})
+        return self.pool.submit(
+            self.gradients.report, asker, store_request("gradients", pair=pair, step=step, name=name)
+        )
 
 
 @pytest.fixture
@@ -296,7 +300,7 @@ def test_of_several_optimizers_each_counts_its_own_steps(ring: Ring) -> None:
         asked = [ring.ask(worker, 5, "a" if worker == pair else None, pair=pair) for worker in range(3)]
         assert [it.result(10) for it in asked] == [None] * 3
     assert ring.heard == [{0: "a", 1: None, 2: None}, {0: None, 1: "a", 2: None}]
-    with pytest.raises(ValueError, match="is not an optimizer group"):
+    with pytest.raises(ProtocolError, match=r"< 64|<= 63"):
         ring.ask(0, 6, pair=64).result(10)
 
 

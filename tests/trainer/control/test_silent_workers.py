@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from paceline.backends.all_reduce.coordinator import Coordinator
+from paceline.control import worker_loss
 from paceline.control.membership import Membership
 from paceline.transport.channel import SOON, Channel
 from paceline_core.errors import PeerLost
@@ -16,6 +17,7 @@ from paceline_core.launch import Role
 from paceline_core.timeouts import Timeouts
 from paceline_credentials import files as credential_files
 from tests.support.faults import kinds, machine
+from tests.support.trainer.messages import reported_step
 from tests.support.trainer.ring import WORKERS, launch
 
 GRACE_SECONDS = Timeouts.worker_grace
@@ -85,9 +87,6 @@ def test_an_old_connection_says_nothing_of_another_process(now: list[float]) -> 
     assert membership.absent() == set(), "it does not report yet, and need not"
 
 
-STEP = {"version": 1, "staleness": 0, "time": 1.0, "latency": 0.1, "wall": 0.1, "loss": None, "accepted": True}
-
-
 @pytest.mark.parametrize(
     ("away", "vanish", "trains_until", "lost_after"),
     [
@@ -111,11 +110,11 @@ def test_a_ring_whose_coordinator_is_cut_off_goes_on(
 
     def looks() -> None:
         while now[0] < began + 1000:
-            coordinator._check_lost_workers()
+            worker_loss.poll(coordinator.membership, coordinator.plane.situation, coordinator)
             now[0] += 1
             if now[0] <= began + trains_until:
-                row = STEP | {"step": int(now[0]), "reason": "", "phases": {}}
-                coordinator.training_status.report(0, [row], {})
+                row = reported_step(step=int(now[0]))
+                coordinator.statistics.report(0, [row], {})
 
     with pytest.raises(PeerLost, match=f"worker-{away[0]} was lost"):
         looks()

@@ -696,14 +696,14 @@ def test_sharded_loader_is_not_sharded_again() -> None:
 
 def test_epochs_accepts_an_unsharded_loader(monkeypatch: pytest.MonkeyPatch) -> None:
     (a,) = workers(1)
+    a.loop_ended = lambda: None
     monkeypatch.setattr(paceline, "_training", lambda: a)
     assert paceline.epochs(loader(), 3) == range(3)
 
 
 def test_stop_iteration_after_resume_is_explained() -> None:
     resume = SimpleNamespace(snapshot=object(), is_before_position=False)
-    backend = SimpleNamespace(resume=resume, explain=lambda error: error)
-    training: Any = SimpleNamespace(backend=backend, _has_read_data=True, needs_dry_runs=False)
+    training: Any = SimpleNamespace(backend=None, resume=resume, _has_read_data=True, needs_dry_runs=False)
     assert "for x, y in batches" in str(Training._explain(training, StopIteration()))
     resume.snapshot = None
     assert isinstance(Training._explain(training, StopIteration()), StopIteration)

@@ -15,6 +15,7 @@ from paceline.telemetry.server import step_log
 from paceline_core import validation
 from paceline_core.launch import Launch, Role
 from tests.support.runs import manifest
+from tests.support.trainer.messages import reported_step
 
 ROWS = "echo worker,step >$PACELINE_REPORT/steps.csv"
 
@@ -95,7 +96,7 @@ def test_bounded_step_log_keeps_the_newest_whole_rows(tmp_path: Path, monkeypatc
     monkeypatch.setattr(step_log, "RECENT_BYTES", 1000)
     log = step_log.StepLog(str(tmp_path), is_bounded=True)
     for step in range(1, 501):
-        log.write(0, [{"step": step, "phases": {}}])
+        log.write(0, [reported_step(step=step, time=0, latency=0, wall=0)])
     log.close()
     header, *rows = (tmp_path / "steps.csv").read_text().splitlines()
     assert header.startswith("worker,step,")

@@ -60,12 +60,15 @@ class MortalReplica:
 class SomeProcesses:
     """A run's fake processes, whose `victims` are killed after `moment` exit-code queries."""
 
-    began, in_place, status_url = 0.0, False, ""
+    in_place, status_url = False, ""
 
     def __init__(self, names: list[str], victims: set[str], moment: int) -> None:
         self.replicas = [MortalReplica(name, partial(self._dies, name in victims)) for name in names]
         self.replaced: list[str] = []
         self._left = moment
+
+    def count_time_from(self, _: float) -> None:
+        pass
 
     def start_replacement(self, replica: MortalReplica, _: object) -> None:
         """Record the replacement and stop tracking the replica."""

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
+from paceline.control import status as documents
 from paceline.reports import live, status_answer
 from paceline.reports.step_history import StepHistory
-from paceline.telemetry import metrics
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline_core.attribution import Tally
 from paceline_core.launch import Launch, Role
-from paceline_core.spec import DistributedTraining, Level
+from paceline_core.spec import DistributedTraining
 from tests.support.run_builders import GOODPUT, a_status, a_worker
 from tests.support.runs import manifest
+from tests.support.trainer.messages import control_plane
 from tests.support.trainer.report import Reader
 
 
@@ -86,7 +86,7 @@ def test_who_asks_does_not_hold_up_a_training_of_very_many_workers() -> None:
     """What is the same for all workers is not summed anew for each: of 10,000 that took a second."""
     spec = DistributedTraining.model_validate(manifest(["python", "train.py"], workers=100)).spec
     launch = Launch(Role.SERVER, 0, "t", "0" * 32, spec, ())
-    status = TrainingStatus(launch, metrics.of_server("t", 0, Level.DETAILED), set())
-    status.lags.recent.lag = Summed(dict.fromkeys(range(100), 1))
-    assert {worker["lag_share"] for worker in status.to_json()["workers"]} == {0.01}
+    plane = control_plane(launch)
+    plane.statistics.lags.recent.lag = Summed(dict.fromkeys(range(100), 1))
+    assert {worker["lag_share"] for worker in documents.current(plane)["workers"]} == {0.01}
     assert Summed.times < 10

@@ -9,23 +9,25 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from paceline import cli
+from paceline.control import status
 from paceline.reports import step_history
 from paceline.reports.step_history import StepHistory
 from paceline.reports.watch_page import WatchPage
 from paceline.telemetry import metrics
 from paceline.telemetry.http_pages import Html, serve
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline_core.attribution import Tally
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import DistributedTraining, Level
 from tests.observability import browser
 from tests.support.runs import command, environment, manifest, write
+from tests.support.trainer.messages import control_plane, reported_step
 
 KEY = "a-path-that-nobody-guesses"
 SMALLEST_TEXT = """Math.min(...[...document.querySelectorAll("svg text")].map(
@@ -41,15 +43,19 @@ def launched(folder: Path) -> Launch:
 
 
 @pytest.fixture
-def watched(tmp_path: Path) -> Iterator[WatchPage]:
+def plane(tmp_path):
+    plane = control_plane(launched(tmp_path))
+    yield plane
+    plane.statistics.close()
+
+
+@pytest.fixture
+def watched(tmp_path: Path, plane) -> WatchPage:
     """Of a run whose folder has logs."""
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/worker-1.log").write_text("a line\nand \x1b[31manother\n")
     (tmp_path / "endpoints.json").write_text(json.dumps({"watch": f"http://127.0.0.1:1/{KEY}/"}))
-    launch = launched(tmp_path)
-    status = TrainingStatus(launch, metrics.of_server("t", 0, Level.DETAILED), set())
-    yield WatchPage(launch, status)
-    status.close()
+    return WatchPage(plane.launch, partial(status.current, plane), plane.history)
 
 
 def get(address: tuple[str, int], path: str, host: str = "127.0.0.1") -> tuple[int, str]:
@@ -109,13 +115,13 @@ def test_it_runs_no_script_but_its_own(ask: Callable[..., tuple[int, str]]) -> N
 def test_a_run_without_a_path_of_its_own_shows_no_logs(tmp_path: Path, watched: WatchPage) -> None:
     for told in ({}, {"watch": None}, {"watch": "http://127.0.0.1:1/"}, {"watch": "http://127.0.0.1:1//"}, []):
         (tmp_path / "endpoints.json").write_text(json.dumps(told))
-        again = WatchPage(launched(tmp_path), watched._status)
+        again = WatchPage(launched(tmp_path), watched._status, watched._history)
         assert list(again.pages) == ["/"]
         assert again.log("/log/worker-1") is None
 
 
 def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
-    history, row = StepHistory(2), {"latency": 0.1, "staleness": 0, "loss": 1.0}
+    history, row = StepHistory(2), reported_step(loss=1.0)
     with history.drawn():
         telling = threading.Thread(
             target=lambda: [history.report(0, [row], {}) for _ in range(step_history.MAX_PENDING)], daemon=True
@@ -128,7 +134,7 @@ def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
 
 
 def test_what_is_kept_does_not_grow() -> None:
-    history, row = StepHistory(1), {"latency": 0.1, "staleness": 0, "loss": 1.0}
+    history, row = StepHistory(1), reported_step(loss=1.0)
     for number in range(3 * step_history.MAX_PENDING):
         history.report(0, [row], {f"value-{number}": 1.0})
         history.updated(number, Tally())
@@ -138,20 +144,10 @@ def test_what_is_kept_does_not_grow() -> None:
     assert history.updates_a_second
 
 
-def test_values_that_no_axis_can_hold_are_left_out(watched: WatchPage) -> None:
-    row = {
-        "step": 1,
-        "version": 1,
-        "time": 1.0,
-        "wall": 0.1,
-        "latency": 0.1,
-        "staleness": 0,
-        "accepted": True,
-        "reason": "",
-        "phases": {"forward": 0.1},
-    }
+def test_values_that_no_axis_can_hold_are_left_out(watched: WatchPage, plane) -> None:
     for value in (1.0, 1.7e308, 5e-324, float("inf"), float("nan"), 0.0, -3.0):
-        watched._status.report(0, [row | {"loss": value}], {"best": value, "worst": -value})
+        row = reported_step(phases={"forward": 0.1}, loss=value)
+        plane.statistics.report(0, [row], {"best": value, "worst": -value})
     page = watched.pages["/"]()
     assert isinstance(page, Html)
     assert "best" in page.text

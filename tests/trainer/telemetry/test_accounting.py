@@ -6,14 +6,14 @@ import pytest
 
 from paceline.backends.parameter_server.server.round_calls import RoundCalls
 from paceline.control.worker_lines import WorkerLines
-from paceline.telemetry import metrics
-from paceline.telemetry.server.training_status import COPIED_AT_ONCE, TrainingStatus
+from paceline.telemetry.server.training_statistics import COPIED_AT_ONCE
 from paceline.telemetry.server.worker_statistics import RecentSteps, new_workers
 from paceline_core.events import Apply, Postpone, Pushed
 from paceline_core.goodput import Loss
 from paceline_core.launch import Role
 from paceline_core.spec import Level
 from tests.support.inprocess import launch
+from tests.support.trainer.messages import control_plane, reported_step
 
 
 def test_an_update_merges_no_more_workers_than_there_are() -> None:
@@ -26,9 +26,8 @@ def test_an_update_merges_no_more_workers_than_there_are() -> None:
 
 def test_a_step_that_was_not_finite_is_a_step() -> None:
     """Its batch does not come again as that of one that was too stale."""
-    row = {"phases": {}, "wall": 1.0, "latency": 0.1, "loss": None}
     worker = new_workers(1)[0]
-    odd = [{**row, "step": n, "accepted": n > 3, "reason": "" if n > 3 else "nonfinite"} for n in range(1, 101)]
+    odd = [reported_step(step=n, accepted=n > 3, reason="" if n > 3 else "nonfinite") for n in range(1, 101)]
     worker.report(odd, {}, repeats=True)
     assert worker.step == 100
 
@@ -37,18 +36,17 @@ def test_a_step_that_was_not_finite_is_a_step() -> None:
 def test_time_in_which_all_wait_for_a_slow_worker_is_not_productive(strategy: str) -> None:
     """By default both have the typical worker wait for the slowest."""
     asked = launch(Role.SERVER, strategy=strategy, workers=4)
-    status = TrainingStatus(asked, metrics.of_server("test", 0, Level.DETAILED), set(range(4)))
+    status = control_plane(asked).statistics
     for worker in range(4):
         waits = 0.0 if worker == 3 else 0.9  # of a step of a second
-        row = {"phases": {"forward": 1 - waits, "wait": waits}, "wall": 1.0, "latency": waits, "loss": None}
-        row |= {"version": 1, "staleness": 0, "accepted": True, "reason": "", "time": 0.0}
-        status.report(worker, [{**row, "step": step} for step in range(1, 31)], {})
-    assert status._shares(10.0, absent=0.0).get(Loss.STRAGGLER, 0.0) > 0.8
+        times = {"phases": {"forward": 1 - waits, "wait": waits}, "wall": 1.0, "latency": waits}
+        status.report(worker, [reported_step(step=step, **times) for step in range(1, 31)], {})
+    assert status._time.shares(10.0, absent=0.0).get(Loss.STRAGGLER, 0.0) > 0.8
 
 
 def test_an_update_is_recorded_while_the_status_is_computed(monkeypatch: pytest.MonkeyPatch) -> None:
     workers = 2 * COPIED_AT_ONCE + 1
-    status = TrainingStatus(launch(Role.SERVER, workers=workers), metrics.of_server("test", 0, Level.STANDARD), ())
+    status = control_plane(launch(Role.SERVER, workers=workers), Level.STANDARD).statistics
     recorded = []
     with ThreadPoolExecutor(1) as other:
 

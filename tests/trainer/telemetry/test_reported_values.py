@@ -112,19 +112,19 @@ def test_the_reporting_goes_on(served: Served, caplog: pytest.LogCaptureFixture)
         trainee.session.reporter.report({"loss": "text", "other": torch.ones(2), "good": number})
     trainee.session.reporter.report({"loss": 0.5})
     trainee.session.leave()
-    [worker] = served.service.training_status.to_json()["workers"]
+    [worker] = served.service.statistics.to_json()["workers"]
     assert (worker["step"], worker["loss"], worker["reported"]) == (3, 0.5, {"good": 2.0, "loss": 0.5})
 
 
 def test_a_state_is_fetched_while_clocks_are_compared(served: Served) -> None:
     """As of a worker that waits for the others of its ring, for longer than it takes until its first report."""
     trainee = Trainee(served.address)
-    reporter = trainee.session.reporter
-    reporter._period = 0.0
+    control = trainee.session.control
+    trainee.session.reporter.period = 0.0
     for _ in range(300):
-        reporter._compare_at = 0.0
-        reporter._wake.set()
-        assert reporter.fetch_snapshot() == (b"", False)
+        control._compare_at = 0.0
+        control._wake.set()
+        assert control.fetch_snapshot() == (b"", False)
     trainee.session.leave()
 
 

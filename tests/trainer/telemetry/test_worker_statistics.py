@@ -3,10 +3,11 @@
 import pytest
 
 from paceline.telemetry.server.worker_statistics import new_workers
+from tests.support.trainer.messages import reported_step
 
 
-def row(step: int, accepted: bool) -> dict[str, object]:
-    return {"step": step, "wall": 0.1, "latency": 0.05, "phases": {}, "accepted": accepted, "reason": None, "loss": 1.0}
+def row(step, accepted, loss=1.0):
+    return reported_step(step=step, accepted=accepted, loss=loss)
 
 
 @pytest.mark.parametrize(("repeats", "expected"), [(True, 3), (False, 5)])
@@ -18,7 +19,7 @@ def test_a_step_that_is_repeated_counts_once(repeats: bool, expected: int) -> No
 
 def test_a_loss_that_is_told_now_and_then_stays() -> None:
     worker = new_workers(1)[0]
-    worker.report([row(1, True), row(2, True) | {"loss": None}], {}, repeats=False)
+    worker.report([row(1, True), row(2, True, loss=None)], {}, repeats=False)
     assert worker.loss == 1.0
 
 

@@ -131,7 +131,7 @@ def trained(case: Case, output: Path, chance: random.Random | None = None, cuts:
             server.stop()
         for relay in relays:
             relay.close()
-    status = servers[0].service.training_status
+    status = servers[0].service.statistics
     accounts = [(w.applied, w.rejected.total()) for _, w in sorted(status.workers.items())]
     orders = [lines(output / arrivals_file(ordinal)) for ordinal in range(case.shards)]
     return Found(found, merged(output), orders, accounts, lines(output / step_log.FILE)[1:]), sum(

@@ -7,9 +7,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from paceline.backends.parameter_server.messages import ArrivalsReady
 from paceline.backends.parameter_server.server import followers
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import parse
 from paceline.transport.resumable_stream import ResumableReceiver, ResumableSender
 from paceline_core.errors import PacelineError, ProtocolError
 from paceline_core.timeouts import Timeouts
@@ -107,7 +109,7 @@ def test_a_peer_that_has_received_what_cannot_be_is_refused(received: object, op
     sender.acknowledged(2)
     sender.acknowledged(1)  # came late, over an older connection
     with pytest.raises(ProtocolError):
-        sender.resume(near, received)
+        sender.resume(near, parse({"received": received}, ArrivalsReady).received)
     with pytest.raises(ProtocolError):
         sender.acknowledged(4)
 
@@ -161,6 +163,6 @@ def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pyte
 
 
 def test_nobody_is_waited_for_that_cannot_hear_of_the_end() -> None:
-    it = followers.FollowerConnections(2, lambda *_: None, lambda _: None, None, retry_seconds=0.2)  # type: ignore[arg-type]
+    it = followers.FollowerConnections(2, lambda _: None, None, retry_seconds=0.2)  # type: ignore[arg-type]
     eventually(lambda: it.end(0.1))
     assert it.lost() is None

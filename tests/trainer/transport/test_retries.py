@@ -31,7 +31,7 @@ def test_a_retry_after_a_broken_connection_is_never_applied_twice(attempt: int) 
     finally:
         relay.close()
         server.stop()
-    assert server.service.training_status.version == STEPS
+    assert server.service.statistics.version == STEPS
     assert server.service.membership.left == {0}
     assert equal(found, expected)
 
@@ -51,7 +51,7 @@ def test_a_network_that_breaks_every_connection_for_a_while_ends_nothing() -> No
     finally:
         relay.close()
         server.stop()
-    assert (server.error, server.service.training_status.version) == (None, 2)
+    assert (server.error, server.service.statistics.version) == (None, 2)
 
 
 def test_connections_that_break_now_and_then_while_an_answer_is_waited_for_end_nothing(
@@ -118,7 +118,7 @@ def test_what_another_connection_may_mend_is_tried_again(
 
 
 def a_commit() -> Commit:
-    return Commit(Header(FrameKind.COMMIT, bytes(16)), {})
+    return Commit(Header(FrameKind.COMMIT, bytes(16)), None)
 
 
 @pytest.mark.parametrize("failed", [0, 1, 2])

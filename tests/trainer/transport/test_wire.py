@@ -138,7 +138,7 @@ def test_garbage_at_a_tls_port_changes_nothing(tmp_path: Path) -> None:
     trainee.steps(range(2))
     trainee.weights()
     server.stop()
-    assert (server.error, server.service.training_status.version) == (None, 2)
+    assert (server.error, server.service.statistics.version) == (None, 2)
 
 
 def recorded(steps: int, width: int) -> tuple[list[list[bytes]], dict[str, torch.Tensor]]:
@@ -181,7 +181,7 @@ def test_every_truncation_of_every_frame_changes_nothing() -> None:
             before = b"" if frame is hello else hello
             for length in range(len(frame)):
                 send(server.address, before + frame[:length])
-    assert server.service.training_status.version == 1
+    assert server.service.statistics.version == 1
     trainee.steps(range(1, 3))
     found = trainee.weights()
     server.stop()

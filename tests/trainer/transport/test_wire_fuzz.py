@@ -286,7 +286,7 @@ def test_no_sequence_of_a_workers_changes_a_weight(
     attack(attacked.attacker, recorded[name], 1, count, attacked.step, attacked.forget)
     while attacked.done < STEPS:
         attacked.step()
-    assert attacked.served.service.training_status.version == STEPS
+    assert attacked.served.service.statistics.version == STEPS
     found = attacked.honest.weights()
     attacked.served.thread.join(20)
     assert not attacked.served.thread.is_alive()
@@ -313,5 +313,5 @@ def test_no_sequence_of_a_servers_is_carried_out(
     attacker = Attacker(served.address, credentials / "ps-1", service.metrics, monkeypatch)
     attack(attacker, recorded["arrivals"], 1, count, lambda: None, lambda: None)
     assert all(isinstance(error, PacelineError) for error in failures), failures
-    assert (service.training_status.version, service.connections.executors) == (0, {})
+    assert (service.statistics.version, service.executors) == (0, {})
     served.stop()

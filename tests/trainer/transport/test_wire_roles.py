@@ -16,7 +16,7 @@ from paceline.model import optimizers
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
 from paceline.transport.connections import CONNECTIONS
-from paceline.transport.frames import BULK, FrameKind, Header, from_json
+from paceline.transport.frames import BULK, FrameKind, Header, from_json, to_json
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 from paceline_core.events import Admit, Apply, Joined, Left, Pushed, Reject, Repeat, Reply
 from paceline_credentials import files as credential_files
@@ -241,7 +241,7 @@ ACTIONS = [Admit(1, 0, 2, 0), Apply(3, (PUSH, Pushed(2, 0, 1, 2)), 0.5, 1), Repl
 def test_orders_come_as_they_went() -> None:
     for event in (Joined(1, 0), Left(1, 0), PUSH):
         actions = [*ACTIONS, Reject(1, 0, 3, "stale", 9, 7, 1)]
-        assert from_wire(json.loads(json.dumps(to_wire(2, event, actions)))) == (2, event, actions)
+        assert from_wire(json.loads(to_json(to_wire(2, event, actions)))) == (2, event, actions)
 
 
 @pytest.mark.parametrize(

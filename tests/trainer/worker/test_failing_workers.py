@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from paceline.cli import report_command
-from paceline.telemetry.worker import reporter
-from paceline.telemetry.worker.reporter import Reporter
+from paceline.control import client
 from paceline_core.modes import MODES
 from tests.support.inprocess import Served, Trainee
 from tests.support.run_builders import a_result, a_run, a_status
@@ -58,13 +57,13 @@ def test_the_last_steps_are_known(run: Run, strategy: str, how: str) -> None:
 
 def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that does not answer must not keep a worker from ending."""
-    monkeypatch.setattr(reporter, "ABORT_SECONDS", 0.1)
+    monkeypatch.setattr(client, "ABORT_SECONDS", 0.1)
     served = Served(tmp_path)
     trainee = Trainee(served.address)
     trainee.steps(range(1))
-    hangs = reporter.threading.Event()
+    hangs = client.threading.Event()
     answered = []
-    monkeypatch.setattr(Reporter, "_report", lambda *_: answered.append(hangs.wait(30)))
+    monkeypatch.setattr(client.ControlClient, "_send_numbered", lambda *_: answered.append(hangs.wait(30)))
     trainee.session.abort()
     assert answered == [], "it returned while the server was still silent"
     hangs.set()
@@ -74,7 +73,7 @@ def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatc
 def test_rows_wait_for_a_loss_only_where_one_comes(tmp_path: Path) -> None:
     served = Served(tmp_path)
     trainee = Trainee(served.address)
-    status = served.service.training_status
+    status = served.service.statistics
     trainee.steps(range(3))
     eventually(lambda: status.to_json()["workers"][0]["step"] == 3)  # nothing is reported: the last row waits no more
     trainee.session.leave()

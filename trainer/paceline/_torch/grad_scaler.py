@@ -6,7 +6,7 @@ which is therefore looked up on the stack.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.amp.grad_scaler import GradScaler
@@ -16,17 +16,24 @@ from paceline._torch.device import Readback
 from paceline._torch.introspection import callers
 
 
-def start_scaling(optimizer: torch.optim.Optimizer) -> Callable[[], dict[str, Any]]:
-    """Start reading the fields of a COMMIT that describe loss scaling: `found_inf`, and the factor `unscale`."""
+class Scaling(NamedTuple):
+    """A step's loss scaling: whether the scaler found an infinite gradient, and the factor that undoes its scale."""
+
+    found_inf: bool = False
+    unscale: float = 1.0
+
+
+def start_scaling(optimizer: torch.optim.Optimizer) -> Callable[[], Scaling]:
+    """Start reading a step's loss scaling from the device, and return the function that waits for it."""
     found_inf = getattr(optimizer, "found_inf", None)
     if found_inf is None:
-        return dict
+        return Scaling
     scale = getattr(optimizer, "grad_scale", None)
     readback = Readback(torch.stack([each.reshape(()) for each in (found_inf, scale) if each is not None]))
 
-    def read() -> dict[str, Any]:
+    def read() -> Scaling:
         values = readback.wait().tolist()
-        return {"found_inf": bool(values[0])} | ({} if scale is None else {"unscale": 1.0 / values[1]})
+        return Scaling(bool(values[0]), 1.0 if scale is None else 1.0 / values[1])
 
     return read
 

@@ -1,7 +1,8 @@
 """The interface between the worker's lifecycle and the way in which it trains."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +14,6 @@ from paceline.recovery.resume import Resume
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
-from paceline_core.errors import UsageError
 from paceline_core.launch import Launch
 
 ALREADY_DISTRIBUTED = "paceline.distribute() was already called with this optimizer; call it once for each optimizer"
@@ -30,68 +30,59 @@ class WorkerContext:
     hold: Callable[[int, bool], None] = lambda *_: None  # See Resume.
 
 
-class Backend(ResumeHost):
-    """One worker's connection to the others. A plain instance stands for a worker that has not joined yet."""
+class Backend(ABC):
+    """One worker's connection to the others, from joining the training until it leaves."""
 
     def __init__(self, context: WorkerContext) -> None:
         self.launch = context.launch
         self.telemetry = context.telemetry
-        self.script = context.script
-        self.resume = Resume(context.script, self, context.hold)
-        self.accepted_steps = 0  # The steps that were applied, if the backend can reject some.
 
-    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
-        """Start training a model, by hooking into its optimizer's steps."""
-        raise NotImplementedError
-
-    def hand_over(self) -> Any:
-        """Give way to the backend of paceline.distribute(), and return the store if one is already open."""
-        return None
-
-    def no_sync(self) -> AbstractContextManager[None]:
-        """Return a context in which gradients accumulate locally."""
-        raise UsageError("call paceline.distribute() before paceline.no_sync()")
-
-    def dry_run(self) -> AbstractContextManager[DryRun | None]:
-        """Return a context in which gradients and steps have no effect. It yields None if that is unsupported."""
-        return nullcontext()
-
-    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
-        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
-        return False
-
+    @abstractmethod
     def report(self, values: dict[str, Any]) -> None:
         """Send values that the script reports."""
-        raise UsageError("call paceline.distribute() before paceline.report()")
 
+    @abstractmethod
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
-        return None
 
-    def is_finished(self) -> bool:
-        """Return True if the training needs no more steps."""
-        return False
+    @abstractmethod
+    def abort(self) -> None:
+        """Send the remaining step reports of a worker that is failing or terminating."""
 
-    def has_loaded_weights(self) -> bool:
-        """Return True if the script has given its parameters other values since the last step."""
-        return False
-
-    def torch_store(self) -> Any:
-        """Return the store for the script's own call of init_process_group."""
-        raise UsageError(
-            "the default process group cannot be created again after paceline.distribute(); move "
-            "destroy_process_group() to the end of the script, and remove this init_process_group()"
-        )
-
-    def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
-        """Handle a DistributedDataParallel that the script has created."""
+    @abstractmethod
+    def leave(self) -> None:
+        """Send the final state and leave the training."""
 
     def explain(self, error: BaseException) -> BaseException:
         """Return the error to report for one that ended the script."""
         return error
 
-    def abort(self) -> None:
-        """Send the remaining step reports of a worker that is failing or terminating."""
 
-    def leave(self) -> None:
-        """Send the final state and leave the training."""
+class TrainingBackend(Backend, ResumeHost):
+    """A backend of paceline.distribute(), which exchanges the gradients or weights itself and takes snapshots."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        self.script = context.script
+        self.resume = Resume(context.script, self, context.hold)
+        self.accepted_steps = 0  # The steps that were applied, if the backend can reject some.
+
+    @abstractmethod
+    def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
+        """Start training a model, by hooking into its optimizer's steps."""
+
+    @abstractmethod
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context in which gradients accumulate locally."""
+
+    @abstractmethod
+    def dry_run(self) -> AbstractContextManager[DryRun]:
+        """Return a context in which gradients and steps have no effect."""
+
+    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
+        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
+        return False
+
+    def has_loaded_weights(self) -> bool:
+        """Return True if the script has given its parameters other values since the last step."""
+        return False

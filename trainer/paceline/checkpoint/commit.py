@@ -7,13 +7,12 @@ written is abandoned. This module does not need torch.
 import hashlib
 import logging
 import queue
-import re
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.part_report import PartReport, check_file
 from paceline.checkpoint.pending import PendingCheckpoint
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
@@ -28,7 +27,6 @@ STATE_SECONDS = 1800.0  # The longest wait for a worker's state while the traini
 LAST = 0  # Used instead of a step to mark a worker's final state.
 REASON_LENGTH = 1000  # Maximum characters of the reason why a part could not be written.
 NOT_SAVED = "a checkpoint could not be saved, and the training continues: "
-SHA256 = re.compile(r"[0-9a-f]{64}")
 log = logging.getLogger("paceline")
 
 
@@ -36,6 +34,9 @@ class Completion:
     """The thread that completes checkpoints of `parts` parts in `root`.
 
     `away` returns the workers that are gone, and `store` the values that the workers share.
+
+    Other threads only start a checkpoint, read whether one is in progress, and queue jobs. The `checkpoints` thread
+    runs the jobs in order, so it alone changes the pending checkpoint and touches the storage.
     """
 
     def __init__(
@@ -97,21 +98,19 @@ class Completion:
         self._jobs.put(lambda: self._prepare_location(step))
         return True
 
-    def add_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
+    def add_part(self, ordinal: int, report: PartReport) -> None:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
+        if report.error is not None:
+            why = printable(report.error, REASON_LENGTH)
+            self._jobs.put(lambda: self._abandon(report.step, f"{self._writer(ordinal)}: {why}"))
+            return
+        files = list(report.files or ())
         try:
-            step = int(value["step"])
-            error = value.get("error")
-            if error is None:
-                files = [stored(file, ordinal) for file in value["files"]]
-                versions = tuple(int(version) for version in value["versions"])
-        except (KeyError, TypeError, ValueError, AttributeError) as problem:
+            for file in files:
+                check_file(file, ordinal)
+        except ValueError as problem:
             raise ProtocolError("bad_payload", f"malformed report of a checkpoint part: {problem}") from problem
-        if error is not None:
-            why = printable(str(error), REASON_LENGTH)
-            self._jobs.put(lambda: self._abandon(step, f"{self._writer(ordinal)}: {why}"))
-        else:
-            self._jobs.put(lambda: self._part_written(step, ordinal, files, versions))
+        self._jobs.put(lambda: self._part_written(report.step, ordinal, files, report.versions or ()))
 
     def add_worker_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
         """Accept a worker's state for `step`, or its final state for LAST. A string is the reason why there is none."""
@@ -301,14 +300,3 @@ def specification(launch: Launch) -> str:
     """Return the SHA-256 of the training's spec."""
     text = launch.spec.model_dump_json(by_alias=True, exclude_defaults=True)
     return hashlib.sha256(text.encode()).hexdigest()
-
-
-def stored(file: Mapping[str, Any], ordinal: int) -> StoredFile:
-    """Parse one file entry of a process's part. Raises ValueError if it is malformed or belongs to another part."""
-    name = str(file["name"])
-    nbytes = int(file["nbytes"])
-    sha256 = str(file["sha256"])
-    known = rf"ps-{ordinal}\.\d+\.(parameters|optimizer)\.safetensors" + (r"|pair-\d+\.json" if ordinal == 0 else "")
-    if not re.fullmatch(known, name) or nbytes < 0 or not SHA256.fullmatch(sha256):
-        raise ValueError(f"{name[:100]!r} is not a file of part {ordinal}")
-    return StoredFile(name, nbytes, sha256)

@@ -9,13 +9,14 @@ import queue
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from safetensors.torch import save_file
 
 from paceline.checkpoint.manifest import StoredFile
+from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
@@ -47,10 +48,11 @@ class Part:
 class PartWriter:
     """The background checkpoint writer of one process.
 
-    `report` receives a JSON report for each step: the files once every optimizer group's part is written, or the error.
+    `report` receives a report for each step: the files once every optimizer group's part is written, or the error.
+    The caller's thread only queues copies. The `checkpoint-part` thread writes them and calls `report`.
     """
 
-    def __init__(self, ordinal: int, root: CheckpointLocation, report: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, ordinal: int, root: CheckpointLocation, report: Callable[[PartReport], None]) -> None:
         self._ordinal = ordinal
         self._root = root
         self._report = report
@@ -79,14 +81,14 @@ class PartWriter:
             self._try_to_report(report)
             del job, part  # Otherwise the copy would stay in memory until the next job arrives.
 
-    def _try_to_report(self, report: dict[str, Any] | None) -> None:
+    def _try_to_report(self, report: PartReport | None) -> None:
         try:
             if report is not None:
                 self._report(report)
         except Exception as error:  # A failed save must not stop the training.
             log.warning("could not report a checkpoint part; training continues: %s", error)
 
-    def _written(self, part: Part) -> dict[str, Any] | None:
+    def _written(self, part: Part) -> PartReport | None:
         files = write_part(part, lookup.of_step(self._root, part.step), self._ordinal)
         self._files.setdefault(part.step, []).extend(files)
         versions = self._versions.setdefault(part.step, {})
@@ -95,13 +97,13 @@ class PartWriter:
             return None
         files = self._files.pop(part.step)
         versions = self._versions.pop(part.step)
-        in_order = [version for _, version in sorted(versions.items())]
-        return {"step": part.step, "versions": in_order, "files": [asdict(file) for file in files]}
+        in_order = tuple(version for _, version in sorted(versions.items()))
+        return PartReport(part.step, in_order, tuple(files))
 
-    def _failed(self, step: int, message: str) -> dict[str, Any]:
+    def _failed(self, step: int, message: str) -> PartReport:
         self._files.pop(step, None)
         self._versions.pop(step, None)
-        return {"step": step, "error": message}
+        return PartReport(step, error=message)
 
 
 def attempt(copied: Callable[[], Part]) -> Part | str:

@@ -26,7 +26,11 @@ class Restored:
     """A checkpoint opened for reading. Opening raises CheckpointDamaged or CheckpointTooNew."""
 
     def __init__(
-        self, place: CheckpointLocation, manifest: Manifest | None = None, passed_over: Sequence[str] = ()
+        self,
+        place: CheckpointLocation,
+        manifest: Manifest | None = None,
+        passed_over: Sequence[str] = (),
+        warns: bool = True,
     ) -> None:
         manifest = manifest or place.manifest()
         if manifest is None:
@@ -37,7 +41,7 @@ class Restored:
         self._stored = {file.name: file for file in manifest.files}
         self._verified = set[str]()  # The files whose checksums have been verified.
         self._root: CheckpointLocation | None = None  # The location of the training's other checkpoints.
-        self.warns = True  # Only one of the resuming processes logs warnings.
+        self.warns = warns  # Only one of the resuming processes logs warnings.
         # The state for all workers if their number has changed and they were at different data positions.
         self.common_state: bytes | None = None
 
@@ -62,6 +66,10 @@ class Restored:
                 log.warning("skipping a checkpoint: %s", problem)
         restored.warns = launch.ordinal == 0
         return restored
+
+    def use_common_state(self, state: bytes | None) -> None:
+        """Have all workers resume from this state instead of their own."""
+        self.common_state = state
 
     def verify(self, reads: bool = True) -> None:
         """Verify every file's checksum, or only its size if `reads` is False. Raises CheckpointDamaged."""

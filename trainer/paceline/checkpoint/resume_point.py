@@ -111,7 +111,7 @@ def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
                 "number of replicas and processes per replica until the next checkpoint"
             )
     if not together:
-        restored.common_state = snapshot.merge(restored.worker_state, restored.manifest.workers)
+        restored.use_common_state(snapshot.merge(restored.worker_state, restored.manifest.workers))
 
 
 def _check_unused(root: CheckpointLocation) -> None:

@@ -40,6 +40,9 @@ class Acceptor:
 
     A handler returns when its peer is done. Whatever a peer sends can at worst end its own connection.
     `is_newest(worker, incarnation)` returns True unless that process has been replaced.
+
+    The `acceptor` thread accepts, and starts a thread per connection, which runs the handler. The server's main thread
+    calls `open`, `refuse` and `close`.
     """
 
     def __init__(
@@ -187,8 +190,7 @@ class Acceptor:
         kind = opened(request.get("channel"), request.get("role"), names, self._peers, hello.worker)
         if kind.name not in self._handlers:
             raise ProtocolError("bad_channel", "the HELLO requests a channel that is not served here")
-        channel.peer = f"{kind.role}-{hello.worker}"
-        channel.bind(kind.frames, hello)
+        channel.bind(kind.frames, hello, f"{kind.role}-{hello.worker}")
         if kind.role == WORKER and not self._is_newest(hello.worker, hello.incarnation):
             taken = superseded(hello.worker)
             send_error(channel, taken)
@@ -232,4 +234,4 @@ def _rest(connection: socket.socket, seconds: float) -> None:
 def send_error(channel: Channel, error: Exception) -> None:
     """Send the error to the peer if it is still connected."""
     with suppress(PeerLost):  # The peer is gone, and will learn the reason elsewhere.
-        channel.send_json(Header(FrameKind.ERROR, channel.training), error_to_wire(error))
+        channel.reply(FrameKind.ERROR, error_to_wire(error))

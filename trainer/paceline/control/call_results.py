@@ -53,6 +53,10 @@ class CallCache:
             self._nbytes[in_steps] -= _nbytes(name, evicted)
             self.is_complete = self.is_complete and in_steps and evicted.time < call.time - MAX_REPLAY_SECONDS
 
+    def mark_incomplete(self) -> None:
+        """Record that a replacement would miss, or could not identify, the result of some call."""
+        self.is_complete = False
+
     def find(self, worker: int, incarnation: int, position: str) -> Sequence[str] | None:
         """Return the result of the call at `position` from before this incarnation joined, or None."""
         for calls in self._held.values():

@@ -1,18 +1,19 @@
 """Decide when to save, on shard 0 or the coordinator: on schedule, and before processes exit on SIGTERM."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.schedule import SaveSchedule
 from paceline.checkpoint.storage import lookup
-from paceline.control.key_value_store import KeyValueStore, Operation, Requester
+from paceline.control.key_value_store import KeyValueStore, Operations, Requester
 from paceline.control.membership import Membership
+from paceline.control.store_requests import AwaitCheckpoint, CheckpointState
 from paceline_core.launch import Launch
 
 ABSENT_SECONDS = 1.0  # After this long without a connection, no further step is expected from a worker.
@@ -25,7 +26,9 @@ class CheckpointController:
     workers whose state is not waited for. `unsaved` returns True if there are updates since the newest checkpoint, and
     `lacks_server` if a server is gone, which prevents any further update.
 
-    The termination state needs no lock: callers poll 10 times a second, so the next call sees a change that one misses.
+    The thread that decides an update starts a checkpoint, connection threads deliver its parts, and the main thread
+    polls. The termination state needs no lock: callers poll 10 times a second, so the next call sees a change that one
+    misses.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class CheckpointController:
         lacks_server: Callable[[], bool] = lambda: False,
     ) -> None:
         self.restored = resume_point.restored
-        self.operations: dict[str, Operation] = {}  # The store requests that this controller answers.
+        self.operations: Operations = {}  # The store requests that this controller answers.
         self._membership = membership
         self._completion: Completion | None = None
         self._knobs = launch.spec.knobs
@@ -60,7 +63,7 @@ class CheckpointController:
         if policy is not None and root is not None and launch.ordinal == 0:
             self._schedule = SaveSchedule(policy, newest.step if newest else resume_point.step, time.monotonic())
             self._completion = Completion(launch, root, policy.keep, parts, absent, store.firsts, record)
-            self.operations["ending"] = partial(self._answer_ending, self._completion)
+            self.operations[AwaitCheckpoint] = partial(self._answer_ending, self._completion)
         if self.restored is not None:
             record.resumed(self.restored.manifest, resume_point.seconds, len(self.restored.passed_over))
             store.set_firsts(self.restored.manifest.store)
@@ -84,10 +87,10 @@ class CheckpointController:
         """Return True if the next update should be saved regardless of the schedule."""
         return self._completion is not None and (self._requested or self._completion.is_owed) and self.idle()
 
-    def add_part(self, ordinal: int, value: Mapping[str, Any]) -> None:
+    def add_part(self, ordinal: int, report: PartReport) -> None:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
         if self._completion is not None:
-            self._completion.add_part(ordinal, value)
+            self._completion.add_part(ordinal, report)
 
     def add_worker_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:
         """Accept a worker's state for the checkpoint of `step`. A string is the reason why there is none."""
@@ -147,28 +150,28 @@ class CheckpointController:
     def _not_replaced(self, incarnations: dict[int, int]) -> set[int]:
         return {w for w, incarnation in incarnations.copy().items() if self._membership.is_newest(w, incarnation)}
 
-    def _answer_ending(self, completion: Completion, requester: Requester, ask: Mapping[str, Any]) -> dict[str, Any]:
+    def _answer_ending(self, completion: Completion, requester: Requester, request: AwaitCheckpoint) -> CheckpointState:
         """Tell a worker whether the checkpoint of `step`, for which it has sent its state, is over.
 
         A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
         is none to wait for.
         """
-        step = int(ask["step"])
+        step = request.step
         over = False
-        if ask["ends"]:
+        if request.ends:
             self._terminating[requester.worker] = requester.incarnation
         if step:
             over = not completion.makes(step)
-        elif ask["ends"]:
+        elif request.ends:
             over = self._nothing_to_wait_for(completion)
             # If one is in progress, this worker is either asked for its state or asks again.
             if not over and not completion.busy:
                 if not self._knobs.replaces_alone:
                     self._stops_all = True
                 self._requested = True
-        if over and ask["ends"]:
+        if over and request.ends:
             self._released[requester.worker] = requester.incarnation
-        return {"over": over, "saved": self._record.step}
+        return CheckpointState(over, self._record.step)
 
     def _cannot_complete(self, completion: Completion) -> bool:
         """Return True if the pending checkpoint needs a worker that is gone, and cannot be saved without it."""

@@ -3,8 +3,8 @@
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
 
+from paceline.control.messages import Checksums
 from paceline_core.errors import WeightsDiffer
 
 KEPT_STEPS = 16  # The most steps kept while some workers' checksums are missing.
@@ -14,24 +14,23 @@ Sums = dict[str, int]
 
 
 class ChecksumComparison:
-    """The workers' checksums that await comparison. Thread-safe."""
+    """The workers' checksums that await comparison. Each report connection's thread records, and the last compares."""
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
         self._steps: dict[tuple[int, int], dict[int, Sums]] = {}  # (step, optimizer group) -> worker -> checksums.
         self._lock = threading.Lock()
 
-    def record(self, worker: int, reports: Iterable[Mapping[str, Any]], gone: Collection[int] = ()) -> None:
+    def record(self, worker: int, reports: Iterable[Checksums], gone: Collection[int] = ()) -> None:
         """Record a worker's checksums, and compare once all workers except those in `gone` have reported.
 
-        Raises WeightsDiffer, or for malformed input KeyError, TypeError or ValueError.
+        Raises WeightsDiffer.
         """
         for report in reports:
-            step = (int(report["step"]), int(report["pair"]))
-            sums = {str(name): int(value) for name, value in dict(report["sums"]).items()}
+            step = report.step, report.group
             with self._lock:
                 by_worker = self._steps.setdefault(step, {})
-                by_worker[worker] = sums
+                by_worker[worker] = report.sums
                 is_complete = len(by_worker) + len(set(gone).difference(by_worker)) == self._world_size
                 if is_complete:
                     del self._steps[step]

@@ -2,14 +2,19 @@
 
 import logging
 import math
-from collections.abc import Iterable, Mapping
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from paceline.control.non_finite_gradients import GradientRecord
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core import finiteness
 from paceline_core.errors import NotFinite, WorkerQuarantined
 
+# By worker: its step, and its first parameter with a non-finite gradient, or None.
+GradientReports = Mapping[int, tuple[int, str | None]]
 MAX_QUARANTINED = 10  # The most quarantine events that /status lists.
 log = logging.getLogger("paceline")
 
@@ -35,6 +40,8 @@ class FinitenessRecord:
 
     The first loss is the one with the lowest version, which caused the others. It need not be the first to be reported,
     because reports arrive with a delay.
+
+    Report connections' threads record losses and weights, and the thread that decides an update records gradients.
     """
 
     def __init__(self, fails: bool) -> None:
@@ -45,53 +52,61 @@ class FinitenessRecord:
         self.gradients = GradientRecord(fails)
         self.quarantined: list[dict[str, Any]] = []  # Oldest first.
         self._newest: dict[int, int] = {}  # The version of each worker's last step.
+        self._lock = threading.Lock()
 
-    def record_loss(self, worker: int, row: Mapping[str, Any]) -> None:
-        """Check the loss of one step. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
-        loss = row.get("loss")
-        version = int(row["version"])
-        self._newest[worker] = version
-        if loss is None or math.isfinite(float(loss)) or worker in self.losses:
-            return
-        self.losses[worker] = NonFiniteLoss(version, worker, int(row["step"]), str(float(loss)))
-        if self.first is None or version < self.first.version:
-            self.first = self.losses[worker]
-            log.warning("%s", self.first)
+    def record_loss(self, worker: int, row: ReportedStep) -> None:
+        """Check the loss of one step."""
+        with self._lock:
+            self._newest[worker] = row.version
+            if row.loss is None or math.isfinite(row.loss) or worker in self.losses:
+                return
+            self.losses[worker] = NonFiniteLoss(row.version, worker, row.step, str(float(row.loss)))
+            if self.first is None or row.version < self.first.version:
+                self.first = self.losses[worker]
+                log.warning("%s", self.first)
 
-    def quarantine(self, workers: Iterable[int], now: float) -> dict[int, WorkerQuarantined]:
-        """Quarantine those of `workers` that alone are at fault, and return their errors. `now` is Unix time."""
-        at_fault = {w: message for w in workers if (message := self.gradients.alone_at_fault(w))}
-        for worker, message in at_fault.items():
-            self.gradients.quarantined(worker)
-            self.quarantined.append({"worker": worker, "message": message, "time": now})
-            del self.quarantined[:-MAX_QUARANTINED]
-            log.warning("%s", message)
+    def record_gradients(
+        self, group: int, reports: GradientReports, can_quarantine: Callable[[int], bool] = lambda _: False
+    ) -> dict[int, WorkerQuarantined]:
+        """Record the gradients of one decision. Quarantine workers that alone are at fault, and return their errors."""
+        with self._lock:
+            self.gradients.record(reports, group)
+            at_fault = {w: text for w in reports if (text := self.gradients.alone_at_fault(w)) and can_quarantine(w)}
+            for worker, message in at_fault.items():
+                self.gradients.quarantined(worker)
+                self.quarantined.append({"worker": worker, "message": message, "time": time.time()})
+                del self.quarantined[:-MAX_QUARANTINED]
+                log.warning("%s", message)
         return {worker: WorkerQuarantined(message) for worker, message in at_fault.items()}
 
     def record_weights(self, name: str) -> None:
         """Record that a tensor of the final weights is not finite."""
-        if self.weights is None:
-            self.weights = name
-            log.warning("%s", finiteness.of_weights(name))
+        with self._lock:
+            if self.weights is None:
+                self.weights = name
+                log.warning("%s", finiteness.of_weights(name))
 
     def check(self, training: Iterable[int]) -> None:
         """Raise NotFinite if a non-finite value must fail the training under the spec.
 
         A loss counts only once no earlier one can arrive: all `training` workers must have reported its version.
         """
-        self.gradients.check()
-        first = self.first
-        if self._fails and first and all(self._newest.get(w, 0) >= first.version for w in training):
-            raise NotFinite(str(first))
-        if self._fails and self.weights:
-            raise NotFinite(finiteness.of_weights(self.weights))
+        with self._lock:
+            self.gradients.check()
+            first = self.first
+            if self._fails and first and all(self._newest.get(w, 0) >= first.version for w in training):
+                raise NotFinite(str(first))
+            if self._fails and self.weights:
+                raise NotFinite(finiteness.of_weights(self.weights))
 
     def to_json(self) -> dict[str, Any]:
         """Return the training-wide fields of /status about non-finite values."""
         first = self.first
         first_loss = {"worker": first.worker, "step": first.step, "value": first.value} if first else None
         steps: dict[str, int] = {}  # Summed over all optimizer groups.
-        for (worker, _), streak in sorted(self.gradients.non_finite.items()):
+        with self._lock:
+            streaks = sorted(self.gradients.non_finite.items())
+        for (worker, _), streak in streaks:
             steps[f"worker-{worker}"] = steps.get(f"worker-{worker}", 0) + streak.steps
         return {
             "loss_not_finite": first_loss,

@@ -12,9 +12,11 @@ from typing import NamedTuple
 
 from paceline.control import divergence
 from paceline.control.call_results import CallCache
+from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership, worker_names
+from paceline.control.store_requests import KEY_LIMIT, Answer, Gather
 from paceline.transport.channel import Channel
-from paceline.transport.frames import FrameKind, Header
+from paceline.transport.frames import VALUE_LIMIT, FrameKind
 from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost, UsageError
 from paceline_core.events import Gathered, Gathers
@@ -61,6 +63,9 @@ class Gathering:
     `gathered` is called after each complete round, with True if a replacement could replay all calls so far.
     `in_lockstep` means that all workers make each call at the same position. `stepped` returns when a worker that is
     not waiting last made a step (time.monotonic), and `regrouping` the workers that wait for the ring to be rebuilt.
+
+    Each worker's store connection blocks its own thread in `answer`, and the main thread calls `check_deadlock`. All
+    state is under the membership's lock.
     """
 
     def __init__(
@@ -105,7 +110,7 @@ class Gathering:
         with self._membership.changed:
             round_ = self._open
             callers = set(round_.values)
-            if not (self._in_lockstep and self._membership.replacements and callers) or round_.error is not None:
+            if not (self._in_lockstep and callers and self._membership.replacements) or round_.error is not None:
                 return
             if time.monotonic() < round_.checked + DEADLOCK_SECONDS:
                 return
@@ -130,13 +135,30 @@ class Gathering:
         numbers = {sent: sent.number - ahead.get(sent.worker, 0) for sent in calls}
         newest = max(numbers.values())
         with self._membership.changed:
-            self._cache.is_complete = False
+            self._cache.mark_incomplete()
             self._gathered(False)
             for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
                 # The worker that made the newest call already has the answer to the previous one.
                 if numbers[sent] >= newest - 1:
                     call = Call(self._membership.incarnation(sent.worker), sent.number, sent.position)
                     self._enter(sent.worker, call, sent.what, sent.value)
+
+    def answer(self, requester: Requester, request: Gather) -> list[str]:
+        """Gather a worker's value, and send the result except for its last frame, which is returned."""
+        flags = request.in_steps, request.is_early, request.is_clear
+        call = Call(requester.incarnation, request.call, request.position, *flags)
+        part = list[str]()
+        length = 0
+        for value in self.gather(
+            requester.worker, call, request.function[:KEY_LIMIT], request.value, requester.channel
+        ):
+            if part and length + len(value) > VALUE_LIMIT:  # Escaping may make a frame four times as long.
+                requester.channel.reply(FrameKind.VALUE, Answer(part, more=True))
+                part = []
+                length = 0
+            part.append(value)
+            length += len(value)
+        return part
 
     def gather(self, worker: int, call: Call, what: str, value: str, peer: Channel) -> Sequence[str]:
         """Wait for all values and return them in rank order. Raises UsageError, or PeerLost naming missing workers."""
@@ -166,7 +188,7 @@ class Gathering:
             while not self._membership.wait_for(lambda: self._decided(round_), self._timeout, peer):
                 if time.monotonic() > self._stepped() + self._timeout:
                     break
-                peer.send_json(Header(FrameKind.WAITING, peer.training), {})
+                peer.reply(FrameKind.WAITING)
             if not self._complete(round_) and self._membership.failure is not None:
                 raise self._membership.failure
             if not self._complete(round_) and round_.error is None:
@@ -219,7 +241,8 @@ class Gathering:
         incarnations = {worker: call.incarnation for worker, call in round_.calls.items()}
         positions = {worker: call.position for worker, call in round_.calls.items()}
         values = [round_.values[worker] for worker in sorted(round_.values)]
-        self._cache.is_complete = self._cache.is_complete and all(call.is_clear for call in round_.calls.values())
+        if not all(call.is_clear for call in round_.calls.values()):
+            self._cache.mark_incomplete()
         self._cache.keep(values, incarnations, positions, all(call.in_steps for call in round_.calls.values()))
         self._gathered(self._cache.is_complete)
         self._membership.changed.notify_all()

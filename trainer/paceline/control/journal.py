@@ -8,73 +8,135 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
-from paceline.transport.frames import VALUE_LIMIT
+import msgspec
+
+from paceline.control.messages import Checksums
+from paceline.control.store_requests import (
+    AddToKey,
+    AfterStep,
+    CompareAndSet,
+    CompareText,
+    DeleteKey,
+    FirstValue,
+    Gather,
+    Meet,
+    NonFiniteStep,
+    Regroup,
+    Request,
+    SetKey,
+    StepEnded,
+)
+from paceline.transport.frames import VALUE_LIMIT, to_json
+from paceline.transport.messages import Message, Number
 from paceline_core.launch import Launch
 
-Entry = dict[str, Any]
-# How many of the newest `agree` and `first` entries are kept.
+# How many of the newest `CompareText` and `FirstValue` entries are kept.
 COMPARED = 64
 FIRSTS = 20_000
 SAVE_ANSWERS = 256  # Kept for workers that are behind, which is at most one answer for each optimizer.
+Named = TypeVar("Named", FirstValue, CompareText)
+
+
+class RingFormed(Message, frozen=True, tag_field="op", tag="regroup"):
+    """The newest ring that this worker has joined, and the missing workers with the first incarnation to admit."""
+
+    generation: int
+    without: dict[int, int]
+
+
+class StepAnswered(Message, frozen=True, tag_field="op", tag="save"):
+    """The coordinator's instructions after a step."""
+
+    step: int
+    answer: AfterStep
+
+
+class ValuesReported(Message, frozen=True, tag_field="op", tag="reported"):
+    """The newest of each value that the script has reported."""
+
+    values: dict[str, Number]
+
+
+class WeightsReported(Message, frozen=True, tag_field="op", tag="weights"):
+    """An optimizer group's newest checksums."""
+
+    checksums: Checksums
+
+
+Entry = (
+    Meet
+    | RingFormed
+    | SetKey
+    | AddToKey
+    | FirstValue
+    | CompareText
+    | Gather
+    | NonFiniteStep
+    | StepAnswered
+    | ValuesReported
+    | WeightsReported
+)
 
 
 class Journal:
-    """One worker's journal, shared by all its connections. The methods are thread-safe."""
+    """One worker's journal. The training thread and the control client's thread record, and either may replay."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[str, Any], Entry] = {}
+        self._entries: dict[tuple[type, Any], Entry] = {}  # By type and key.
         # By name, with the newest last.
-        self._firsts = dict[str, Entry]()
-        self._compared = dict[str, Entry]()
-        self._saves = deque[Entry](maxlen=SAVE_ANSWERS)
+        self._firsts = dict[str, FirstValue]()
+        self._compared = dict[str, CompareText]()
+        self._saves = deque[StepAnswered](maxlen=SAVE_ANSWERS)
         self._lock = threading.Lock()
 
-    def requested(self, request: Mapping[str, Any]) -> None:
+    def requested(self, request: Request[Any]) -> None:
         """Record a request that is about to be sent."""
         with self._lock:
-            if request["op"] == "gather":  # Keep the previous call too, because some workers may still lack its answer.
-                self._entries["gather", request["call"]] = dict(request)
-                self._entries.pop(("gather", request["call"] - 2), None)
-            elif request["op"] == "gradients":
-                self._entries["gradients", None] = dict(request)
+            match request:
+                case Gather():  # Keep the previous call too, because some workers may still lack its answer.
+                    self._put(request, request.call)
+                    self._entries.pop((Gather, request.call - 2), None)
+                case NonFiniteStep():
+                    self._put(request)
 
-    def answered(self, request: Mapping[str, Any], answer: Any) -> None:
+    def answered(self, request: Request[Any], answer: Any) -> None:
         """Record the answer to a request."""
-        op = request["op"]
         with self._lock:
-            if op in ("set", "compare_set"):
-                value = request["value"] if op == "set" else answer
-                self._entries["set", request["key"]] = {"op": "set", "key": request["key"], "value": value}
-            elif op == "add":
-                before = self._entries.get(("add", request["key"]), {"amount": 0})
-                self._entries["add", request["key"]] = {**request, "amount": before["amount"] + request["amount"]}
-            elif op == "delete":
-                self._forget(lambda key: key == request["key"])
-            elif op == "first":
-                _keep(self._firsts, {"op": op, "name": request["name"], "value": answer}, FIRSTS)
-            elif op == "agree":
-                _keep(self._compared, dict(request), COMPARED)
-            elif op == "regroup" and answer is not None:
-                known = {name: answer[name] for name in ("generation", "without")}
-                self._entries["regroup", None] = {"op": op, **known}
-                self._forget(lambda key: key.startswith(f"generation-{request['before']}/"))
-            elif op == "save":
-                self._saves.append({**request, "answer": answer})
-            elif op == "met":
-                self._entries[op, None] = {**request, "answer": answer}
+            match request:
+                case SetKey():
+                    self._put(request, request.key)
+                case CompareAndSet():
+                    self._put(SetKey(request.key, answer), request.key)
+                case AddToKey():
+                    before = self._entries.get((AddToKey, request.key))
+                    amount = request.amount + (before.amount if isinstance(before, AddToKey) else 0)
+                    self._put(AddToKey(request.key, amount), request.key)
+                case DeleteKey():
+                    self._forget(lambda key: key == request.key)
+                case FirstValue():
+                    _keep(self._firsts, msgspec.structs.replace(request, value=answer), FIRSTS)
+                case CompareText():
+                    _keep(self._compared, request, COMPARED)
+                case Regroup() if answer is not None:
+                    self._put(RingFormed(answer.generation, answer.without))
+                    self._forget(lambda key: key.startswith(f"generation-{request.before}/"))
+                case StepEnded():
+                    self._saves.append(StepAnswered(request.step, answer))
+                case Meet():
+                    self._put(request)
 
-    def reported(self, values: Mapping[str, float]) -> None:
+    def reported(self, values: Mapping[str, Number]) -> None:
         """Record values that the script reported."""
         with self._lock:
-            before = self._entries.get(("reported", None), {"values": {}})["values"]
-            self._entries["reported", None] = {"op": "reported", "values": before | values}
+            before = self._entries.get((ValuesReported, None))
+            self._put(ValuesReported({**(before.values if isinstance(before, ValuesReported) else {}), **values}))
 
-    def weights(self, checksums: Mapping[str, Any]) -> None:
+    def weights(self, checksums: Checksums) -> None:
         """Record an optimizer group's weight checksums."""
         with self._lock:
-            self._entries["weights", checksums["pair"]] = {"op": "weights", "told": checksums}
+            self._put(WeightsReported(checksums), checksums.group)
 
     def parts(self) -> Iterator[list[Entry]]:
         """Yield all entries, in parts that fit into frames."""
@@ -83,7 +145,7 @@ class Journal:
         part = list[Entry]()
         size = 0
         for entry in entries:
-            length = len(str(entry))
+            length = len(to_json(entry))
             if part and size + length > VALUE_LIMIT:
                 yield part
                 part = []
@@ -92,16 +154,19 @@ class Journal:
             size += length
         yield part
 
+    def _put(self, entry: Entry, key: object = None) -> None:
+        self._entries[type(entry), key] = entry
+
     def _forget(self, which: Callable[[str], bool]) -> None:
-        for kind, key in [entry for entry in self._entries if entry[0] in ("set", "add")]:
+        for kind, key in [entry for entry in self._entries if entry[0] in (SetKey, AddToKey)]:
             if which(key):
                 del self._entries[kind, key]
 
 
-def _keep(entries: dict[str, Entry], entry: Entry, most: int) -> None:
+def _keep(entries: dict[str, Named], entry: Named, most: int) -> None:
     """Store an entry as the newest, and drop the oldest beyond `most`."""
-    entries.pop(entry["name"], None)
-    entries[entry["name"]] = entry
+    entries.pop(entry.name, None)
+    entries[entry.name] = entry
     if len(entries) > most:
         del entries[next(iter(entries))]
 

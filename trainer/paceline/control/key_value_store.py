@@ -1,6 +1,5 @@
-"""The workers' shared state: rendezvous keys, texts to compare, and values gathered from all workers."""
+"""The workers' shared state: rendezvous keys, worker 0's first values, and texts to compare."""
 
-import base64
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
@@ -8,28 +7,28 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
-from paceline.control.gathering import Call, Gathering
+from paceline.control import store_requests as requests
 from paceline.control.membership import Membership, worker_names
+from paceline.control.store_requests import ANY_REQUEST, KEY_LIMIT, Answer, Request
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
 from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError, RingMadeAnew, UsageError
 from paceline_core.limits import START, STEP, Limit
 
-KEY_LIMIT = 1024  # Maximum characters in a key.
 # The store's capacity: a base amount, an amount per pair of workers, and an upper limit.
 FIRST_BYTES = 32 << 20
 PAIR_BYTES = 256
 TOTAL_LIMIT = 256 << 20
 KEY_BYTES = 256  # The overhead per key, in addition to its characters and its value.
-CHANGES = ("set", "add", "compare_set", "delete")  # These requests are numbered, so that each runs only once.
+# These requests are numbered, so that each runs only once.
+WRITES = (requests.SetKey, requests.AddToKey, requests.CompareAndSet, requests.DeleteKey)
 FIRST = "paceline/first/"  # The key prefix for first values: the first value that worker 0 sent under each name.
 KEPT_FIRSTS = 20_000  # For each kind of numbered name.
 COUNTER_LIMIT = 1 << 62
 COMPARISONS = 4096  # Only the newest are kept.
-REPLY_CHARACTERS = VALUE_LIMIT  # Gathered characters per frame. A backslash in them takes four bytes.
-Ask = dict[str, Any]
-Operation = Callable[["Requester", Ask], Any]
+Operation = Callable[["Requester", Any], Any]
+Operations = dict[type[Request[Any]], Operation]  # Each operation takes a request of the type that is its key.
 
 
 @dataclass(frozen=True)
@@ -43,7 +42,10 @@ class Requester:
 
 
 class Keys:
-    """The store's keys and values. Every wait has a timeout, and ends if the training fails."""
+    """The store's keys and values. Every wait has a timeout, and ends if the training fails.
+
+    The threads of all store connections share it, under the membership's lock.
+    """
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -174,112 +176,70 @@ class Comparisons:
 
 
 class KeyValueStore:
-    """The store on shard 0 or the coordinator. It serves every worker's store connection."""
+    """The store on shard 0 or the coordinator. Each store connection's thread runs `serve`, and may block in it."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        timeout: float,
-        gathering: Gathering,
-        left: Callable[[int, int], None] = lambda *_: None,
-        gpu_unused: Callable[[int], None] = lambda _: None,
-    ) -> None:
+    def __init__(self, membership: Membership, timeout: float) -> None:
         self._membership = membership
         self._timeout = timeout
-        self._left = left
-        self.keys = Keys(membership)
+        self.keys = keys = Keys(membership)
         self.comparisons = Comparisons()
         # Each worker's last write: incarnation, request number and answer.
         self._changed: dict[int, tuple[int, int, Any]] = {}
         self._changing = threading.Lock()
         self._newest = Counter[str]()  # For each kind of numbered name, the highest number that worker 0 has used.
-        self.gathering = gathering
-        self._operations: dict[str, Operation] = {
-            "set": lambda _, ask: self.keys.set(str(ask["key"]), base64.b64decode(ask["value"])),
-            "get": self._get,
-            "wait": lambda requester, ask: self.keys.wait(
-                [str(k) for k in ask["keys"]], self._limit(ask), requester.channel
-            ),
-            "check": lambda _, ask: self.keys.check([str(k) for k in ask["keys"]]),
-            "add": lambda _, ask: self.keys.add(str(ask["key"]), int(ask["amount"])),
-            "compare_set": self._compare_set,
-            "delete": lambda _, ask: self.keys.delete(str(ask["key"])),
-            "count": lambda *_: self.keys.count(),
-            "first": self._first,
-            "agree": self._compare_texts,
-            "leave": self._leave,
-            "allow_waits": self._allow_waits,
-            "gpu_unused": lambda requester, _: gpu_unused(requester.worker),
-            "irreplaceable": lambda requester, _: membership.irreplaceable.add(requester.worker),
+        self._operations: Operations = {
+            requests.SetKey: lambda _, request: keys.set(request.key, request.value),
+            requests.GetKeys: self._get,
+            requests.WaitForKeys: self._wait,
+            requests.CheckKeys: lambda _, request: keys.check(request.keys),
+            requests.AddToKey: lambda _, request: keys.add(request.key, request.amount),
+            requests.CompareAndSet: lambda _, request: keys.compare_set(request.key, request.expected, request.desired),
+            requests.DeleteKey: lambda _, request: keys.delete(request.key),
+            requests.CountKeys: lambda *_: keys.count(),
+            requests.FirstValue: self._first,
+            requests.CompareText: self._compare_texts,
         }
 
-    def serve(self, channel: Channel, hello: Header, _: Ask, extra: Mapping[str, Operation]) -> None:
+    def serve(self, channel: Channel, hello: Header, _: dict[str, Any], extra: Operations) -> None:
         """Serve one worker until its connection ends. `extra` holds the operations that other components answer."""
+        operations = self._operations | extra
         self._membership.connected(hello.worker, hello.incarnation)
         try:
-            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            channel.reply(FrameKind.READY)
             while True:
                 header = channel.header(idle=True)
                 requester = Requester(header.worker, header.incarnation, header.step, channel)
-                self._answer(requester, channel.json(header), extra)
+                self._answer(requester, channel.message(header, ANY_REQUEST), operations)
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 
-    def _answer(self, requester: Requester, ask: Ask, extra: Mapping[str, Operation]) -> None:
+    def _answer(self, requester: Requester, request: Request[Any], operations: Operations) -> None:
+        operation = operations.get(type(request))
+        if operation is None:
+            raise ProtocolError("bad_payload", f"this store does not answer {type(request).__name__}")
         try:
-            if ask.get("op") == "gather":
-                self._gather(requester, ask)
-                return
-            operation = self._operations.get(str(ask["op"])) or extra.get(str(ask["op"]))
-            if operation is None:
-                raise ProtocolError("bad_payload", f"unknown operation {ask['op']!r}")
-            value = self._once(operation, requester, ask) if ask["op"] in CHANGES else operation(requester, ask)
+            is_write = isinstance(request, WRITES)
+            value = self._once(operation, requester, request) if is_write else operation(requester, request)
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"malformed STORE: {error}") from error
-        _reply(requester.channel, {"value": value})
+            raise ProtocolError("bad_payload", f"invalid {type(request).__name__}: {error}") from error
+        requester.channel.reply(FrameKind.VALUE, Answer(value))
 
-    def _once(self, operation: Operation, requester: Requester, ask: Ask) -> Any:
+    def _once(self, operation: Operation, requester: Requester, request: Request[Any]) -> Any:
         """Run a write only once, even if it is resent because the connection broke before the answer arrived."""
         with self._changing:
             incarnation, number, answer = self._changed.get(requester.worker, (-1, 0, None))
             if (requester.incarnation, requester.number) != (incarnation, number) or not requester.number:
-                answer = operation(requester, ask)
+                answer = operation(requester, request)
                 self._changed[requester.worker] = requester.incarnation, requester.number, answer
         return answer
 
-    def _gather(self, requester: Requester, ask: Ask) -> None:
-        """Reply with every worker's value in rank order, in as many frames as needed."""
-        position = str(ask["place"])
-        function = str(ask["what"])[:KEY_LIMIT]
-        if len(position) > KEY_LIMIT:
-            raise ValueError(f"a call position of {len(position)} characters is too long")
-        flags = (bool(ask[name]) for name in ("in_steps", "is_early", "is_clear"))
-        call = Call(requester.incarnation, int(ask["call"]), position, *flags)
-        value = _small(ask["value"])
-        values = self.gathering.gather(requester.worker, call, function, value, requester.channel)
-        part = list[str]()
-        length = 0
-        for value in values:
-            if part and length + len(value) > REPLY_CHARACTERS:
-                _reply(requester.channel, {"value": part, "more": True})
-                part = []
-                length = 0
-            part.append(value)
-            length += len(value)
-        _reply(requester.channel, {"value": part})
+    def _get(self, requester: Requester, request: requests.GetKeys) -> list[bytes]:
+        values = self.keys.get(request.keys, self._limit(request.timeout), requester.channel)
+        ends = accumulate((len(value) + 2) // 3 * 4 for value in values)  # Their lengths in Base64.
+        return values[: max(1, sum(end <= VALUE_LIMIT for end in ends))]
 
-    def _get(self, requester: Requester, ask: Ask) -> list[str]:
-        """Return the values of as many leading keys as fit into one frame."""
-        values = [
-            _text(value) for value in self.keys.get([*map(str, ask["keys"])], self._limit(ask), requester.channel)
-        ]
-        ends = accumulate(map(len, values))
-        return values[: max(1, sum(end <= REPLY_CHARACTERS for end in ends))]
-
-    def _compare_set(self, _: Requester, ask: Ask) -> str:
-        expected = base64.b64decode(ask["expected"])
-        desired = base64.b64decode(ask["desired"])
-        return _text(self.keys.compare_set(str(ask["key"]), expected, desired))
+    def _wait(self, requester: Requester, request: requests.WaitForKeys) -> None:
+        self.keys.wait(request.keys, self._limit(request.timeout), requester.channel)
 
     def firsts(self) -> dict[str, str]:
         """Return the first value that worker 0 sent under each name, as `_first` returns it."""
@@ -291,16 +251,15 @@ class KeyValueStore:
         for name, value in firsts.items():
             self._set_first(name, value)
 
-    def _first(self, requester: Requester, ask: Ask) -> str:
+    def _first(self, requester: Requester, request: requests.FirstValue) -> str:
         """Return the first value that worker 0 sent under a name. Its replacements get the same value."""
-        name = str(ask["name"])
-        value = _small(ask["value"])
         if requester.worker == 0 or 0 in self._membership.dropped:
-            return self._set_first(name, value)
-        kind, number = _numbered(name)
+            return self._set_first(request.name, request.value)
+        kind, number = _numbered(request.name)
         if number <= self._newest[kind] - KEPT_FIRSTS:
-            return value
-        return self.keys.get_from(0, f"{FIRST}{name}", self._timeout, str(ask["waits_for"]), requester.channel).decode()
+            return request.value
+        key = f"{FIRST}{request.name}"
+        return self.keys.get_from(0, key, self._timeout, request.waits_for, requester.channel).decode()
 
     def _set_first(self, name: str, value: str) -> str:
         """Set a first value and return it. Old numbered names expire: a script may use one per round for days."""
@@ -310,44 +269,18 @@ class KeyValueStore:
             self.keys.delete(f"{FIRST}{kind}/{number - KEPT_FIRSTS}")
         return self.keys.compare_set(f"{FIRST}{name}", b"", value.encode()).decode()
 
-    def _compare_texts(self, requester: Requester, ask: Ask) -> int | None:
-        name = str(ask["name"])
-        text = str(ask["text"])
-        if len(name) + len(text) > KEY_LIMIT:
+    def _compare_texts(self, requester: Requester, request: requests.CompareText) -> int | None:
+        if len(request.name) + len(request.text) > KEY_LIMIT:
             raise ValueError(f"the name and text are longer than {KEY_LIMIT} characters")
-        return self.comparisons.differs_from(requester.worker, name, text)
+        return self.comparisons.differs_from(requester.worker, request.name, request.text)
 
-    def _allow_waits(self, _: Requester, ask: Ask) -> None:
-        self._membership.script_timeout = max(self._membership.script_timeout, float(ask["seconds"]))
-
-    def _leave(self, requester: Requester, _: Ask) -> None:
-        """Mark a worker as finished. This is for scripts that use the store but never distribute a model."""
-        if self._membership.is_newest(requester.worker, requester.incarnation):
-            self._left(requester.worker, requester.incarnation)
-            self._membership.leave(requester.worker, requester.incarnation)
-
-    def _limit(self, ask: Ask) -> float:
-        timeout = float(ask.get("timeout", self._timeout))
-        if not timeout >= 0:
-            raise ValueError(f"invalid timeout {timeout}")
-        return Limit(timeout, f"{START} or {STEP}") if timeout < self._timeout else self._timeout
-
-
-def _reply(channel: Channel, value: Ask) -> None:
-    channel.send_json(Header(FrameKind.VALUE, channel.training), value)
+    def _limit(self, timeout: float | None) -> float:
+        return (
+            Limit(timeout, f"{START} or {STEP}") if timeout is not None and timeout < self._timeout else self._timeout
+        )
 
 
 def _numbered(name: str) -> tuple[str, int]:
     """Split a name into its kind and its number, which is 0 if there is none."""
     kind, _, number = name.rpartition("/")
     return (kind, int(number)) if number.isdecimal() else (name, 0)
-
-
-def _text(value: bytes) -> str:
-    return base64.b64encode(value).decode()
-
-
-def _small(value: object) -> str:
-    if not isinstance(value, str) or len(value) > VALUE_LIMIT:
-        raise ValueError(f"a value must be a string of at most {VALUE_LIMIT} characters")
-    return value

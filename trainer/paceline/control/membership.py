@@ -1,12 +1,12 @@
-"""Track the model that the workers agree on, and which workers are connected, have left or are lost."""
+"""Keep the record of each worker: whether it is connected, how far its script is, and whether it is lost."""
 
 import math
 import threading
 import time
 from collections.abc import Callable, Collection, Container, Iterable
-from dataclasses import dataclass
-from enum import Enum, auto
 
+from paceline.control.member import Activity, Member, SnapshotAge, Status
+from paceline.control.shares import Share
 from paceline.model.signature import Signature
 from paceline.transport import process_port
 from paceline.transport.channel import Channel
@@ -20,34 +20,12 @@ PROBE_SECONDS = 0.5  # The interval between liveness probes. Each takes a slot i
 SILENT_END = "if it was not killed or disconnected, its script called os._exit() or os.exec*(): return normally instead"
 
 
-class Status(Enum):
-    """A stage of a worker's lifecycle."""
-
-    AWAITED = auto()  # It has not connected yet.
-    CONNECTED = auto()
-    DISCONNECTED = auto()  # Its last connection, or last report connection, broke, and its grace period is running.
-    LOST = auto()
-    LEFT = auto()  # It has finished.
-
-
-@dataclass
-class Member:
-    """The record of one rank, which successive processes (incarnations) may hold."""
-
-    status: Status = Status.AWAITED
-    since: float = 0.0  # When it was disconnected or declared lost (time.monotonic).
-    incarnation: int = 0  # The newest.
-    has_connected: bool = False
-    connections: int = 0
-    reports: tuple[int, int] = (-1, 0)  # The incarnation that reports, and its number of report connections.
-    port: tuple[str, int] | None = None  # The address that the process listens on while it is alive.
-    seen_alive: float = -math.inf  # When that port was last seen open.
-    has_exited: bool = False  # Its process has exited, although connections may still be open.
-    has_vanished: bool = False  # Its machine stopped responding without closing a connection.
-
-
 class Membership:
-    """The membership state of one training. Thread-safe; `changed` is notified of each change."""
+    """The records of all workers of one training.
+
+    Connection threads record what their workers do, and the server's main thread declares workers lost and drops them.
+    `changed` is the lock for both, and is notified of each change that a connection thread may be waiting for.
+    """
 
     def __init__(
         self,
@@ -65,10 +43,9 @@ class Membership:
         self.members = {worker: Member() for worker in range(world_size)}
         # An index of `members`. Every waiting worker reads it on every change, so that must not scan all records.
         self._by_status = {status: set[int]() for status in Status} | {Status.AWAITED: set(self.members)}
-        self.started = set[int]()  # Workers that may have done some work. In a ring, that starts once all have met.
+        self.left_out = set[int]()  # An index of `Member.is_left_out`.
+        self._training = 0  # The number of workers whose activity is TRAINING.
         self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
-        self.replacements = set[int]()  # Workers whose process has taken the place of one that had started.
-        self.irreplaceable = set[int]()  # Workers whose loss restarts the whole training, in any strategy.
         self.script_timeout = 0.0  # The longest timeout that a script has passed to init_process_group, in seconds.
         self.signatures: dict[int, Signature] = {}  # Worker 0's, by optimizer group.
         self.failure: Exception | None = None
@@ -84,6 +61,29 @@ class Membership:
     def lost(self) -> set[int]:
         """Return the workers that are declared lost and have not been replaced."""
         return self._with_status(Status.LOST)
+
+    @property
+    def started(self) -> set[int]:
+        """Return the workers that may have done some work."""
+        return {worker for worker, member in self.members.items() if member.has_started}
+
+    @property
+    def replacements(self) -> set[int]:
+        """Return the workers whose process has replaced one that had started."""
+        return {worker for worker, member in self.members.items() if member.is_replacement}
+
+    def all_train(self) -> bool:
+        """Return True if every worker is training."""
+        return self._training == self.world_size
+
+    def total_steps(self) -> int | None:
+        """Return the sum of the workers' declared steps, or None if one has declared none."""
+        totals = [member.total_steps or 0 for member in self.members.values()]
+        return sum(totals) if all(totals) else None
+
+    def _set_activity(self, member: Member, activity: Activity) -> None:
+        self._training += (activity is Activity.TRAINING) - (member.activity is Activity.TRAINING)
+        member.activity = activity
 
     def _with_status(self, *statuses: Status) -> set[int]:
         with self.changed:
@@ -149,14 +149,14 @@ class Membership:
                 member.incarnation = incarnation
                 member.port = None
                 member.has_exited = False
-            if is_replacement and member.has_connected and worker in self.started:
-                self.replacements.add(worker)
+            if is_replacement and member.has_connected and member.has_started:
+                member.is_replacement = True
             member.connections += 1
             member.has_connected = True
             member.has_vanished = False
             if not self._in_ring:
                 self.dropped.discard(worker)
-                self.started.add(worker)
+                member.has_started = True
             has_left = member.status is Status.LEFT and not is_replacement
             lacks_reports = member.status is Status.DISCONNECTED and member.reports == (incarnation, 0)
             if not has_left and not lacks_reports:
@@ -194,6 +194,96 @@ class Membership:
                 if count == 1:
                     self._start_grace(worker, -math.inf if has_vanished else time.monotonic())
 
+    def adopt_model(self, signature: Signature) -> None:
+        """Take a signature as worker 0's, unless that is known."""
+        with self.changed:
+            self.signatures.setdefault(0, signature)
+            self.changed.notify_all()
+
+    def start_all(self) -> None:
+        """Record that every worker may have done some work, because a ring's workers have met."""
+        with self.changed:
+            for member in self.members.values():
+                member.has_started = True
+            self.changed.notify_all()
+
+    def joined(self, worker: int, total_steps: int | None) -> None:
+        """Record that a worker trains the agreed model."""
+        with self.changed:
+            member = self.members[worker]
+            member.total_steps = total_steps or member.total_steps
+            self._set_activity(member, Activity.TRAINING)
+
+    def pushed(self, worker: int) -> None:
+        """Record that a worker has sent gradients. This is on every update's path, and needs no lock."""
+        self.members[worker].has_pushed = True
+
+    def snapshot_stored(self, worker: int, step: int | None) -> None:
+        """Record that a worker's snapshot after `step` updates is stored. None means that it was discarded."""
+        with self.changed:
+            self.members[worker].snapshot = None if step is None else SnapshotAge(step, time.monotonic())
+            self.members[worker].is_left_out = False
+            self.left_out.discard(worker)
+
+    def declare_irreplaceable(self, worker: int) -> None:
+        """Record that the loss of this worker must restart the whole training."""
+        with self.changed:
+            self.members[worker].is_irreplaceable = True
+
+    def allow_waits(self, seconds: float) -> None:
+        """Record a timeout that a script has passed to init_process_group."""
+        with self.changed:
+            self.script_timeout = max(self.script_timeout, seconds)
+
+    def refuse(self, worker: int, incarnation: int, error: PacelineError) -> None:
+        """Have `check_not_refused` raise `error` for this process. It is called within updates, and needs no lock."""
+        self.members[worker].refusal = incarnation, error
+
+    def check_not_refused(self, worker: int, incarnation: int) -> None:
+        """Raise the stored error if this process has been refused."""
+        refusal = self.members[worker].refusal
+        if refusal is not None and refusal[0] == incarnation:
+            raise refusal[1]
+
+    def record_share(self, worker: int, steps: int, was_replaced: bool) -> dict[int, Share] | None:
+        """Record the steps of a worker whose script has ended. After the last worker, return every worker's share."""
+        with self.changed:
+            self.members[worker].share = Share(steps, self.members[worker].total_steps, was_replaced)
+            if not all(member.share or member.activity is Activity.LOST for member in self.members.values()):
+                return None
+            return {rank: member.share for rank, member in self.members.items() if member.share}
+
+    def script_ended(self, worker: int, is_done: bool) -> None:
+        """Record that a worker's script has ended, so that its exit is expected."""
+        with self.changed:
+            member = self.members[worker]
+            member.port = None
+            member.is_done = is_done
+            self._set_activity(member, Activity.FINISHED)
+
+    def announce_lost(self, worker: int, incarnation: int) -> None:
+        """Show a worker as lost in /status, which is how its supervisor learns that it needs a replacement."""
+        with self.changed:
+            member = self.members[worker]
+            member.lost = incarnation, time.monotonic()
+            self._set_activity(member, Activity.LOST)
+
+    def leave_out(self, worker: int) -> None:
+        """Record that the others train without a dropped worker, so that its replacement's replay stops growing."""
+        with self.changed:
+            self.members[worker].is_left_out = True
+            self.left_out.add(worker)
+
+    def readmit(self, workers: Iterable[int]) -> None:
+        """Record that these workers are in a ring, which ends the absence of any that were dropped."""
+        with self.changed:
+            self.dropped.difference_update(workers)
+
+    def finished_without(self, worker: int) -> None:
+        """Record that the others finished the training without a lost worker, so it needs no replacement."""
+        with self.changed:
+            self.members[worker].is_dispensable = True
+
     def mark_overdue(self, worker: int) -> None:
         """Mark as overdue a worker that trained before this process started and has not reconnected in time."""
         with self.changed:
@@ -221,11 +311,6 @@ class Membership:
         if self._in_ring:
             arguments = worker, incarnation, host, port
             threading.Thread(target=self._await_end, args=arguments, name="process-end", daemon=True).start()
-
-    def unwatch_process(self, worker: int) -> None:
-        """Stop watching a worker's process, because its script has finished and its exit is expected."""
-        with self.changed:
-            self.members[worker].port = None
 
     def _await_end(self, worker: int, incarnation: int, host: str, port: int) -> None:
         """Wait for a ring worker's process to exit, so that the others know at once. They may notice it 0.1 s later."""
@@ -295,7 +380,7 @@ class Membership:
 
     def dispensable(self) -> set[int]:
         """Return the absent workers without which a checkpoint may be completed."""
-        return self.left | (self.lost - self.irreplaceable)
+        return self.left | {worker for worker in self.lost if not self.members[worker].is_irreplaceable}
 
     def drop_lost(self, minimum: int, seconds: float, ready: Collection[int] = ()) -> list[tuple[int, int]]:
         """Drop workers that have been lost for `seconds`, while `minimum` remain. Returns (worker, incarnation) tuples.
@@ -314,7 +399,7 @@ class Membership:
         """Return the workers that a ring continues without. Empty with parameter servers."""
         return self.dropped if self._in_ring else set()
 
-    def restore_dropped(self, worker: int, incarnation: int) -> None:
+    def restore_dropped(self, worker: int, incarnation: int, version: int) -> None:
         """Record a worker that was dropped before this process started. Admit only `incarnation` or later."""
         with self.changed:
             member = self.members[worker]
@@ -322,6 +407,10 @@ class Membership:
             member.incarnation = max(incarnation, member.incarnation)
             if not member.connections and member.status in (Status.AWAITED, Status.DISCONNECTED):
                 self._set_status(worker, Status.LOST, time.monotonic())
+            if member.activity is Activity.WAITING:
+                self.announce_lost(worker, incarnation - 1)
+            self.snapshot_stored(worker, version)  # Its replacement resumes from another worker's snapshot.
+            self.leave_out(worker)
 
     def not_waited_for(self) -> set[int]:
         """Return the workers that have left or are dropped. Any other lost worker is replaced or ends the training."""
@@ -434,8 +523,3 @@ def worker_names(workers: Iterable[int]) -> str:
 def superseded(worker: int) -> PlaceTaken:
     """Return the error for a process that has been replaced."""
     return PlaceTaken(f"this process of worker-{worker} has been replaced by a newer one")
-
-
-def lost(worker: int) -> PacelineError:
-    """Return the error for a lost worker that the others cannot continue without."""
-    return PeerLost(f"worker-{worker} was lost: its connections broke and it did not come back; {SILENT_END}")

@@ -31,7 +31,6 @@ class GradientRecord:
 
     If `fails` is True, `check` then raises.
 
-
     Steps and streaks are counted per optimizer group, so finite steps in one group do not end a streak in another.
 
     A worker can be quarantined again only after its replacement has passed the predecessor's last step. Until then the

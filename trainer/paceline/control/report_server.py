@@ -4,29 +4,26 @@ import mmap
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from paceline.checkpoint.commit import LAST, REASON_LENGTH
 from paceline.checkpoint.storage.checkpoint_folder import reason
-from paceline.control import divergence
+from paceline.control import divergence, worker_loss
 from paceline.control.checkpoint_controller import CheckpointController
 from paceline.control.checksum_comparison import ChecksumComparison
-from paceline.control.membership import Membership, lost
-from paceline.control.snapshot_store import ANY, SnapshotStore
-from paceline.model.signature import Signature
-from paceline.telemetry.server import reported_rows
-from paceline.telemetry.server.reported_rows import checked, whole
-from paceline.telemetry.server.training_status import TrainingStatus
+from paceline.control.messages import NAME_LENGTH, Checksums, Leave, Report, ReportHello, ServerTime
+from paceline.control.plane import ControlPlane
+from paceline.control.snapshot_store import ANY
+from paceline.control.worker_loss import Admission
 from paceline.terminal.text import printable
-from paceline.transport import process_port
 from paceline.transport.channel import Channel
-from paceline.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header, number
+from paceline.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
+from paceline.transport.messages import parse
 from paceline_core.errors import CheckpointDamaged, NotFinite, ProtocolError, UsageError, WeightsDiffer
 
 STATE_BYTES = 64 << 20  # A worker's checkpoint state above this size is held in a file instead of in memory.
 STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent to workers.
-NAME_LENGTH = 500  # Maximum characters in a tensor's name.
 
 
 class SnapshotMirror(Protocol):
@@ -39,33 +36,34 @@ class SnapshotMirror(Protocol):
         """Handle the final state of a worker that has finished."""
 
 
-class Reports:
-    """The handler for every worker's report connection, on shard 0 or the coordinator."""
+class ReportServer:
+    """The other end of every worker's `ControlClient`, on shard 0 or the coordinator.
+
+    Each report connection's thread runs `serve`. `leave` stops the training from waiting for a finished worker, and
+    `decided_steps` returns a worker's number of decided steps, or 0 if that is the update count.
+    """
 
     def __init__(
         self,
-        membership: Membership,
-        training_status: TrainingStatus,
+        plane: ControlPlane,
         *,
-        left: Callable[[int, int], None],
+        leave: Callable[[int, int], None],
         fail: Callable[[Exception], None],
         states: CheckpointController,
-        snapshots: SnapshotStore | None,
         decided_steps: Callable[[int], int],
         mirror: SnapshotMirror | None,
         snapshot_source: Callable[[int], int] = lambda worker: worker,
     ) -> None:
-        self._snapshot_source = snapshot_source  # Returns the rank whose snapshot a worker resumes from.
-        self._mirror = mirror
-        self._snapshots = snapshots  # Set if lost workers are replaced.
-        self._decided_steps = (
-            decided_steps  # Returns a worker's number of decided steps; 0 means the same as the update count.
-        )
-        self._states = states
+        self._plane = plane
+        self._membership = membership = plane.membership
+        self._statistics = plane.statistics
+        self._snapshots = plane.snapshots  # Set if lost workers are replaced.
+        self._leave = leave
         self._fail = fail
-        self._membership = membership
-        self._training_status = training_status
-        self._left = left
+        self._states = states
+        self._decided_steps = decided_steps
+        self._mirror = mirror
+        self._snapshot_source = snapshot_source  # Returns the rank whose snapshot a worker resumes from.
         self._checksums = ChecksumComparison(membership.world_size)
         self._last_report: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
         self._first_incarnation: dict[int, int] = {}  # By worker. In a cluster, it need not be 0.
@@ -75,13 +73,8 @@ class Reports:
 
     def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve one worker until it leaves."""
-        try:
-            signature = Signature.from_json(request["signature"])
-            total = request.get("total_steps")
-            total_steps = None if total is None else whole(total)
-            port = process_port.checked(request.get("port", 0))
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"the HELLO has no valid signature: {error}") from error
+        introduction = parse(request, ReportHello)
+        signature = introduction.model()
         worker = hello.worker
         self._first_incarnation.setdefault(worker, hello.incarnation)
         self._membership.connected(worker, hello.incarnation)
@@ -90,57 +83,57 @@ class Reports:
             channel.notice_soon()
         try:
             self._membership.agree(worker, signature, channel)
-            self._check_snapshot(worker, hello.incarnation)
-            self._training_status.state(worker, "training", total_steps)
-            channel.send_json(Header(FrameKind.READY, channel.training), {})
-            if port:
-                self._membership.watch_process(worker, hello.incarnation, channel.peer_host(), port)
+            self._admit(worker, hello.incarnation)
+            self._membership.joined(worker, introduction.total_steps)
+            channel.reply(FrameKind.READY)
+            if introduction.port:
+                self._membership.watch_process(worker, hello.incarnation, channel.peer_host(), introduction.port)
             self._listen(channel, worker)
         finally:
-            is_lost = channel.has_vanished and self._training_status.replaceable(worker)
+            is_lost = channel.has_vanished and self._plane.can_resume(worker)
             self._membership.reports_closed(worker, hello.incarnation, is_lost)
             self._membership.disconnected(worker)
 
-    def compare_weights(self, worker: int, checksums: Mapping[str, Any]) -> None:
-        """Compare a worker's checksums with the others', and fail the training if they differ."""
+    def compare_weights(self, worker: int, checksums: Iterable[Checksums], gone: Collection[int] = ()) -> None:
+        """Compare a worker's checksums with all but the `gone` workers', and fail the training if they differ."""
         try:
-            self._checksums.record(worker, [checksums])
+            self._checksums.record(worker, checksums, gone)
         except WeightsDiffer as error:
             self._fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
 
-    def _check_snapshot(self, worker: int, incarnation: int) -> None:
-        """Check that a replacement has the snapshot that it needs. If not, fail so that all workers restart."""
-        if self._snapshots is None or not self._snapshots.begins(worker, incarnation):
+    def _admit(self, worker: int, incarnation: int) -> None:
+        """Admit a process if it is a replacement, or fail so that all workers restart."""
+        snapshots = self._snapshots
+        if snapshots is None or not snapshots.begins(worker, incarnation):
             return
-        if worker not in self._membership.started:  # The previous process had not started either.
-            return
-        updates = self._decided_steps(worker) or self._training_status.version
-        has_snapshot = bool(self._snapshots.of(worker, incarnation, updates))
-        status = self._training_status
-        if not self._snapshots.required and (not status.has_gathered or (status.can_replay_calls and has_snapshot)):
-            return
-        if not (has_snapshot or status.has_done_nothing(worker)) or not status.replaceable(worker):
-            self._fail(lost(worker))
-            return
-        self._training_status.replaced()
-        self._states.replaced(worker, lambda step: self._snapshots.at(worker, step) if self._snapshots else None)
+        has_snapshot = bool(snapshots.of(worker, incarnation, self._updates(worker)))
+        match worker_loss.admission(self._membership.members[worker], self._plane.situation(), has_snapshot):
+            case Admission.RESTART_ALL:
+                self._fail(worker_loss.lost(worker))
+            case Admission.RESUME:
+                self._statistics.worker_replaced()
+                self._states.replaced(worker, lambda step: snapshots.at(worker, step))
+
+    def _updates(self, worker: int) -> int:
+        return self._decided_steps(worker) or self._statistics.version
 
     def _listen(self, channel: Channel, worker: int) -> None:
         while True:
             header = channel.header(idle=True)
             self._membership.check_newest(worker, header.incarnation)
-            if header.kind in (FrameKind.SNAPSHOT, FrameKind.KEPT):
-                self._take_state(channel, header)
-                continue
-            value = channel.json(header)
-            if header.kind is FrameKind.REPORT:
-                self._take_report(header, value)
-                channel.send_json(Header(FrameKind.READY, channel.training), {})
-            elif header.kind is FrameKind.CLOCK:
-                channel.send_json(Header(FrameKind.VALUE, channel.training), {"time": time.time()})
-            elif header.kind is FrameKind.LEAVE:
-                self._check_share(worker, header.incarnation, value.get("steps"))
-                self._take_leave(channel, worker, header.incarnation, done=value.get("done") is True)
+            match header.kind:
+                case FrameKind.SNAPSHOT | FrameKind.KEPT:
+                    self._take_state(channel, header)
+                case FrameKind.REPORT:
+                    self._take_report(header, channel.message(header, Report))
+                    channel.reply(FrameKind.READY)
+                case FrameKind.LEAVE:
+                    self._take_leave(channel, header, channel.message(header, Leave))
+                case FrameKind.CLOCK:
+                    channel.json(header)
+                    channel.reply(FrameKind.VALUE, ServerTime(time.time()))
+                case _:
+                    channel.json(header)  # A journal that this server did not request.
 
     def _take_state(self, channel: Channel, header: Header) -> None:
         if not header.nbytes and header.kind is FrameKind.SNAPSHOT:
@@ -152,7 +145,7 @@ class Reports:
             self.store_snapshot(header, bytes(channel.bytes(header)))
         else:
             self._add_state(header, _state(channel, header))
-        channel.send_json(Header(FrameKind.READY, channel.training), {})
+        channel.reply(FrameKind.READY)
 
     def _add_state(self, header: Header, state: bytes | memoryview | str) -> None:
         self._states.add_worker_state(header.worker, header.step, state)
@@ -166,7 +159,7 @@ class Reports:
             self._snapshots.record(header, data)
             if self._mirror is not None:
                 self._mirror.store(header, data)
-            self._training_status.kept(header.worker, header.step if data else None)
+            self._membership.snapshot_stored(header.worker, header.step if data else None)
 
     def _send_state(self, channel: Channel, header: Header) -> None:
         """Send a worker the state to resume from: a snapshot if there is one, otherwise the checkpoint's."""
@@ -174,7 +167,7 @@ class Reports:
         if snapshot := self._chosen.get(process) or self._snapshot_for(*process):
             channel.send(Header(FrameKind.KEPT, channel.training), (memoryview(snapshot),))
             return
-        before = self._training_status.workers[header.worker]
+        before = self._statistics.workers[header.worker]
         with self._states_at_once:
             try:
                 saved = self._states.worker_state(header.worker)
@@ -193,66 +186,57 @@ class Reports:
         if self._snapshots is None:
             return b""
         other = self._snapshot_source(worker)
-        updates = self._decided_steps(worker) or self._training_status.version
-        return self._snapshots.of(other, incarnation if other == worker else ANY, updates)
+        return self._snapshots.of(other, incarnation if other == worker else ANY, self._updates(worker))
 
-    def _take_report(self, header: Header, value: dict[str, Any]) -> None:
+    def _take_report(self, header: Header, report: Report) -> None:
         """Count a report once, however often it is resent."""
         if header.step < 1:
             raise ProtocolError("bad_step", "reports are counted from 1")
         with self._locks[header.worker]:
             if (header.incarnation, header.step) > self._last_report.get(header.worker, (0, 0)):
-                self._count(header.worker, value)
+                self._count(header.worker, report)
                 self._last_report[header.worker] = header.incarnation, header.step
 
-    def _take_leave(self, channel: Channel, worker: int, incarnation: int, done: bool) -> None:
-        newest = self._membership.is_newest(worker, incarnation)
-        if newest:
-            self._membership.unwatch_process(worker)
-            self._training_status.finishes(worker, done)
-            self._check_finite()
-        channel.send_json(Header(FrameKind.READY, channel.training), {})
-        if newest:
-            self._left(worker, incarnation)
-            self._membership.leave(worker, incarnation)
-
-    def _check_share(self, worker: int, incarnation: int, steps: Any) -> None:
-        """Record the steps of a worker that leaves. A ring's workers send none, because they cannot end early."""
+    def _take_leave(self, channel: Channel, header: Header, leave: Leave) -> None:
+        worker = header.worker
         try:
-            if steps is not None:
-                self._training_status.record_share(worker, whole(steps), incarnation > self._first_incarnation[worker])
+            if leave.steps is not None:
+                self._plane.record_share(worker, leave.steps, header.incarnation > self._first_incarnation[worker])
         except UsageError as error:
             self._fail(error)
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"malformed LEAVE: {error}") from error
+        is_newest = self._membership.is_newest(worker, header.incarnation)
+        if is_newest:
+            self._membership.script_ended(worker, leave.done)
+            self._check_finite()  # A finished worker's reports are no longer waited for.
+        channel.reply(FrameKind.READY)
+        if is_newest:
+            self._leave(worker, header.incarnation)
 
     def _check_finite(self) -> None:
-        """Check for non-finite values again, since a finished worker's reports are not waited for."""
         try:
-            self._training_status.check_finite()
+            self._plane.check_finite()
         except NotFinite as error:
             self._fail(error)
 
-    def _count(self, worker: int, value: dict[str, Any]) -> None:
+    def _count(self, worker: int, report: Report) -> None:
+        rows = [row.sanitized() for row in report.steps]
+        finiteness = self._plane.finiteness
+        self._statistics.worker_resumed(worker, report.resumed_step)
         try:
-            rows = [checked(row) for row in value["rows"]]
-            reported = {name: number(raw) for name, raw in value["reported"].items()}
-            self._training_status.record_resumed(worker, whole(value.get("went_on", 0)))
-            self._training_status.report(worker, rows, reported)
-            for group, step, name in value.get("gradients", ()):
-                gradient = reported_rows.group(group), whole(step), printable(str(name), NAME_LENGTH)
-                self._training_status.gradient_not_finite(worker, *gradient)
-            for name in value.get("not_finite", ()):
-                self._training_status.weights_not_finite(printable(str(name), NAME_LENGTH))
-            self._checksums.record(worker, value.get("weights", ()), self._membership.dropped)
-            self._training_status.check_finite()
-        except WeightsDiffer as error:
-            self._fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
-        except (OSError, NotFinite) as error:  # OSError means that the step log cannot be written.
+            self._statistics.report(worker, rows, report.values)
+        except OSError as error:  # The step log cannot be written.
             self._fail(error)
             return
         except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"malformed REPORT: {error}") from error
+            raise ProtocolError("bad_payload", f"the report's numbers are too large: {error}") from error
+        for row in rows:
+            finiteness.record_loss(worker, row)
+        for group, step, name in report.non_finite_gradients:
+            finiteness.record_gradients(group, {worker: (step, printable(name, NAME_LENGTH))})
+        for name in report.non_finite_weights:
+            finiteness.record_weights(printable(name, NAME_LENGTH))
+        self.compare_weights(worker, report.checksums, self._membership.dropped)
+        self._check_finite()
 
 
 def _state(channel: Channel, header: Header) -> bytes | memoryview | str:

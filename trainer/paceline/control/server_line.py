@@ -2,28 +2,32 @@
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
+from paceline.transport.connections import WORKER
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Hello, Message
 from paceline.transport.retries import persist
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch
 
+M = TypeVar("M", bound=Message)
 log = logging.getLogger("paceline")
 
 
-class ServerLine:
+class ServerLine(Generic[M]):
     """The connection, which reconnects when it breaks, and a thread that passes each message to `handle`.
 
-    `handle` returns the answer, or None if there is none.
+    Every message is of type `kind`. `handle` runs on that thread, and returns the answer, or None if there is none.
     """
 
-    def __init__(self, launch: Launch, name: str, handle: Callable[[Mapping[str, Any]], dict[str, Any] | None]) -> None:
+    def __init__(self, launch: Launch, name: str, kind: type[M], handle: Callable[[M], Message | None]) -> None:
         self._launch = launch
         self._name = name
+        self._kind = kind
         self._handle = handle
         self._closed = False
         self._channel = persist(self._connect, self._launch.timeouts.retry)
@@ -41,14 +45,14 @@ class ServerLine:
         channel = endpoint.connect(
             launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.replaces_coordinator
         )
-        channel.introduce(self._header(FrameKind.HELLO), {"role": "worker", "channel": "inquiry"})
+        channel.introduce(self._header(FrameKind.HELLO), Hello(WORKER, "inquiry"))
         return channel
 
     def _listen(self) -> None:
         while not self._closed:
             try:
                 question = self._channel.header(idle=True)
-                answer = self._handle(self._channel.json(question))
+                answer = self._handle(self._channel.message(question, self._kind))
                 if answer is not None:
                     self._channel.send_json(self._header(FrameKind.WAITING), answer)
             except (PacelineError, EOFError):

@@ -9,10 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from paceline.control import status
+from paceline.control import store_requests as requests
 from paceline.control.acceptor import Acceptor
 from paceline.control.checkpoint_controller import CheckpointController
-from paceline.control.membership import Membership, lost
-from paceline.control.snapshot_store import SnapshotStore
+from paceline.control.gathering import Gathering
+from paceline.control.key_value_store import KeyValueStore, Operations, Requester
+from paceline.control.plane import ControlPlane
 from paceline.control.stalls.monitor import StallMonitor
 from paceline.control.termination import Termination
 from paceline.files.patient_log import retry_on_full_disk
@@ -20,7 +23,6 @@ from paceline.reports.watch_page import WatchPage
 from paceline.telemetry import json_text, metrics
 from paceline.telemetry.http_pages import Page, serve
 from paceline.telemetry.process_trace import ProcessTrace
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.terminal import script_warnings
 from paceline_core import metric_series
 from paceline_core.errors import PacelineError, PeerLost
@@ -35,29 +37,36 @@ log = logging.getLogger("paceline")
 
 
 class ServerShell(ABC):
-    """One server process. A subclass builds the three collaborators below, and decides what each poll does."""
+    """One server process. A subclass builds the three collaborators below, and decides what each poll does.
+
+    The main thread runs the poll loop, and alone handles losses and the shutdown. Each connection has a thread of its
+    own, which runs a handler, and HTTP requests have theirs.
+    """
 
     acceptor: Acceptor
     checkpoints: CheckpointController
     termination: Termination
 
-    def __init__(self, launch: Launch, *, grace: float, in_ring: bool) -> None:
+    def __init__(self, launch: Launch) -> None:
         self.launch = launch
         self.knobs = launch.spec.knobs
         self.first = launch.ordinal == 0  # Shard 0 or the coordinator.
+        self.is_replaced = False  # This process exits early, and the training continues with a replacement.
         self.metrics = metrics.of_server(launch.training, launch.ordinal, metric_series.level(launch.spec))
         self.trace = ProcessTrace(launch.name, time.monotonic())
-        self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace, in_ring)
-        self.training_status = TrainingStatus(launch, self.metrics, self.membership.started)
-        self.stalls = StallMonitor(launch, self.membership, self.training_status)
-        self.snapshots = SnapshotStore(in_ring or self.knobs.waits_for_all) if launch.replaced else None
+        self.plane = ControlPlane(launch, self.metrics)
+        self.membership = self.plane.membership
+        self.statistics = self.plane.statistics
+        self.snapshots = self.plane.snapshots
+        self.stalls = StallMonitor(launch, self.membership, self.statistics)
         self._store_timeout = max(launch.start_limit, launch.step_limit)
+        self.store = KeyValueStore(self.membership, self._store_timeout)
 
     def run(self) -> None:
         """Serve until the training is over, then write the output. Raises the error that failed the training."""
         pages: dict[str, Page] = {"/trace": self.trace.to_json}
         if self.first:
-            watch = WatchPage(self.launch, self.training_status)
+            watch = WatchPage(self.launch, partial(status.current, self.plane), self.plane.history)
             pages |= {"/status": self._live_status, "/stacks": self.stalls.frozen_stacks, **watch.pages}
         web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.first else lambda _: None)
         self._open()
@@ -65,13 +74,13 @@ class ServerShell(ABC):
             self.membership.rest(TICK_SECONDS)
             while not self._poll():
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
-                self.training_status.set_absent(self.membership.presence(0.0)[1])
+                self.statistics.absent(self.membership.presence(0.0)[1])
                 self.stalls.poll()
                 self.membership.rest(TICK_SECONDS)
             if self.first and self._has_trained_nothing():
                 script_warnings.warn(NO_UPDATE)
         finally:
-            self.training_status.end()
+            self.plane.end()
             self._write_output()
             if self.launch.report:
                 with suppress(OSError):  # The saved report is only informational.
@@ -84,12 +93,11 @@ class ServerShell(ABC):
 
     def _has_trained_nothing(self) -> bool:
         """Return True if the scripts have ended, and neither this attempt nor a restored one has made an update."""
-        status = self.training_status
         is_continued = self.checkpoints.restored is not None or self.launch.in_place
-        return not (status.version or status.native or is_continued or self.termination)
+        return not (self.statistics.version or self.plane.native or is_continued or self.termination)
 
     def _live_status(self) -> dict[str, Any]:
-        return self.training_status.to_json() | {"stall": self.stalls.current}
+        return status.current(self.plane) | {"stall": self.stalls.current}
 
     def _open(self) -> None:
         """Start accepting connections."""
@@ -108,8 +116,8 @@ class ServerShell(ABC):
         """Close the step log, write the trace and release the rest, once all connections are closed."""
 
     def _write_status(self, folder: Path, retries: bool = True) -> None:
-        status = json_text.dumps(self.training_status.to_json(), indent=1)
-        write = partial((folder / "status.json").write_text, status)
+        text = json_text.dumps(status.current(self.plane), indent=1)
+        write = partial((folder / "status.json").write_text, text)
         retry_on_full_disk(write, lambda: not retries or bool(self.termination))
 
     def _retry_write(self, write: Callable[[], object]) -> None:
@@ -123,15 +131,24 @@ class ServerShell(ABC):
         while linger and not self.termination and time.monotonic() < limit:
             time.sleep(TICK_SECONDS)
 
-    def _record_lost(self, worker: int) -> None:
-        self.training_status.lost(worker, self.membership.incarnation(worker))
+    def _operations(self, gathering: Gathering) -> Operations:
+        """Return the store operations that every topology answers, besides the store's own."""
+        membership = self.membership
+        return self.checkpoints.operations | {
+            requests.Gather: gathering.answer,
+            requests.LeaveStore: self._leave_store,
+            requests.AllowWaits: lambda _, request: membership.allow_waits(request.seconds),
+            requests.GpuUnused: lambda requester, _: self.plane.record_unused_gpu(requester.worker),
+            requests.Irreplaceable: lambda requester, _: membership.declare_irreplaceable(requester.worker),
+        }
 
-    def _log_waiting(self, worker: int) -> None:
-        log.warning("%s; the others wait for its replacement", lost(worker))
+    def _leave_store(self, requester: Requester, _: requests.LeaveStore) -> None:
+        if self.membership.is_newest(requester.worker, requester.incarnation):
+            self._leave(requester.worker, requester.incarnation)
 
-    def _record_dropped(self, worker: int) -> None:
-        self.training_status.record_dropped(worker)
-        log.warning("worker-%d: the others continue without it until its replacement joins", worker)
+    def _leave(self, worker: int, incarnation: int) -> None:
+        """Stop waiting for a worker that has finished."""
+        self.membership.leave(worker, incarnation)
 
 
 def for_peers(error: Exception, sender: str) -> PacelineError:

@@ -23,14 +23,9 @@ class StoredSnapshot(NamedTuple):
 
 
 class SnapshotStore:
-    """The newest snapshots that each worker has sent.
+    """The newest snapshots that each worker has sent. Connection threads store them, and any thread may read."""
 
-    If `required` is True, the training fails if a replacement cannot resume from one. Otherwise the replacement starts
-    its script from the beginning.
-    """
-
-    def __init__(self, required: bool = True) -> None:
-        self.required = required
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._newest: dict[int, int] = {}  # Each worker's latest incarnation that has trained.
         self._held: dict[int, list[StoredSnapshot]] = {}  # Oldest first.

@@ -17,7 +17,6 @@ class Termination:
         self._seconds = seconds
         self._saved = saved
         self._activity = activity
-        self.is_replaced = False  # The process exits early, and the training continues with a replacement.
         self._signals = 0
         self._first = 0.0  # When the first signal arrived.
         self._until: float | None = None

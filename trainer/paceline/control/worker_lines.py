@@ -1,17 +1,21 @@
 """Connections on which a server or the coordinator sends unsolicited messages to workers."""
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from paceline.transport.channel import Channel, wait_for_bytes
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Message
 from paceline_core.errors import PeerLost
 
 
 class WorkerLines:
-    """The newest such connection of each worker. Thread-safe; `news` is notified when a connection ends."""
+    """The newest such connection of each worker. `news` is notified when a connection ends.
+
+    Each connection's own thread registers it, and any thread may send.
+    """
 
     def __init__(self) -> None:
         self.news = threading.Condition()
@@ -26,7 +30,7 @@ class WorkerLines:
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Keep a worker's connection open until it ends. The worker sends nothing."""
         with self.kept(hello.worker, channel):
-            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            channel.reply(FrameKind.READY)
             wait_for_bytes(channel)
 
     @contextmanager
@@ -42,7 +46,7 @@ class WorkerLines:
                     del self._open[worker]
                 self.news.notify_all()
 
-    def send(self, value: Mapping[str, Any], workers: Iterable[int] | None = None) -> None:
+    def send(self, message: Message, workers: Iterable[int] | None = None) -> None:
         """Send a message to `workers`, or to all by default. Disconnected workers are skipped."""
         with self.news:
             wanted = self._open if workers is None else workers
@@ -50,4 +54,4 @@ class WorkerLines:
         with self._send_lock:
             for channel in channels:
                 with suppress(PeerLost):
-                    channel.send_json(Header(FrameKind.WAITING, channel.training), dict(value))
+                    channel.reply(FrameKind.WAITING, message)

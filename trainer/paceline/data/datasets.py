@@ -406,6 +406,14 @@ class DataSets:
             if number in self._epochs:
                 self._epochs[number].skip_completed(restarts=position.given is None and not position.is_kept)
 
+    def declare_epoch_loop(self) -> None:
+        """Record that the script loops with paceline.steps(), which skips completed epochs."""
+        self.has_epoch_loop = True
+
+    def set_division(self, division: Division) -> None:
+        """Set the workers that share the data, without resharding an open iteration."""
+        self.division = division
+
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts, and skip the other datasets' completed epochs too.
 

@@ -9,7 +9,7 @@ from torch.utils.data import BatchSampler, Sampler
 
 from paceline.data.datasets import DataSet
 from paceline.data.random_state import owners_of
-from paceline.data.remainder import WHOLE
+from paceline.data.remainder import WHOLE, Remainder
 from paceline.data.sampling import batched, batches_length, fingerprint, share, share_length
 
 AHEAD = 256  # Items that are drawn at a time.
@@ -64,6 +64,12 @@ class DrawnItems(Sampler[Any]):
         # The order and remainder of the newest iteration.
         self._order = Order(-1, iter(()))
         self._started_with = WHOLE
+
+    def select(self, epoch: int, before: int, rest: Remainder) -> None:
+        """Have the next iteration shard `rest` of this epoch, and skip its first `before` items."""
+        self.epoch = epoch
+        self.before = before
+        self.rest = rest
 
     @property
     def size(self) -> int:

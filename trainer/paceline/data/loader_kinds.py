@@ -154,9 +154,7 @@ class Indexed:
         """Yield an epoch's batches. A nested iteration cannot share the persistent worker processes."""
         if self._compares:
             self.data_set.check_samples(partial(digests.of_dataset, self._loader.dataset))
-        self._drawn.epoch = epoch
-        self._drawn.before = before
-        self._drawn.rest = rest
+        self._drawn.select(epoch, before, rest)
         loader = copy_loader(self._loader, persistent_workers=False) if self._open else self._loader
         self._open += 1
         try:

@@ -62,6 +62,26 @@ class LoopTracker:
         """Return True once this process has made a step."""
         return bool(self._requests_at_step)
 
+    def resume(self, max_steps_per_batch: int) -> None:
+        """Take over what an earlier process had observed."""
+        self.max_steps_per_batch = max_steps_per_batch
+
+    def position_reached(self) -> None:
+        """Record that an iteration has reached its first batch."""
+        self.between_iterations = False
+
+    def script_ended(self) -> None:
+        """Record that no iteration is open any more."""
+        self.between_iterations = True
+
+    def reads_from(self, dataset: int) -> None:
+        """Record the dataset of the next batch."""
+        self.dataset = dataset
+
+    def batch_received(self, samples: int) -> None:
+        """Record the size of the batch that the script receives."""
+        self.batch_size = samples
+
     def batch_requested(self, dataset: int, iteration: Iteration | None) -> BatchRequest:
         """Record a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         self._requests += torch.is_grad_enabled()

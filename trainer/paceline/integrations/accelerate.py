@@ -116,7 +116,7 @@ class Accelerator(AcceleratorWithoutDDP):
 
     def end_training(self) -> None:
         """Finish the trackers. With local steps, first merge the workers' models."""
-        environment.training().backend.loop_ended()
+        environment.training().loop_ended()
         super().end_training()
 
     def _include_in_checkpoints(self, value: Any) -> None:

@@ -51,7 +51,7 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
     def no_sync(self, model: Any) -> Iterator[None]:
         """Accumulate gradients locally."""
         del model
-        with environment.training().backend.no_sync():
+        with environment.training().no_sync():
             yield
 
     def clip_grad_norm_(self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2) -> Any:

@@ -1,8 +1,7 @@
 """Make a worker look to a framework like one process of a torch.distributed job, in every topology."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 import torch
@@ -30,16 +29,9 @@ def training() -> "Training":
     return found
 
 
-@contextmanager
-def alone(is_alone: bool = True) -> Iterator[None]:
+def alone(is_alone: bool = True) -> AbstractContextManager[None]:
     """Return a context in which collectives involve no other worker, and see this one's value for each."""
-    store = training().store_client
-    before = store.is_alone
-    store.is_alone = before or is_alone
-    try:
-        yield
-    finally:
-        store.is_alone = before
+    return training().store_client.alone(is_alone)
 
 
 def selected_gpu() -> int | None:

@@ -232,5 +232,5 @@ def _clip_gradients(plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient
         return
     parameters = trained_parameters(optimizer)
     is_norm = gradient_clip_algorithm == pl.utilities.GradClipAlgorithmType.NORM
-    if not (is_norm and environment.training().backend.clip_on_servers(parameters, clip_val)):
+    if not (is_norm and environment.training().clip_on_servers(parameters, clip_val)):
         pl.plugins.Precision.clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)

@@ -30,6 +30,10 @@ class PreparedBatches:
     def __len__(self) -> int:
         return len(self._loader) - self.skipped
 
+    def skip_once(self, batches: int) -> None:
+        """Start the next iteration after this many batches."""
+        self.skipped = batches
+
     def passes(self, epoch: int) -> None:
         """Do nothing, because the order depends only on the epoch."""
 
@@ -73,5 +77,5 @@ class PreparedLoader(ShardedLoader):
 
     def skip_once(self, batches: int) -> "PreparedLoader":
         """Start the next iteration after this many batches, and return this loader."""
-        self._prepared.skipped = batches
+        self._prepared.skip_once(batches)
         return self

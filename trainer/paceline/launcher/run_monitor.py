@@ -12,6 +12,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from paceline.checkpoint.manifest import CheckpointTooNew
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.failures import root_cause, runner_failure
 from paceline.launcher.machine_log import MachineLog
@@ -122,7 +123,7 @@ class RunMonitor:
         except CheckpointDamaged as error:
             why = f"{self._failure['message']}; all checkpoints are corrupt: {error}"
             self._failure = runner_failure(self._failure["replica"], why)
-        except (StoreUnreachable, StoreRefused) as error:
+        except (StoreUnreachable, StoreRefused, CheckpointTooNew) as error:
             why = f"{self._failure['message']}; and checkpoints cannot be read: {error}"
             self._failure = runner_failure(self._failure["replica"], why)
         else:
@@ -207,7 +208,7 @@ class RunMonitor:
         return self._failure is not None
 
     def _replace_coordinator(self, replica: Replica) -> None:
-        self._processes.began = self._history.account(self._status)
+        self._processes.count_time_from(self._history.account(self._status))
         self._display.note(self._history.replaced(replica))
         self._began = time.monotonic()
         try:

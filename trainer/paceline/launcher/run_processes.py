@@ -49,7 +49,7 @@ class RunProcesses:
         self.request = request
         self.spec = request.training.spec
         self.training_id = secrets.token_hex(16)
-        self.began = time.time()
+        self._began = time.time()
         self.replicas: list[Replica] = []
         self._members = replicas(self.spec)
         self._listeners: dict[str, socket.socket] = {}
@@ -67,6 +67,10 @@ class RunProcesses:
         name = request.training.metadata.name
         secure = self.spec.security.transport is Transport.TLS
         self._certificates = RunCertificates(self._private, name, self._listeners, self.spec) if secure else None
+
+    def count_time_from(self, began: float) -> None:
+        """Have processes that start from now on account for the time since `began`, as Unix time."""
+        self._began = began
 
     @property
     def in_place(self) -> bool:
@@ -250,7 +254,7 @@ class RunProcesses:
             replay=str(request.replay.resolve() / ARRIVALS) if request.replay else None,
             resume=request.resume.absolute if request.resume else None,
             slowdown=request.slow.get(ordinal) if role is Role.WORKER else None,
-            started=self.began,
+            started=self._began,
             grace=self._grace,
             shares_gpu=0 < len(self._gpus) < self.spec.world_size,
             needs_dry_runs=request.needs_dry_runs,

@@ -1,6 +1,6 @@
 """Checksums of the weights, by which the coordinator verifies that all workers hold the same model."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import torch
 
@@ -18,11 +18,6 @@ def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return one int64 checksum per parameter, without waiting for a GPU."""
     device = parameters[0].device
     return torch.stack([_bits(p.detach()).to(device) for p in parameters])
-
-
-def to_message(step: int, group: int, names: Sequence[str], sums: torch.Tensor) -> Mapping[str, object]:
-    """Return the checksums in the form in which they are sent."""
-    return {"step": step, "pair": group, "sums": dict(zip(names, sums.tolist(), strict=True))}
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

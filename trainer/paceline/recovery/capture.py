@@ -87,7 +87,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         world_size=loop.data_sets.division.workers,
         learner_size=host.learner_size,
         steps=[group.number for group in host.groups],
-        local_steps=host.local_steps(),
+        local_steps=host.rounds.steps if host.rounds else 0,
         max_steps_per_batch=loop.max_steps_per_batch,
         ring_counts=[group.shared for group in host.groups],
         dataset=loop.dataset,
@@ -106,7 +106,8 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
 
 def capture_for_checkpoint(script: ScriptState, host: ResumeHost, data: DataState | None = None) -> WorkerSnapshot:
     """Capture a snapshot with the parts that are too large to publish for a replacement."""
-    return host.add_local_state(capture(script, host, data))
+    snapshot = capture(script, host, data)
+    return host.rounds.add_to(snapshot) if host.rounds else snapshot
 
 
 @torch.no_grad()
@@ -134,7 +135,7 @@ def apply_to_model(snapshot: WorkerSnapshot, host: ResumeHost) -> None:
 def apply_random_state(snapshot: WorkerSnapshot, script: ScriptState) -> None:
     """Restore the random generators. A worker that resumes from another's snapshot is reseeded."""
     set_random_states(snapshot.random)
-    script.random_at_epoch_end = snapshot.random_at_epoch_end
+    script.epoch_ended(snapshot.random_at_epoch_end)
     data_sets = script.loop.data_sets
     if snapshot.rank is None:
         is_own = data_sets.rank < (snapshot.world_size or data_sets.division.workers)

@@ -30,6 +30,10 @@ class FrameworkProgress:
         self._capture = capture
         self._structure = structure
 
+    def step_started(self) -> None:
+        """Count a step."""
+        self.steps += 1
+
     def state_dict(self) -> dict[str, Any]:
         """Return the progress."""
         structure = self._structure.state_dict() if self._structure is not None else None

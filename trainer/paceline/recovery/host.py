@@ -11,7 +11,9 @@ from paceline.checkpoint.snapshot import WorkerSnapshot
 class OptimizerGroup(Protocol):
     """A model and its optimizer, as passed to one call of paceline.distribute()."""
 
-    number: int  # The number of its last step.
+    @property
+    def number(self) -> int:
+        """Return the number of its last step."""
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -29,10 +31,43 @@ class OptimizerGroup(Protocol):
         """Return the optimizer state that the script has loaded and the servers do not have yet, by parameter."""
 
 
+class Rounds(Protocol):
+    """The state of a worker that makes steps of its own between exchanges, which only it holds."""
+
+    @property
+    def steps(self) -> int:
+        """Return the steps of the script's optimizer. The optimizer groups count only rounds."""
+
+    @property
+    def is_over(self) -> bool:
+        """Return True if the training needs no more steps."""
+
+    def end_round(self) -> bool:
+        """Merge the open round, so that the script holds the trained model. Return False if there was none."""
+
+    def add_to(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Return a checkpoint's snapshot with this state."""
+
+    def restore(self, snapshot: WorkerSnapshot) -> None:
+        """Restore what `add_to` added."""
+
+
+class Repair(Protocol):
+    """The part of a worker that lets replacements join, where the workers hand over the model themselves."""
+
+    def batch_requested(self) -> None:
+        """Mark the point at which a replacement would join."""
+
+    def admit_waiting_worker(self) -> None:
+        """Admit a replacement that starts from the snapshot that was just published."""
+
+
 class ResumeHost:
-    """The backend's side of `Resume`. The defaults suit a backend that takes no snapshots."""
+    """The backend's side of `Resume`. A plain instance stands for a worker that takes no snapshots."""
 
     groups: Sequence[OptimizerGroup] = ()
+    rounds: Rounds | None = None  # Set with local steps.
+    repair: Repair | None = None  # Set in a ring.
     is_exact = True  # A resumed run must produce the same weights as an undisturbed one.
     learner_size = 1
     publishes_snapshots = False  # A lost worker is replaced alone, so snapshots are also needed between checkpoints.
@@ -42,31 +77,11 @@ class ResumeHost:
         """Return the frozen parameters and buffers, always in the same order."""
         return ()
 
-    def local_steps(self) -> int:
-        """Return the steps of the script's own optimizer, if the groups count only rounds."""
-        return 0
-
-    def add_local_state(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Return a checkpoint's snapshot with the training state that only this worker holds."""
-        return snapshot
-
-    def load_local_state(self, snapshot: WorkerSnapshot) -> None:
-        """Restore what `add_local_state` added."""
-
-    def loop_ended(self) -> None:
-        """Handle the end of a training loop, after which the script expects to hold the trained model."""
-
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint, or the reason why there is none."""
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Store a snapshot for a replacement of this worker. An empty one means that it cannot be replaced alone."""
 
-    def snapshot_published(self) -> None:
-        """Act on a published snapshot, for example by admitting a worker that starts from it."""
-
     def reload_model(self) -> None:
         """Undo what the script did to the model on its way to the saved data position."""
-
-    def training_batch_requested(self) -> None:
-        """Handle the start of a training step, unless the script is still on its way to the saved data position."""

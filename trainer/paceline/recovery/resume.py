@@ -111,7 +111,7 @@ class Resume:
         snapshot = self.snapshot = WorkerSnapshot.decode(state)
         self.script_counts_steps = self._script.framework is not None
         self._script.loaded.compare_with(snapshot.initial_state_digests)
-        self._loop.max_steps_per_batch = snapshot.max_steps_per_batch
+        self._loop.resume(snapshot.max_steps_per_batch)
         positions = snapshot.positions_for(self._loop.data_sets.division.workers)
         leading = snapshot.dataset
         if leading in positions and positions[leading].is_drawn:  # The script does not loop over that dataset.
@@ -124,6 +124,10 @@ class Resume:
             self._phase = Phase.SEEKING if self._has_position else Phase.RESTORING
         self._loop.data_sets.restore_loader_states(snapshot.loader_states or {})
         self._loop.data_sets.seek(positions, leading)
+
+    def start_from(self, snapshot: WorkerSnapshot) -> None:
+        """Exchange the snapshot for one with the same steps and data positions, before it is applied."""
+        self.snapshot = snapshot
 
     def restored_steps(self, group: int) -> int:
         """Return the number of steps that an optimizer group had made in the snapshot."""
@@ -166,7 +170,7 @@ class Resume:
                 self._phase = Phase.AWAITING_ITERATION
                 return
             self._restore(self.snapshot)
-        self._loop.between_iterations = False
+        self._loop.position_reached()
         self._publish(stepped_groups=0, force=True)
 
     def check_replay(self, rank: int) -> None:
@@ -187,7 +191,7 @@ class Resume:
         if self.snapshot is not None and self._phase is Phase.AWAITING_ITERATION and iteration is None:
             self._restore(self.snapshot)
         elif request.is_for_training and self._phase not in UNRESTORED:
-            self._host.training_batch_requested()
+            self._training_batch_requested()
         if request.is_for_training and iteration is not None:
             self._warn_if_epochs_repeat(iteration)
         if request.is_for_training:
@@ -195,7 +199,7 @@ class Resume:
             self._publish(request.stepped_groups, force=sent is not None)
             if sent is not None:
                 self._hold(sent.checkpoint, sent.is_last)
-        self._loop.dataset = dataset
+        self._loop.reads_from(dataset)
 
     def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration. Random numbers that the script draws before the next one must repeat."""
@@ -203,7 +207,7 @@ class Resume:
         if iteration.steps and self._phase in UNRESTORED:
             self.epochs_skipped()
         elif iteration.steps:
-            self._script.random_at_epoch_end = random_states()
+            self._script.epoch_ended(random_states())
 
     def collective_called(self) -> None:
         """Handle a call of all_gather or mean within an epoch."""
@@ -241,15 +245,19 @@ class Resume:
         """Send the final snapshot, for a checkpoint in progress and for later ones."""
         if self._phase is Phase.SEEKING:
             script_warnings.warn("the script ended before it reached the data position of the checkpoint")
-        self._loop.between_iterations = True
+        self._loop.script_ended()
         self._send_pending()
         self._host.send_snapshot(FINAL, _encode(partial(capture_for_checkpoint, self._script, self._host)))
+
+    def _training_batch_requested(self) -> None:
+        if self._host.repair:
+            self._host.repair.batch_requested()
 
     def _restore(self, snapshot: WorkerSnapshot) -> None:
         self._phase = Phase.LIVE
         self._host.reload_model()
         self._apply(snapshot)
-        self._host.training_batch_requested()
+        self._training_batch_requested()
         for name in snapshot.objects.keys() - self._script.objects.keys() - {step_loop.NAME}:
             script_warnings.warn("the checkpoint has a state for %s, which was not passed to paceline.state()", name)
 
@@ -263,7 +271,8 @@ class Resume:
         counts_steps = self.script_counts_steps or step_loop.NAME in self._script.objects
         if self._completed_steps() and not counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
-        self._host.load_local_state(snapshot)
+        if self._host.rounds:
+            self._host.rounds.restore(snapshot)
         self.snapshot = snapshot.without_local_state()
         apply_to_model(snapshot, self._host)
         apply_random_state(snapshot, self._script)
@@ -307,7 +316,8 @@ class Resume:
         state = _encode(partial(capture, self._script, self._host)) if is_replayable else b""
         self._host.publish_snapshot(self._step(), state if isinstance(state, bytes) else b"")
         self._schedule.published(now, time.thread_time() - cpu_time)
-        self._host.snapshot_published()
+        if self._host.repair:
+            self._host.repair.admit_waiting_worker()
         if self._schedule.is_requested():  # The host has resharded the data.
             self._publish(stepped_groups, force=True)
 

@@ -58,6 +58,14 @@ class ScriptState:
     def _is_sharded_loader(self, value: object) -> bool:
         return self.loop.data_sets.saves_state_of(value.unsharded if isinstance(value, ShardedLoader) else value)
 
+    def epoch_ended(self, random: dict[str, Any] | None) -> None:
+        """Keep the random state from the end of the last completed epoch."""
+        self.random_at_epoch_end = random
+
+    def forbid_replay(self) -> None:
+        """Record that a replacement could not reach this worker's state."""
+        self.is_replayable = False
+
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots. Raises UsageError if one has no state that can be saved."""
         for name, given in objects.items():

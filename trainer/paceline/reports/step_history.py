@@ -8,10 +8,10 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
 
 from paceline.reports.charts.downsampling import Curves
 from paceline.reports.steps_csv import StepCurves, for_axis
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core.attribution import Tally
 
 MAX_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
@@ -34,7 +34,11 @@ class Drawn:
 
 
 class StepHistory:
-    """The step history of a running training. Recording a value never blocks on a thread that is rendering."""
+    """The step history of a running training.
+
+    Connection threads queue values, and the thread of an HTTP request merges them into the curves and renders those.
+    Recording therefore never blocks on rendering.
+    """
 
     def __init__(self, workers: int) -> None:
         self._follows = workers <= MAX_FOLLOWED
@@ -49,13 +53,13 @@ class StepHistory:
         self._versions = deque[tuple[float, int]]()
         self._drawing = threading.Lock()
 
-    def report(self, worker: int, rows: Sequence[Mapping[str, Any]], reported: Mapping[str, float]) -> None:
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
         """Record a worker's steps since its last report, and the values that its script reported."""
         now = self._now()
         if rows and self._follows:
-            self._pending.append((("latency", worker), now, statistics.fmean(row["latency"] for row in rows)))
-            self._pending.append((("staleness", worker), now, statistics.fmean(row["staleness"] for row in rows)))
-        losses = [loss for row in rows if (loss := for_axis(row.get("loss"))) is not None]
+            self._pending.append((("latency", worker), now, statistics.fmean(row.latency for row in rows)))
+            self._pending.append((("staleness", worker), now, statistics.fmean(row.staleness for row in rows)))
+        losses = [loss for row in rows if (loss := for_axis(row.loss)) is not None]
         if losses:
             self._pending.append((LOSS, now, statistics.fmean(losses)))
         for name, raw_value in islice(reported.items(), 2 * MAX_REPORTED):

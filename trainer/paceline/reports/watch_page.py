@@ -2,15 +2,16 @@
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from paceline.files import bounded_reading
 from paceline.reports import status_answer
+from paceline.reports.step_history import StepHistory
 from paceline.telemetry.http_pages import Html, Page
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.terminal.text import printable_lines
 from paceline_core.errors import SpecError
 from paceline_core.launch import Launch, replicas
@@ -25,9 +26,10 @@ FRESH_SECONDS = 1.5  # How long a page is cached, because rendering takes time f
 class WatchPage:
     """The watch page of one training: a public version and, with a run folder, a private one that links to the logs."""
 
-    def __init__(self, launch: Launch, status: TrainingStatus) -> None:
+    def __init__(self, launch: Launch, status: Callable[[], dict[str, Any]], history: StepHistory) -> None:
         self._spec = launch.spec
         self._status = status
+        self._history = history
         self._folder = Path(launch.output) if launch.output else None
         self._private = _private_path(self._folder)
         # The render time and the page, keyed by whether it links to the logs.
@@ -58,13 +60,10 @@ class WatchPage:
         return page
 
     def _make(self, logs: bool) -> Html:
-        from paceline.reports import (
-            live,  # Imported late: most trainings are never watched.
-            rendering,  # Imported late: most trainings are never watched.
-        )
+        from paceline.reports import live, rendering  # Imported late: most trainings are never watched.
 
-        status = status_answer.read(self._status.to_json(), "this training")
-        with self._status.history.drawn() as drawn:
+        status = status_answer.read(self._status(), "this training")
+        with self._history.drawn() as drawn:
             return Html(live.page(self._spec, status, drawn, self._logs if logs else ()), rendering.policy())
 
 

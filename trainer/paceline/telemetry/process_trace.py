@@ -41,6 +41,10 @@ class ProcessTrace:
     def __post_init__(self) -> None:
         self._epoch = time.time() - self.steady_now
 
+    def align(self, offset: float) -> None:
+        """Record how many seconds the clock of server 0 or the coordinator is ahead of this one."""
+        self.offset = offset
+
     def step(self, number: int, marks: Sequence[tuple[str, float]], end: float) -> None:
         """Record a step. `marks` lists each phase in order with its start time, and `end` is when the last ended."""
         self._steps.append((number, marks, end))

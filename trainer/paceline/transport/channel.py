@@ -10,14 +10,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from paceline.transport import tcp_state
 from paceline.transport.bounded_connections import BoundedConnections
 from paceline.transport.frames import HEADER_BYTES, FrameKind, Header, from_json, to_json
+from paceline.transport.messages import Hello, JournalPart, Message, PeerError, parse
 from paceline_core import errors, limits
 from paceline_core.errors import PeerLost, ProtocolError
 
+T = TypeVar("T")
 SENDMSG_LIMIT = 512  # Buffers per sendmsg call; Linux accepts 1024.
 DRAIN_MILLISECONDS = 1
 LARGE_BYTES = 256 << 10  # A larger control frame is received only when there is a free slot for it.
@@ -74,8 +76,9 @@ class Channel:
             milliseconds = 1000 * (idle + interval * probes)
             self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
-    def bind(self, frames: frozenset[FrameKind], hello: Header) -> None:
-        """Accept only these frame kinds from now on, and only from the sender of `hello`."""
+    def bind(self, frames: frozenset[FrameKind], hello: Header, peer: str) -> None:
+        """Accept only these frame kinds from now on, and only from the sender of `hello`, whose name is `peer`."""
+        self.peer = peer
         self._opener = frames, hello.worker, hello.incarnation
 
     def set_timeout(self, seconds: float) -> None:
@@ -104,9 +107,13 @@ class Channel:
             raise self._lost(error) from _told_apart(error)
         self.sent += nbytes
 
-    def send_json(self, header: Header, value: Mapping[str, Any]) -> None:
+    def send_json(self, header: Header, message: Message | Mapping[str, Any]) -> None:
         """Send a control frame."""
-        self.send(header, (memoryview(to_json(value)),))
+        self.send(header, (memoryview(to_json(message)),))
+
+    def reply(self, kind: FrameKind, message: Message | None = None) -> None:
+        """Send a control frame whose header needs nothing but its kind."""
+        self.send_json(Header(kind, self.training), message or Message())
 
     def header(self, idle: bool = False) -> Header:
         """Receive the next header. If `idle` is True, wait without a timeout as long as the peer is alive.
@@ -159,6 +166,10 @@ class Channel:
         with nullcontext() if large is None else large.holding(self.connection):
             return from_json(self.bytes(header), header.kind)
 
+    def message(self, header: Header, kind: type[T]) -> T:
+        """Receive the payload of a control frame as a message of this type."""
+        return parse(self.json(header), kind)
+
     def bytes(self, header: Header) -> bytearray:
         """Receive a payload of any size. Memory grows as bytes arrive, so a false size in the header costs nothing."""
         data = bytearray()
@@ -187,7 +198,7 @@ class Channel:
     def introduce(
         self,
         hello: Header,
-        request: Mapping[str, Any],
+        request: Hello,
         recovery_parts: Callable[[], Iterable[list[Any]]] = lambda: [[]],
     ) -> dict[str, Any]:
         """Send HELLO and return READY's payload. On failure, close the connection and raise as `control` does.
@@ -199,8 +210,8 @@ class Channel:
             while (header := self.expect(FrameKind.READY, FrameKind.AGAIN)).kind is FrameKind.AGAIN:
                 self.json(header)
                 for part in recovery_parts():
-                    self.send_json(replace(hello, kind=FrameKind.AGAIN), {"told": part, "more": True})
-                self.send_json(replace(hello, kind=FrameKind.AGAIN), {"told": [], "more": False})
+                    self.send_json(replace(hello, kind=FrameKind.AGAIN), JournalPart(part, more=True))
+                self.send_json(replace(hello, kind=FrameKind.AGAIN), JournalPart([], more=False))
             return self.json(header)
         except BaseException:
             self.close()
@@ -349,15 +360,16 @@ def _send_vector(connection: socket.socket, pieces: list[memoryview]) -> None:
             pieces[first] = pieces[first][sent:]
 
 
-def error_to_wire(error: Exception) -> dict[str, Any]:
+def error_to_wire(error: Exception) -> PeerError:
     """Return the payload of an ERROR frame for this error."""
-    return {"kind": type(error).__name__, "message": str(error)}
+    return PeerError(type(error).__name__, str(error))
 
 
 def remote_error(payload: Mapping[str, Any]) -> errors.PacelineError:
     """Return the exception that a peer's ERROR frame describes."""
-    kind = getattr(errors, str(payload.get("kind")), None)
-    message = str(payload.get("message", "the peer reported an error"))
+    reported = parse(payload, PeerError)
+    kind = getattr(errors, reported.kind, None)
+    message = reported.message
     known = isinstance(kind, type) and issubclass(kind, errors.PacelineError)
     takes_text = known and kind not in (ProtocolError, errors.SpecError)
     error: errors.PacelineError = kind(message) if takes_text and kind else PeerLost(message)

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 import paceline_credentials
 from paceline.transport.frames import FrameKind
+from paceline.transport.messages import MAX_OPTIMIZER_GROUPS
 from paceline_core.errors import ProtocolError
 from paceline_core.launch import Role
 
 WORKER = "worker"
 SERVER = "server"
 REPLICAS = {WORKER: Role.WORKER, SERVER: Role.SERVER}  # The role in ordinals and certificates.
-MAX_OPTIMIZER_GROUPS = 64  # Optimizer groups in one script.
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+from paceline.transport.messages import Message, plain
 from paceline_core.errors import ProtocolError
 
 MAGIC = b"PACE"
@@ -82,7 +83,6 @@ class FrameKind(IntEnum):
 # These marks plus the strings count each JSON element at least once, and memory-hungry elements more than once.
 MARKS = (b",", b"[", b"{", b"{", b":")
 HALF_CHARACTER = re.compile(rb"\\u[dD][89a-fA-F]")  # An escaped UTF-16 surrogate. A lone one cannot be encoded.
-NOT_FINITE = ("nan", "inf", "-inf")
 SMALL = (1 << 16, 1000)  # (bytes, elements)
 LIMITS = {  # The (bytes, elements) limits of particular control frames; the others get the defaults.
     FrameKind.JOIN: SMALL,
@@ -99,7 +99,8 @@ LIMITS = {  # The (bytes, elements) limits of particular control frames; the oth
     FrameKind.REPORT: (CONTROL_LIMIT, ELEMENT_LIMIT),
     FrameKind.STORE: (CONTROL_LIMIT, 200_000),
 }
-UNREADABLE = (LookupError, TypeError, ValueError, AttributeError, OverflowError)  # Raised by a malformed payload.
+# The errors that data with the right types can still cause, such as a model signature or an index.
+UNREADABLE = (LookupError, TypeError, ValueError, AttributeError, OverflowError)
 BULK = {
     FrameKind.SNAPSHOT,
     FrameKind.KEPT,
@@ -167,18 +168,14 @@ class Header:
         return cls(kind, training, worker, incarnation, step, version, bucket, nbytes, flags)
 
 
-def to_json(value: Mapping[str, Any]) -> bytes:
-    """Encode a control frame's payload. Non-finite numbers become strings, which `number` converts back."""
+def to_json(message: Message | Mapping[str, Any]) -> bytes:
+    """Encode a control frame's payload. Non-finite numbers become strings, which `messages.parse` converts back."""
+    value = plain(message) if isinstance(message, Message) else message
     try:
         text = ENCODER.encode(value)
     except ValueError:  # Non-finite numbers are rare, so the value is traversed only after encoding fails.
         text = ENCODER.encode(_spelled(value))
     return text.encode()
-
-
-def number(value: Any) -> Any:
-    """Convert the string form of a non-finite number to a float, and return any other value unchanged."""
-    return float(value) if value in NOT_FINITE else value
 
 
 def from_json(data: bytes | bytearray, kind: FrameKind = FrameKind.HELLO) -> dict[str, Any]:

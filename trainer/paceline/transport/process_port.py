@@ -59,13 +59,6 @@ class ProcessPort:
             wait()
 
 
-def checked(port: object) -> int:
-    """Return `port` if it is a valid port number or 0. Raises ValueError otherwise."""
-    if type(port) is not int or not 0 <= port < 1 << 16:
-        raise ValueError(f"{str(port)[:20]} is not a valid port")
-    return port
-
-
 def is_open(host: str, port: int) -> bool | None:
     """Return True if a process listens on the port, False if the connection is refused, and None if that is unknown."""
     try:

@@ -7,42 +7,41 @@ acknowledgement as in TCP. On a reconnect, HELLO or READY acknowledges the conne
 
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Message
 from paceline_core.errors import PacelineError, ProtocolError
-
-RECEIVED = "received"  # The key in HELLO and READY for the number of the last frame received.
 
 
 class ResumableSender:
     """The sending side of one stream. Sending never fails: frames lost with a connection are resent on the next.
 
     `ordinal` goes into each header. `received` returns the number of the last frame received on the opposite stream.
+    Any thread may send; the threads that serve the two connections call `resume` and `acknowledged`.
     """
 
     def __init__(self, ordinal: int, received: Callable[[], int]) -> None:
         self._ordinal = ordinal
         self._received = received
-        self._kept: deque[tuple[int, FrameKind, Mapping[str, Any]]] = deque()  # Not yet acknowledged.
+        self._kept: deque[tuple[int, FrameKind, Message]] = deque()  # Not yet acknowledged.
         self._last = 0  # The number of the last frame.
         self._channel: Channel | None = None
         self._lock = threading.Lock()  # Frames are written one at a time, in order.
 
-    def send(self, kind: FrameKind, value: Mapping[str, Any]) -> None:
+    def send(self, kind: FrameKind, value: Message) -> None:
         """Send a frame now, or over the next connection."""
         with self._lock:
             self._last += 1
             self._kept.append((self._last, kind, value))
             self._write(self._last, kind, value)
 
-    def resume(self, channel: Channel, received: Any) -> None:
+    def resume(self, channel: Channel, received: int) -> None:
         """Continue on this connection with a peer that has the frames up to `received`. Raises ProtocolError."""
         with self._lock:
             kept_from = self._last - len(self._kept)
-            if type(received) is not int or not kept_from <= received <= self._last:
+            if not kept_from <= received <= self._last:
                 raise ProtocolError(
                     "bad_step", f"the peer acknowledged {received!r} frames; expected {kept_from} to {self._last}"
                 )
@@ -70,7 +69,7 @@ class ResumableSender:
         while self._kept and self._kept[0][0] <= received:
             self._kept.popleft()
 
-    def _write(self, number: int, kind: FrameKind, value: Mapping[str, Any]) -> None:
+    def _write(self, number: int, kind: FrameKind, value: Message) -> None:
         if self._channel is None:
             return
         header = Header(kind, self._channel.training, self._ordinal, step=number, version=self._received())

@@ -44,7 +44,7 @@ class FrameworkLoop:
         """Join the training, and return the framework's state to resume from, if there is one."""
         training = self._training
         name = self._progress.framework
-        if training.backend.groups or not training.script.loop.data_sets.is_empty:
+        if training.has_distributed or not training.script.loop.data_sets.is_empty:
             raise UsageError(
                 f"{name} joins the training and shards the data by itself, once per script; remove "
                 "paceline.distribute(), paceline.shard() and any second training"
@@ -53,7 +53,7 @@ class FrameworkLoop:
         for optimizer in optimizers:
             training.distribute(model, optimizer, total_steps)
         adapt_to_framework(training)
-        snapshot = training.backend.resume.snapshot
+        snapshot = training.resume.snapshot
         if snapshot is None:
             return None
         if snapshot.objects.get(framework_progress.NAME, {}).get("framework") != name:
@@ -62,7 +62,8 @@ class FrameworkLoop:
                 "that saved it, or load its weights from `paceline checkpoint export` into a new run"
             )
         if not training.launch.spec.knobs.waits_for_all and training.launch.incarnation == 0:
-            snapshot = training.backend.resume.snapshot = self._aligned(snapshot)
+            snapshot = self._aligned(snapshot)
+            training.resume.start_from(snapshot)
         self._progress.restore_structure(snapshot.objects)
         progress = snapshot.objects[framework_progress.NAME]
         # Before the first step, the framework must load its own checkpoint again, if it started from one.
@@ -84,8 +85,8 @@ class FrameworkLoop:
 
         Snapshots are captured here, and a resumed run gets its random state and optimizer settings back here.
         """
-        self._training.backend.resume.batch_requested(0, None)
-        self._progress.steps += 1
+        self._training.resume.batch_requested(0, None)
+        self._progress.step_started()
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -99,11 +100,11 @@ class FrameworkLoop:
 
     def request_snapshot(self) -> None:
         """Keep a replacement from replaying what just happened, such as saving or evaluating, with later weights."""
-        self._training.backend.resume.request_snapshot()
+        self._training.resume.request_snapshot()
 
     def end(self) -> None:
         """Mark the end of the last step. With local steps, this merges the workers' models."""
-        self._training.backend.loop_ended()
+        self._training.loop_ended()
 
     def _aligned(self, own: WorkerSnapshot) -> WorkerSnapshot:
         """Take the progress of the worker that is furthest behind, so that all make the same collective calls."""
@@ -143,7 +144,7 @@ def adapt_to_framework(training: Training) -> None:
     launch = training.launch
     knobs = launch.spec.knobs
     if training.recomputes:
-        training.recomputes = False
+        training.stop_recomputing()
         if launch.ordinal == 0:
             log.warning("onStale: Recompute has no effect with paceline.integrations: a rejected gradient is dropped")
     if knobs.local is not None and (knobs.quorum or 0) >= len(knobs.members(launch.world_size)):
@@ -154,6 +155,6 @@ def adapt_to_framework(training: Training) -> None:
 def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
     """Clip the workers' mean gradient, and return the norm of this worker's `.grad`."""
     parameters = list(parameters)
-    if max_norm > 0 and training.backend.clip_on_servers(parameters, max_norm):
+    if max_norm > 0 and training.clip_on_servers(parameters, max_norm):
         return torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None])
     return torch.nn.utils.clip_grad_norm_(parameters, max_norm)

@@ -5,8 +5,8 @@ import logging
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from multiprocessing import parent_process
@@ -18,7 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
-from paceline.backends.base import Backend, WorkerContext
+from paceline.backends.base import Backend, TrainingBackend, WorkerContext
 from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
 from paceline.control.collectives.store_client import CallSite, StoreClient
@@ -35,8 +35,9 @@ from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts, StepLoop
 from paceline.model.description import NEEDS_WHOLE_MODEL, is_sharded, trained_parameters, warn_of_modules_outside
 from paceline.recovery.check_files import CheckPlan
+from paceline.recovery.host import ResumeHost
 from paceline.recovery.legacy_replay import is_legacy_replay
-from paceline.recovery.resume import UNRESTORED, Phase
+from paceline.recovery.resume import UNRESTORED, Phase, Resume
 from paceline.recovery.script_state import ScriptState
 from paceline.telemetry import failure, metrics
 from paceline.telemetry.http_pages import serve
@@ -72,6 +73,10 @@ NEVER_DISTRIBUTED = (
     "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
     "call paceline.distribute(model, optimizer) before the training loop"
 )
+GROUP_EXISTS = (
+    "the default process group cannot be created again after paceline.distribute(); move destroy_process_group() to "
+    "the end of the script, and remove this init_process_group()"
+)
 NEEDS_RING = (
     f"torch.distributed needs topology {WITHOUT_SERVERS}; set spec.topology to that, or remove init_process_group() "
     "from the script and use paceline.mean() and paceline.all_gather() for its collectives"
@@ -94,12 +99,13 @@ class Training:
         self.script = ScriptState(LoopTracker(self._data_sets, self.clock))
         self._step_counts = StepCounts()
         self._context = WorkerContext(launch, telemetry, self.script, self._hold)
-        self.backend = Backend(self._context)
+        # At most one of these two is set, once the worker has joined.
+        self.trainer: TrainingBackend | None = None
+        self._native: NativeBackend | None = None
+        self._idle_resume = Resume(self.script, ResumeHost(), self._hold)
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
         self._models: list[torch.nn.Module] = []
-        self._has_joined = False
-        self.has_distributed = False
         self._optimizers: list[torch.optim.Optimizer] = []
         self._has_stepped_alone = False
         self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
@@ -124,6 +130,21 @@ class Training:
         if parent_process() is not None:  # A process that multiprocessing has forked skips atexit.
             multiprocessing.util.Finalize(None, self._end, exitpriority=0)
 
+    @property
+    def backend(self) -> Backend | None:
+        """Return the backend with which this worker has joined, if it has."""
+        return self.trainer or self._native
+
+    @property
+    def resume(self) -> Resume:
+        """Return the resume state, which has no snapshot until paceline.distribute() is called."""
+        return self.trainer.resume if self.trainer else self._idle_resume
+
+    @property
+    def has_distributed(self) -> bool:
+        """Return True once paceline.distribute() has joined the training."""
+        return self.trainer is not None
+
     # The public API.
 
     @torch.inference_mode(mode=False)  # Tensors created in inference mode could not be updated later.
@@ -140,8 +161,8 @@ class Training:
         self.script.loaded.watch(optimizer)
         self._optimizers.append(optimizer)
         self._undistributed.add(model, optimizer)
-        if self.has_distributed:
-            self.backend.add(model, optimizer, total_steps)
+        if self.trainer:
+            self.trainer.add(model, optimizer, total_steps)
         else:
             self._connect(model, optimizer, total_steps)
         if self._recorder is not None:
@@ -152,41 +173,64 @@ class Training:
     def restart_all_on_loss(self) -> None:
         """Make the loss of this worker restart the whole training from its newest checkpoint."""
         if self.script.is_replayable:
-            self.script.is_replayable = False
+            self.script.forbid_replay()
             self.store_client.declare_irreplaceable()
 
     def _connect(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         process_counts.refuse_second_process(self.launch, self.store_client)
-        self.backend = factory.connect(self._context, model, optimizer, total_steps, self.backend.hand_over())
+        store = self._native.hand_over() if self._native else None
+        self.trainer = factory.connect(self._context, model, optimizer, total_steps, store)
+        self._native = None
         self._joined(native=False)
-        self.has_distributed = True
         if self.launch.spec.checkpoint is not None:
-            self._preemption = Preemption(self.launch, self.backend.abort)
+            self._preemption = Preemption(self.launch, self.trainer.abort)
 
     def torch_store(self, timeout: timedelta | None, rank: int | None = None, world_size: int | None = None) -> Any:
         """Return the store for a script that initializes torch.distributed itself. The first call joins."""
         if not self.launch.spec.ring:
             raise UsageError(NEEDS_RING)
-        if not self._has_joined:
+        if self.trainer:
+            raise UsageError(GROUP_EXISTS)
+        if self._native is None:
             process_counts.refuse_second_process(self.launch, self.store_client)
             self._gpu.check_visible()
             self._gpu.check_at_first_step()
-            self.backend = NativeBackend(self._context, timeout, process_counts.miscount(self.launch, rank, world_size))
+            self._native = NativeBackend(self._context, timeout, process_counts.miscount(self.launch, rank, world_size))
             self._joined(native=True)
-        return self.backend.torch_store()
+        return self._native.torch_store()
 
     def observe_ddp(self, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         """Handle a DistributedDataParallel that the script has created."""
         distributed = {id(parameter) for optimizer in self._optimizers for parameter in trained_parameters(optimizer)}
         if not distributed.isdisjoint(map(id, wrapper.parameters())):
             raise UsageError(REDUCED_TWICE)
-        self.backend.observe_ddp(wrapper)
+        if self._native:
+            self._native.observe_ddp(wrapper)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context in which gradients accumulate locally."""
+        if self.trainer is None:
+            raise UsageError("call paceline.distribute() before paceline.no_sync()")
+        return self.trainer.no_sync()
+
+    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
+        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
+        return self.trainer is not None and self.trainer.clip_on_servers(parameters, max_norm)
+
+    def stop_recomputing(self) -> None:
+        """Drop a rejected gradient from now on, instead of yielding its batch again."""
+        self.recomputes = False
+
+    def loop_ended(self) -> None:
+        """Handle the end of a training loop, after which the script expects to hold the trained model."""
+        if self.trainer and self.trainer.rounds and self.trainer.rounds.end_round():
+            self.resume.request_snapshot()
 
     def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
             return loader
-        framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.backend.resume.restored_steps(0) > 0)
+        framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.resume.restored_steps(0) > 0)
         make_source = (
             legacy_batch_source if is_legacy_replay(self.launch) else partial(batch_source, presharded=presharded)
         )
@@ -198,31 +242,33 @@ class Training:
         if not isinstance(batches, ShardedLoader):
             raise UsageError(NOT_SHARDED.format(kind=type(batches).__qualname__))
         self._check_distributed("paceline.steps()")
-        self._data_sets.has_epoch_loop = True
+        self._data_sets.declare_epoch_loop()
         self.script.register({step_loop.NAME: self._step_counts})
-        saved = partial(self.backend.resume.step_progress, batches.data_set.number)
-        return StepLoop(batches, total, self._step_counts, saved, self.backend.loop_ended)
+        saved = partial(self.resume.step_progress, batches.data_set.number)
+        return StepLoop(batches, total, self._step_counts, saved, self.loop_ended)
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots."""
         self.script.register(objects)
-        self.backend.resume.object_added()
+        self.resume.object_added()
 
     def completed_steps(self) -> int:
         """Return the restored step count."""
         self._check_distributed("paceline.completed_steps()")
-        return self.backend.resume.completed_steps()
+        return self.resume.completed_steps()
 
     def _check_distributed(self, call: str) -> None:
         may_resume = self.launch.spec.checkpoint is not None or self.launch.resume is not None
-        if not self._has_joined or (may_resume and not self.has_distributed):
+        if self.backend is None or (may_resume and not self.has_distributed):
             raise UsageError(f"call paceline.distribute() before {call}")
 
     def report(self, values: dict[str, Any]) -> None:
         """Send values to the live table and the step log."""
         if self.store_client.is_alone:
             return
-        if self._own or not self._has_joined:
+        if self.backend is None:
+            raise UsageError("call paceline.distribute() before paceline.report()")
+        if self._own:
             self.backend.report(values)
         elif not self._warned_of_fork:
             self._warned_of_fork = True
@@ -232,30 +278,30 @@ class Training:
 
     def count_samples(self, count: int) -> None:
         """Record the size of the batch that the script receives."""
-        self.script.loop.batch_size = count
+        self.script.loop.batch_received(count)
         self._telemetry.metrics.add(metrics.SAMPLES, count)
 
     def is_over(self) -> bool:
         """Return True if the training needs no more batches."""
-        return self.backend.is_finished()
+        return bool(self.trainer and self.trainer.rounds and self.trainer.rounds.is_over)
 
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
-        return self.backend.last_step()
+        return self.backend.last_step() if self.backend else None
 
     def accepted_steps(self) -> int:
         """Return the number of this process's steps that the servers accepted."""
-        return self.backend.accepted_steps
+        return self.trainer.accepted_steps if self.trainer else 0
 
     def counts_steps(self) -> bool:
         """Return True if the script has asked for its completed steps."""
-        return self.backend.resume.script_counts_steps
+        return self.resume.script_counts_steps
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts."""
         first = self._data_sets.first_epoch(data_set, count)
         if first:
-            self.backend.resume.epochs_skipped()
+            self.resume.epochs_skipped()
         return first
 
     @contextmanager
@@ -264,34 +310,32 @@ class Training:
 
         A prefetching script steps only after the context, so the dry run then lasts until its next iteration starts.
         """
-        run = self._dry_run.enter_context(self.backend.dry_run())
-        self.store_client.is_alone = run is not None
+        run = self._dry_run.enter_context(self.trainer.dry_run()) if self.trainer else None
         try:
-            yield
+            with self.store_client.alone(run is not None):
+                yield
         finally:
-            self.store_client.is_alone = False
             if run is None or run.has_stepped:
                 self._dry_run.close()
 
     def batch_requested(self, data_set: DataSet, iteration: Iteration | None) -> None:
         """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         if iteration is None:
-            if not self._has_read_data and self._models and self.backend.resume.restored_steps(0):
+            if not self._has_read_data and self._models and self.resume.restored_steps(0):
                 framework_recipes.check_lightning_resume(self._models[0])
             self._has_read_data = True
             self._dry_run.close()
         if self._recorder is not None:
             self._recorder.batch_requested(iteration)
         self._data_sets.record_request(data_set.number)
-        self.backend.resume.batch_requested(data_set.number, iteration)
+        self.resume.batch_requested(data_set.number, iteration)
 
     def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration."""
         self._last_epoch = iteration.epoch
-        self.backend.resume.iteration_ended(iteration)
+        self.resume.iteration_ended(iteration)
 
     def _joined(self, native: bool) -> None:
-        self._has_joined = True
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
         self._progress.start(native)
@@ -301,16 +345,17 @@ class Training:
 
     def _live_step(self) -> int | None:
         """Return the number of distributed steps so far, or None while the script repeats work after a resume."""
-        resume = self.backend.resume
+        resume = self.resume
         if resume.is_before_position or resume.phase is Phase.REPLAYING or self.store_client.is_alone or not self._own:
             return None
-        return self.backend.local_steps() or sum(group.number for group in self.backend.groups)
+        host = self.trainer or ResumeHost()
+        return (host.rounds.steps if host.rounds else 0) or sum(group.number for group in host.groups)
 
     def _position_reached(self) -> None:
-        self.backend.resume.position_reached()
+        self.resume.position_reached()
 
     def _collective_called(self) -> CallSite:
-        resume = self.backend.resume
+        resume = self.resume
         if (framework := self.script.framework) is not None:
             is_early = resume.phase in UNRESTORED
             return CallSite(f"step {framework.steps}" if framework.steps else "", framework.steps > 0, is_early)
@@ -350,22 +395,22 @@ class Training:
             self._fail_at_exit(UsageError(ENDED_EARLY), ENDED_EARLY)
         elif self._has_stepped_alone and not self._has_failed:
             self._fail_at_exit(UsageError(NEVER_DISTRIBUTED), NEVER_DISTRIBUTED)
-        if self._has_joined and not self._has_failed:
+        if self.backend and not self._has_failed:
             self._check_last_steps()
             try:
-                self._leave()
+                self._leave(self.backend)
             except OSError as problem:
                 self._fail_at_exit(problem, f"the weights could not be written: {problem}")
             except UsageError as problem:
                 self._fail_at_exit(problem, str(problem))
-        self.store_client.close(leave=not self._has_joined and not self._has_failed)
+        self.store_client.close(leave=self.backend is None and not self._has_failed)
         self._progress.stop()
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
             log.warning("--slow data had no effect, because the data did not come through paceline.shard()")
 
-    def _leave(self) -> None:
+    def _leave(self, backend: Backend) -> None:
         try:
-            self.backend.leave()
+            backend.leave()
         finally:
             self._write_trace()  # A device's last steps are known only now.
 
@@ -384,16 +429,16 @@ class Training:
             script_warnings.warn("%s", problem)
 
     def _check_final_weights(self) -> None:
-        if self.backend.is_exact and self._optimizers and self.backend.has_loaded_weights():
+        if self.trainer and self.trainer.is_exact and self.trainer.has_loaded_weights():
             parameters = [parameter for optimizer in self._optimizers for parameter in trained_parameters(optimizer)]
             remembers = self.script.framework is not None or self.script.depends_on_weights(())
-            forgotten_steps = 0 if remembers else self.backend.resume.restored_steps(0)
+            forgotten_steps = 0 if remembers else self.resume.restored_steps(0)
             final_weights.check(parameters, self.store_client, forgotten_steps)
 
     def _has_ended_early(self) -> bool:
         """Return True if a resumed script trained nothing. That is harmless in a replacement that nobody waits for."""
         is_harmless = self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all
-        return self.backend.resume.would_end_early and not (is_harmless or self._has_failed or self.is_over())
+        return self.resume.would_end_early and not (is_harmless or self._has_failed or self.is_over())
 
     def _fail(self, error: BaseException) -> None:
         """Record the message passed to sys.exit, or the error that the script handled. The parent reports the code."""
@@ -412,7 +457,7 @@ class Training:
         self._has_failed = True
         if self._preemption is not None:
             self._preemption.leave()
-        if self._has_joined:
+        if self.backend:
             self.backend.abort()
             self._write_trace()
 
@@ -424,8 +469,8 @@ class Training:
 
     def _explain(self, error: BaseException) -> BaseException:
         """Return the error to report for one that ended the script."""
-        error = self.backend.explain(error)
-        resume = self.backend.resume
+        error = self.backend.explain(error) if self.backend else error
+        resume = self.resume
         in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.needs_dry_runs
         ran_out = isinstance(error, StopIteration) or isinstance(error.__cause__, StopIteration)
         if ran_out and resume.is_before_position and resume.script_counts_steps and self._last_epoch > 0:

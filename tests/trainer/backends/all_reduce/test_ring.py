@@ -2,9 +2,8 @@
 
 import random
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 import torch
@@ -12,6 +11,7 @@ import torch
 from paceline.backends.all_reduce import diagnosis
 from paceline.backends.all_reduce.coordinator import Coordinator
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.control.messages import RingAnswer, RingInquiry
 from paceline.control.server_line import ServerLine
 from paceline.telemetry.server.same_loss import MAX_OPEN
 from paceline.transport import endpoint
@@ -19,6 +19,7 @@ from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
 from paceline_core.launch import Role
 from tests.support.inprocess import ID, Cutting, end_at_once
+from tests.support.trainer.messages import reported_step
 from tests.support.trainer.ring import STEP, WORKERS, launch
 
 GENERATION = 0  # of a ring
@@ -36,10 +37,12 @@ class Member:
             hello = Header(FrameKind.HELLO, bytes.fromhex(ID), ordinal)
             self.line.introduce(hello, {"role": "worker", "channel": "inquiry"})
         else:
-            self.line = ServerLine(it, "diagnosis", lambda said: self.is_told(said) or {"step": waits_in})
+            self.line = ServerLine(
+                it, "diagnosis", RingInquiry, lambda said: self.is_told(said) or RingAnswer(waits_in)
+            )
 
-    def is_told(self, said: Mapping[str, Any]) -> None:
-        if said.get("broken") == GENERATION:
+    def is_told(self, said: RingInquiry) -> None:
+        if said.broken == GENERATION:
             self.broken.set()
 
     def says_that_the_ring_broke(self, too_late: bool) -> str:
@@ -137,9 +140,10 @@ def test_the_addresses_of_all_workers_are_one_question(coordinator: Coordinator)
 
 
 def test_rounds_are_made_of_steps_that_workers_report_many_at_a_time(coordinator: Coordinator) -> None:
-    steps, status = 5000, coordinator.training_status  # a millisecond each, reported every five seconds
-    row = {"version": 1, "staleness": 0, "time": 1.0, "latency": 0.001, "wall": 0.001, "loss": None, "accepted": True}
-    rows = [row | {"step": step, "reason": "", "phases": {"wait": 0.0005}} for step in range(1, steps + 1)]
+    steps, status = 5000, coordinator.statistics  # a millisecond each, reported every five seconds
+    rows = [
+        reported_step(step=step, latency=0.001, wall=0.001, phases={"wait": 0.0005}) for step in range(1, steps + 1)
+    ]
     for rank in range(WORKERS):
         status.report(rank, rows, {})
     assert status.version == steps
@@ -147,7 +151,7 @@ def test_rounds_are_made_of_steps_that_workers_report_many_at_a_time(coordinator
 
 
 def test_steps_that_only_one_worker_reports_are_not_kept_without_end(coordinator: Coordinator) -> None:
-    status = coordinator.training_status
+    status = coordinator.statistics
     for step in range(MAX_OPEN + 100):
-        status._ring(0, {"step": step, "phases": {}, "wall": 0.0})
+        status._ring(0, reported_step(step=step))
     assert len(status._waits) == MAX_OPEN

@@ -8,8 +8,10 @@ from safetensors.torch import load_file
 
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.control.checksum_comparison import KEPT_STEPS, ChecksumComparison
+from paceline.control.messages import Checksums
 from paceline.model import weight_checksum
-from paceline_core.errors import WeightsDiffer
+from paceline.transport.messages import parse
+from paceline_core.errors import ProtocolError, WeightsDiffer
 from tests.support.runs import Run
 
 SCRIPT = """
@@ -32,8 +34,8 @@ def script(steps: int = 5, change: str = "pass", end: str = "pass") -> str:
     return SCRIPT.replace("STEPS", str(steps)).replace("CHANGE", change).replace("END", end)
 
 
-def told(step: int, pair: int = 0, **sums: int) -> list[dict[str, object]]:
-    return [{"step": step, "pair": pair, "sums": sums}]
+def told(step: int, pair: int = 0, **sums: int) -> list[Checksums]:
+    return [Checksums(step, pair, sums)]
 
 
 def test_the_minority_is_named_with_its_parameters() -> None:
@@ -72,8 +74,8 @@ def test_it_does_not_grow_with_what_a_single_worker_tells() -> None:
 
 @pytest.mark.parametrize("bad", [[{}], [1], [{"step": 1, "pair": 0, "sums": {"a": "x"}}], 5, [{"step": "?"}]])
 def test_nonsense_is_refused(bad: object) -> None:
-    with pytest.raises((KeyError, TypeError, ValueError)):
-        ChecksumComparison(2).record(0, bad)  # type: ignore[arg-type]
+    with pytest.raises(ProtocolError):
+        ChecksumComparison(2).record(0, parse(bad, list[Checksums]))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])

@@ -9,10 +9,9 @@ from paceline.backends.parameter_server.replication.agreement import (
     Reached,
     agreed,
     check_whole_rounds,
-    from_wire,
     newest,
-    to_wire,
 )
+from paceline.transport.messages import parse, plain
 from paceline_core.errors import PeerLost
 from tests.support.seeds import chosen_seed
 
@@ -82,7 +81,7 @@ def test_inconsistent_shard_versions_are_refused(shards: list[dict[int, Reached]
 
 def test_versions_are_agreed_per_model() -> None:
     shards = [{0: Reached(5, 6), 1: Reached(3, 3)}, {0: Reached(5, 5), 1: Reached(3, 4)}]
-    assert agreed([from_wire(to_wire(one)) for one in shards]) == {0: 5, 1: 3}
+    assert agreed([parse(plain(one), dict[int, Reached]) for one in shards]) == {0: 5, 1: 3}
 
 
 def test_newest_step_sums_versions_of_all_models() -> None:

@@ -82,7 +82,7 @@ class Servers:
     def check_replicas_match(self) -> None:
         """Check that each replica equals its shard after applying its pending update."""
         for ordinal, served in enumerate(self.served):
-            for pair, executor in served.service.connections.executors.items():
+            for pair, executor in served.service.executors.items():
                 copy, steps = self.replicas(ordinal)[pair], self.session.exchanges[pair].number
                 eventually(lambda e=executor, n=steps: e.version == n)  # type: ignore[misc]
                 eventually(lambda c=copy, n=steps: (c.version, c.next_version) == (n - 1, n))  # type: ignore[misc]
@@ -252,7 +252,7 @@ def test_update_waits_for_every_replica(serving: Serving) -> None:
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     servers.session.add(model, optimizer)
     train(model, optimizer, nothing, 0)
-    executors = [served.service.connections.executors[0] for served in servers.served]
+    executors = [served.service.executors[0] for served in servers.served]
     before = executors[0].version
     servers.replication(1)._sender.interrupt()
 

@@ -16,8 +16,9 @@ from paceline.backends.all_reduce.repair.data_shares import DataShares
 from paceline.backends.all_reduce.repair.rebuild import RingRecovery
 from paceline.backends.all_reduce.repair.registered_modules import RegisteredModules
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
+from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
-from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
+from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.gradient_heap import keep_freed_memory
@@ -40,7 +41,7 @@ NO_REPLACEMENT = (
 log = logging.getLogger("paceline")
 
 
-class AllReduceBackend(Backend):
+class AllReduceBackend(TrainingBackend):
     """One worker of a ring. The constructor forms the ring; the first model must then be passed to `add` too."""
 
     def __init__(
@@ -57,6 +58,7 @@ class AllReduceBackend(Backend):
         self._groups: list[RingOptimizer] = []
         self.groups = self._groups
         self._in_dry_run = False
+        self._is_replaying = False  # The script reports values of steps that the lost worker had made.
         self._models = [model]
         self._reducer_of: dict[torch.Tensor, Reducer] = {}
         parameters = trained_parameters(optimizer)
@@ -75,12 +77,12 @@ class AllReduceBackend(Backend):
             gradient_bytes(parameters),
             total_steps,
             store,
-            generation=lambda: self._recovery.generation(),  # It is created below.
             reductions=lambda: sum(group.shared[0] for group in self._groups),
         )
         self._store = self._member.store
         meet(launch, self._store)
-        self._recovery: RingRecovery = RingRecovery(
+        save_checks = SaveChecks(self._store)
+        self._recovery = RingRecovery(
             launch,
             self._store,
             self._library,
@@ -88,15 +90,14 @@ class AllReduceBackend(Backend):
             self.resume,
             RegisteredModules(self._registered_modules),
             DataShares(self.script.loop.data_sets, launch.ordinal, launch.world_size),
-            next_save_check=lambda: self._checkpoints.ask_after,
+            save_checks,
         )
+        self.repair = self._recovery
         self._member.join(self._recovery.connections, device, self._library)
-        self._checkpoints: WorkerCheckpoints = WorkerCheckpoints(
-            context, self._store, self.resume, self._member.reporter, self._groups, self._recovery
+        self._checkpoints = WorkerCheckpoints(
+            context, self._store, self.resume, self._member.control, self._groups, self._recovery, save_checks
         )
-        self._member.number = self._checkpoints.step
-        if self._member.number:
-            self._member.reporter.resumed_at(self._member.number)
+        self._member.resume_after(self._checkpoints.step)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         """Give all workers the same weights, and average this model's gradients from now on."""
@@ -122,14 +123,12 @@ class AllReduceBackend(Backend):
         group = make_ring_optimizer(
             model, optimizer, names, self._reducer_of, process_group, gradients, policy, self, waiting, is_replacement
         )
-        group.number = step
-        group.is_replaceable = self._is_repairable
+        group.start(step, is_replaceable=self._is_repairable)
         self._groups.append(group)
         snapshot = self.resume.snapshot
         replayed = self._recovery.joined(group, snapshot.ring_counts if snapshot else [])
-        self._checkpoints.ask_after = self._recovery.next_save_check(self._checkpoints.ask_after)
         if is_replacement:
-            self._member.reporter.is_replaying = self._member.reporter.is_replaying or replayed > 0
+            self._is_replaying = self._is_replaying or replayed > 0
             log.warning(REJOINED, self.launch.ordinal, step, replayed)
         self._checkpoints.added()
         self.resume.object_added()
@@ -160,7 +159,7 @@ class AllReduceBackend(Backend):
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
-        self._member.reporter.report(values)
+        self._member.reporter.report(values, self._is_replaying)
 
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
@@ -185,7 +184,7 @@ class AllReduceBackend(Backend):
 
     def abort(self) -> None:
         """Send the remaining step reports."""
-        self._member.reporter.abort()
+        self._member.control.abort()
 
     def leave(self) -> None:
         """Finish a checkpoint in progress, write the weights on the lowest rank, and disconnect."""
@@ -215,7 +214,7 @@ class AllReduceBackend(Backend):
             self._replay_step(group)
             return
         self._recovery.stepped(group)
-        group.number += 1
+        group.count_step()
         self._member.step_ended(group.sent_bytes, skipped)
         if self._member.weights_due():
             self._report_checksums()
@@ -230,35 +229,27 @@ class AllReduceBackend(Backend):
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""
         self._checkpoints.write(checkpoint)
-        self._member.reporter.send_snapshot(checkpoint, state)
+        self._member.control.send_snapshot(checkpoint, state)
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot to the coordinator, or an empty one if a replacement could not use it."""
         modules = self.script.modules().values()  # A replacement gets their state from the other workers.
         is_useless = self.script.depends_on_weights(modules) or self._recovery.obstacle() is not None
         supersedes = self._recovery.was_resharded()  # A replay from an older snapshot would read other data.
-        self._member.reporter.publish_snapshot(step, len(self._groups), b"" if is_useless else state, supersedes)
-
-    def snapshot_published(self) -> None:
-        """Admit a waiting replacement, which starts from that snapshot."""
-        self._recovery.admit_waiting_worker()
+        self._member.control.publish_snapshot(step, len(self._groups), b"" if is_useless else state, supersedes)
 
     def reload_model(self) -> None:
         """Load the checkpoint again if the script has changed the model."""
         self._checkpoints.restore_again()
 
-    def training_batch_requested(self) -> None:
-        """Mark the point at which a replacement would join."""
-        self._recovery.batch_requested()
-
     def _replay_step(self, group: RingOptimizer) -> None:
         """Pass over a step that the lost worker had already made and reported."""
         self.resume.check_replay(self.launch.ordinal)
-        group.number += 1
+        group.count_step()
         self._member.step_replayed()
         self.resume.step_ended(self._groups.index(group))
         self._recovery.stepped(group)
-        self._member.reporter.is_replaying = any(each.steps_to_replay for each in self._groups)
+        self._is_replaying = any(each.steps_to_replay for each in self._groups)
 
     def _registered_modules(self) -> dict[str, torch.nn.Module]:
         """Return the modules passed to paceline.state() that share no tensor with a trained model."""
@@ -290,7 +281,7 @@ class AllReduceBackend(Backend):
     def _pause(self, paused: bool) -> None:
         for group in self._groups:
             for reducer in group.reducers:
-                reducer.paused = paused or self._in_dry_run
+                reducer.pause(paused or self._in_dry_run)
 
     def _report_checksums(self) -> None:
         for index, group in enumerate(self._groups):

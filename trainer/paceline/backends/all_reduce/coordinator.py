@@ -4,7 +4,6 @@ It holds no parameters and does not need torch. torch's own TCPStore listens on 
 whereas this store is reachable only over the authenticated wire protocol.
 """
 
-import base64
 import math
 import time
 from collections.abc import Callable, Mapping
@@ -14,30 +13,37 @@ from typing import Any
 
 from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
-from paceline.backends.all_reduce.non_finite_steps import GradientReports, RingGradients
-from paceline.backends.all_reduce.repair.coordinator_takeover import Entry, JournalEntries, ReturningWorkers
+from paceline.backends.all_reduce.non_finite_steps import RingGradients
+from paceline.backends.all_reduce.repair.coordinator_takeover import (
+    JournalEntries,
+    JournalHandlers,
+    ReturningWorkers,
+)
 from paceline.backends.all_reduce.repair.regrouping import Regrouping, StartBarrier
 from paceline.backends.all_reduce.repair.snapshot_files import SnapshotFiles
+from paceline.control import journal, worker_loss
+from paceline.control import store_requests as requests
 from paceline.control.acceptor import Acceptor, Handler
+from paceline.control.finiteness_record import GradientReports
 from paceline.control.gathering import Gathering, JournaledCall
-from paceline.control.key_value_store import KeyValueStore, Requester
-from paceline.control.membership import lost
-from paceline.control.report_server import Reports
+from paceline.control.key_value_store import Requester
+from paceline.control.report_server import ReportServer
 from paceline.control.server_shell import ServerShell, for_peers
 from paceline.control.termination import Termination
+from paceline.control.worker_loss import Response, lost
 from paceline_core.errors import NotFinite, PeerLost, WeightsDiffer, WorkerQuarantined
 from paceline_core.launch import Launch
 
 
 class Coordinator(ServerShell):
-    """The coordinator process of an all-reduce training."""
+    """The coordinator process of an all-reduce training. It is the `Topology` of control/worker_loss.py for a ring."""
 
     checkpoints: CoordinatorCheckpoints
 
     def __init__(self, launch: Launch) -> None:
-        super().__init__(launch, grace=launch.timeouts.worker_grace, in_ring=True)
+        super().__init__(launch)
         membership = self.membership
-        status = self.training_status
+        keys = self.store.keys
         self._is_broken = False  # A worker has reported that the ring is broken.
         self._announced_exits = set[int]()  # Exited workers that the others have been notified of.
         self._exit_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
@@ -45,24 +51,18 @@ class Coordinator(ServerShell):
         self.diagnosis = RingDiagnosis(launch, membership)
         self.first_meeting = StartBarrier(membership, launch.start_limit)
         self.regrouping = Regrouping(
-            membership,
-            launch.start_limit,
-            retire=lambda generation: self.store.keys.retire(f"generation-{generation}/"),
-            joined=self._replacement_joined,
+            membership, launch.start_limit, retire=lambda generation: keys.retire(f"generation-{generation}/")
         )
-        gathering = Gathering(
+        self.gathering = Gathering(
             membership,
             self._store_timeout,
-            gathered=status.gathered,
+            gathered=self.plane.gathered,
             in_lockstep=self.knobs.minimum is None,
             regrouping=self.regrouping.waiting,
         )
-        self.store: KeyValueStore = KeyValueStore(
-            membership, self._store_timeout, gathering, gpu_unused=status.gpu_unused
-        )
         self.gradients = RingGradients(membership, launch.step_limit, decide=self._decide_gradients)
         self.checkpoints = CoordinatorCheckpoints(
-            launch, membership, self.store, status.checkpoints, has_replacement=self.regrouping.has_replacement
+            launch, membership, self.store, self.plane.checkpoints, has_replacement=self.regrouping.has_replacement
         )
         if launch.spec.replaces_coordinator:
             self.termination = Termination(
@@ -70,19 +70,17 @@ class Coordinator(ServerShell):
             )
         else:
             self.termination = Termination(launch.end_limit, self.checkpoints.can_exit)
-        self.reports = Reports(
-            membership,
-            status,
-            left=lambda *_: None,
+        self.reports = ReportServer(
+            self.plane,
+            leave=self._leave,
             fail=membership.fail,
             states=self.checkpoints,
-            snapshots=self.snapshots,
             decided_steps=lambda _: self.regrouping.updates,
             mirror=self._snapshot_files,
             snapshot_source=self.regrouping.snapshot_source,
         )
         if launch.in_place:
-            membership.started.update(range(launch.world_size))  # Assumed until more is known.
+            membership.start_all()  # Assumed until more is known.
             if self._snapshot_files is not None:
                 self._restore_snapshots(self._snapshot_files)
         self.returning = ReturningWorkers(membership, launch.in_place, self._journal_handlers())
@@ -90,12 +88,13 @@ class Coordinator(ServerShell):
 
     def _handlers(self) -> dict[str, Handler]:
         """Return the handler for each kind of connection."""
-        operations = self.checkpoints.operations | {"broken": self._broken, "meet": self._meet}
+        operations = self._operations(self.gathering)
+        operations |= {requests.RingBroken: self._broken, requests.Meet: self._meet}
         if self.snapshots is not None:
             operations |= {
-                "gradients": self.gradients.report,
-                "takes_place": self._is_replacement,
-                "regroup": self._regroup,
+                requests.NonFiniteStep: self.gradients.report,
+                requests.IsReplacement: self._is_replacement,
+                requests.Regroup: self._regroup,
             }
         return {
             "report": self.returning.after_journal(self.reports.serve),
@@ -112,17 +111,18 @@ class Coordinator(ServerShell):
                 raise self.membership.failure
             replaceable = self.launch.spec.replaces_coordinator
             if finished or self.termination.should_exit():
-                self.termination.is_replaced = replaceable and not finished and self.membership.connected_workers() > 0
+                self.is_replaced = replaceable and not finished and self.membership.connected_workers() > 0
                 return True
             if self.termination and not replaceable:
-                self.training_status.servers_end = True
+                self.plane.announce_servers_end()
             self.returning.poll()
             self._check_absent_workers()
-            self._check_lost_workers()
-            self.store.gathering.check_deadlock(self.diagnosis.blocked_by)
+            self._announce_exits()
+            worker_loss.poll(self.membership, self.plane.situation, self)
+            self.gathering.check_deadlock(self.diagnosis.blocked_by)
         except (PeerLost, WeightsDiffer, NotFinite, OSError) as error:
             self.membership.fail(error)
-            self._refuse_peers(for_peers(error, "the coordinator"), linger=self.store.gathering.waiting)
+            self._refuse_peers(for_peers(error, "the coordinator"), linger=self.gathering.waiting)
             raise
         return False
 
@@ -131,9 +131,9 @@ class Coordinator(ServerShell):
             self._write_status(Path(self.launch.output))
 
     def _close(self) -> None:
-        self.training_status.close()
+        self.statistics.close()
         self.trace.write(self.launch.output)
-        if self._snapshot_files is not None and not self.termination.is_replaced:
+        if self._snapshot_files is not None and not self.is_replaced:
             self._snapshot_files.remove()
 
     def _can_exit(self) -> bool:
@@ -144,34 +144,36 @@ class Coordinator(ServerShell):
         self._exit_at = self._exit_at or time.monotonic() + self.launch.timeouts.coordinator_exit
         terminating = self.checkpoints.terminating() & self.membership.presence(0.0)[0]
         connected = self.membership.connected_workers()
-        self.training_status.servers_end |= connected > 0 and len(terminating) == connected
+        if connected > 0 and len(terminating) == connected:
+            self.plane.announce_servers_end()
         return self.checkpoints.idle() and not terminating and (not connected or time.monotonic() > self._exit_at)
 
-    def _journal_handlers(self) -> dict[str, Callable[[JournalEntries], object]]:
-        """Return the handler for each kind of journal entry that workers replay to a replacement coordinator."""
-        keys = self.store.keys
+    def _journal_handlers(self) -> JournalHandlers:
+        """Return the handler for each type of journal entry that workers replay to a replacement coordinator."""
         store = self.store
 
-        def for_each(take: Callable[[int, Entry], object]) -> Callable[[JournalEntries], object]:
+        def for_each(take: Callable[[int, Any], object]) -> Callable[[JournalEntries], object]:
             return lambda entries: [take(worker, entry) for worker, entry in entries]
 
         return {
-            "met": for_each(lambda *_: self._restore_started()),
-            "regroup": self._restore_ring,
-            "set": for_each(lambda _, entry: keys.set(str(entry["key"]), base64.b64decode(entry["value"]))),
-            "add": for_each(lambda _, entry: keys.add(str(entry["key"]), int(entry["amount"]))),
-            "first": for_each(lambda _, entry: store.set_firsts({str(entry["name"]): str(entry["value"])})),
-            "agree": for_each(
-                lambda worker, entry: store.comparisons.differs_from(worker, str(entry["name"]), str(entry["text"]))
+            requests.Meet: for_each(lambda *_: self._restore_started()),
+            journal.RingFormed: self._restore_ring,
+            requests.SetKey: for_each(lambda _, entry: store.keys.set(entry.key, entry.value)),
+            requests.AddToKey: for_each(lambda _, entry: store.keys.add(entry.key, entry.amount)),
+            requests.FirstValue: for_each(lambda _, entry: store.set_firsts({entry.name: entry.value})),
+            requests.CompareText: for_each(
+                lambda worker, entry: store.comparisons.differs_from(worker, entry.name, entry.text)
             ),
-            "gather": lambda entries: store.gathering.restore(
-                JournaledCall(worker, int(entry["call"]), *(str(entry[name]) for name in ("what", "value", "place")))
+            requests.Gather: lambda entries: self.gathering.restore(
+                JournaledCall(worker, entry.call, entry.function, entry.value, entry.position)
                 for worker, entry in entries
             ),
-            "gradients": for_each(self.gradients.record),
-            "save": for_each(lambda _, entry: self.checkpoints.restore(entry)),
-            "reported": for_each(lambda worker, entry: self.training_status.report(worker, [], entry["values"])),
-            "weights": for_each(lambda worker, entry: self.reports.compare_weights(worker, entry["told"])),
+            requests.NonFiniteStep: for_each(self.gradients.record),
+            journal.StepAnswered: for_each(lambda _, entry: self.checkpoints.restore(entry)),
+            journal.ValuesReported: for_each(lambda worker, entry: self.statistics.report(worker, [], entry.values)),
+            journal.WeightsReported: for_each(
+                lambda worker, entry: self.reports.compare_weights(worker, [entry.checksums])
+            ),
         }
 
     def _restore_snapshots(self, files: SnapshotFiles) -> None:
@@ -183,36 +185,35 @@ class Coordinator(ServerShell):
     def _restore_ring(self, entries: JournalEntries) -> None:
         """Restore the newest ring generation. Some workers may report an older one."""
         for worker, incarnation in self.returning.without.items():
-            self.membership.restore_dropped(worker, incarnation)
-            self.training_status.restore_dropped(worker, incarnation - 1)
+            self.membership.restore_dropped(worker, incarnation, self.statistics.version)
         for _, entry in entries:
-            self.regrouping.restore(int(entry["generation"]))
+            self.regrouping.restore(entry.generation)
 
     def _restore_started(self) -> None:
         self.first_meeting.end()
         self.regrouping.restore(0)
-        self.training_status.resumed()
+        self.statistics.resumed()
 
-    def _meet(self, requester: Requester, ask: dict[str, Any]) -> None:
-        self.training_status.native = ask.get("native") is True
-        self.first_meeting.meet(requester, ask)
+    def _meet(self, requester: Requester, request: requests.Meet) -> None:
+        self.plane.workers_meet(request.native)
+        self.first_meeting.meet(requester)
 
-    def _is_replacement(self, requester: Requester, ask: dict[str, Any]) -> bool:
-        takes = self.regrouping.is_replacement(requester, ask)
+    def _is_replacement(self, requester: Requester, _: requests.IsReplacement) -> bool:
+        takes = self.regrouping.is_replacement(requester)
         joins = requester.worker in self.membership.dropped
         # A worker that joins a ring that continued without it resumes from another worker's snapshot.
         needs_own_snapshot = takes and not joins
         if (
             needs_own_snapshot
             and self.snapshots
-            and not self.snapshots.newest(requester.worker, self.training_status.version)
+            and not self.snapshots.newest(requester.worker, self.statistics.version)
         ):
             self.membership.fail(lost(requester.worker))  # Its snapshot was lost with the previous coordinator.
         return takes
 
-    def _regroup(self, requester: Requester, ask: dict[str, Any]) -> dict[str, Any] | None:
+    def _regroup(self, requester: Requester, request: requests.Regroup) -> requests.NewRing | None:
         self._is_broken = True
-        return self.regrouping.regroup(requester, ask)
+        return self.regrouping.regroup(requester, request, self._replacement_joined)
 
     def _check_absent_workers(self) -> None:
         """Treat a worker that never reconnects to a replacement coordinator as finished, or lost if the ring broke."""
@@ -220,31 +221,42 @@ class Coordinator(ServerShell):
             if self._is_broken:
                 self.membership.mark_overdue(worker)
             elif self.membership.left:  # In a ring, all workers make the same steps.
-                self.training_status.finishes(worker, done=True)
+                self.membership.script_ended(worker, is_done=True)
                 self.membership.leave(worker, 0)
 
-    def _check_lost_workers(self) -> None:
-        minimum = self.knobs.minimum
-        seconds = self.knobs.lost_seconds
-        self._announce_exits()
-        waited_for = self.regrouping.waits_for() if minimum is not None else set[int]()
-        making = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
+    def newly_lost(self) -> list[int]:
+        """Declare workers lost: sooner if a ring is being formed and needs them."""
+        waited_for = self.regrouping.waits_for() if self.knobs.minimum is not None else set[int]()
+        forming = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
         # Terminating workers are excluded, because the others may be about to exit too.
-        at_once = (waited_for | making) - self.checkpoints.terminating()
-        for worker in self.membership.overdue(set() if seconds else waited_for, at_once, self._is_training):
-            if self.snapshots is None or not self.training_status.replaceable(worker):
-                raise PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
-            self._record_lost(worker)
-            self.regrouping.lose(worker)
-            if worker in self.membership.dropped:
-                continue  # This was a replacement that had not joined the ring yet.
-            self._log_waiting(worker)
+        at_once = (waited_for | forming) - self.checkpoints.terminating()
+        return self.membership.overdue(set() if self.knobs.lost_seconds else waited_for, at_once, self._is_training)
+
+    def loss_error(self, worker: int) -> PeerLost:
+        """Return the diagnosis of the broken ring if there is one, because it names the first cause."""
+        return PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
+
+    def survive_loss(self, worker: int, response: Response) -> None:
+        """Have the others leave the broken ring and form a new one."""
+        assert response is Response.WAIT, "every step of a ring needs all of its workers"
+        self.regrouping.lose(worker)
+        if worker not in self.membership.dropped:
             self.diagnosis.announce_broken(set(range(self.launch.world_size)) - {worker}, self.regrouping.generation)
-        if minimum is not None and self.membership.started:
-            waited_for = waited_for if self.regrouping.lacks_only_lost() else set()
-            self._drop_lost(waited_for | self.store.gathering.waits_for(), minimum, seconds)
-        for worker in self.membership.not_replaced() if self.snapshots is not None else ():
-            raise lost(worker)
+
+    def drop_lost(self, minimum: int) -> list[int]:
+        """Let the others rebuild the ring without lost workers. A replacement that has arrived is admitted at once."""
+        regrouping = self.regrouping
+        dropped = []
+        is_needed = (regrouping.lacks_only_lost() and regrouping.waits_for()) or self.gathering.waits_for()
+        if is_needed and self.membership.started:
+            for worker, incarnation in self.membership.drop_lost(
+                minimum, self.knobs.lost_seconds, regrouping.waiting()
+            ):
+                self.membership.retire(worker, incarnation)
+                self.membership.leave_out(worker)
+                dropped.append(worker)
+        regrouping.poll(self._replacement_joined)
+        return dropped
 
     def _is_training(self, worker: int, since: float) -> bool:
         """Return True if a worker, disconnected at `since`, is not replaceable alone and seems to be only cut off.
@@ -252,10 +264,10 @@ class Coordinator(ServerShell):
         Every step of a ring needs all workers, so a later step by the others proves that it is alive. If all workers
         are disconnected, they may be waiting for this process, or their machine may be gone.
         """
-        if self.snapshots is not None and self.training_status.replaceable(worker):
+        if self.snapshots is not None and self.plane.can_resume(worker):
             return False
         now = time.monotonic()
-        stepped = self.training_status.stepped
+        stepped = self.statistics.stepped
         timeouts = self.launch.timeouts
         if since + timeouts.short_worker_grace < stepped and now < stepped + timeouts.worker_grace:
             return math.isfinite(since)
@@ -268,14 +280,6 @@ class Coordinator(ServerShell):
             self.diagnosis.announce_broken(set(range(self.launch.world_size)) - ended, self.regrouping.generation)
         self._announced_exits = ended
 
-    def _drop_lost(self, waited_for: set[int], minimum: int, seconds: float) -> None:
-        """Let the others rebuild the ring without lost workers. A replacement that has arrived is admitted at once."""
-        here = self.regrouping.waiting()
-        for worker, incarnation in self.membership.drop_lost(minimum, seconds, here) if waited_for else ():
-            self.membership.retire(worker, incarnation)
-            self._record_dropped(worker)
-        self.regrouping.poll()
-
     def _finished_without(self) -> bool:
         """Return True if all workers have left, except for lost ones that the others finished without."""
         absent = self.membership.dropped
@@ -283,12 +287,12 @@ class Coordinator(ServerShell):
         if not absent or self.membership.left | needless != set(range(self.launch.world_size)):
             return False
         for worker in absent - self.membership.left:
-            self.training_status.finished_without(worker)
+            self.membership.finished_without(worker)
         return True
 
     def _decide_gradients(self, group: int, reports: GradientReports) -> Mapping[int, WorkerQuarantined]:
-        quarantined = self.training_status.gradients(group, reports)
-        self.training_status.check_finite()
+        quarantined = self.plane.judge_gradients(group, reports)
+        self.plane.check_finite()
         return quarantined
 
     def _replacement_joined(self, worker: int) -> None:
@@ -296,6 +300,6 @@ class Coordinator(ServerShell):
         self.reports.choose_snapshot(worker, self.membership.incarnation(worker))
         self.checkpoints.replaced(worker, lambda step: self.snapshots.at(worker, step) if self.snapshots else None)
 
-    def _broken(self, requester: Requester, ask: dict[str, Any]) -> None:
+    def _broken(self, requester: Requester, request: requests.RingBroken) -> None:
         self._is_broken = True
-        self.diagnosis.broken(requester.worker, int(ask["step"]), bool(ask["too_late"]))
+        self.diagnosis.broken(requester.worker, request.step, request.too_late)

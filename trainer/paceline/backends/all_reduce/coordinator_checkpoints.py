@@ -9,16 +9,17 @@ A worker that waits to join the ring is admitted in the same way, after a step t
 
 import threading
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import folder_probe
+from paceline.control import store_requests as requests
 from paceline.control.checkpoint_controller import CheckpointController
-from paceline.control.journal import SAVE_ANSWERS
+from paceline.control.journal import SAVE_ANSWERS, StepAnswered
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
+from paceline.control.store_requests import AfterStep
 from paceline_core.launch import Launch
 
 
@@ -47,55 +48,53 @@ class CoordinatorCheckpoints(CheckpointController):
         self._has_replacement = has_replacement
         self._lock = threading.Lock()
         self._answered = resume_point.step
-        self._answers = {resume_point.step: _answer(resume_point.step + 1)}  # By step.
-        self.operations |= {"save": self._save, "saved": self._saved, "resume": self._resume}
+        self._answers = {
+            resume_point.step: AfterStep(save=False, ask_after=resume_point.step + 1, last=False, meet=False)
+        }  # By step.
+        self.operations |= {
+            requests.StepEnded: self._save,
+            requests.PartSaved: self._saved,
+            requests.ResumeLocation: self._resume,
+        }
         if resume_point.probe is not None:
             store.keys.set(folder_probe.KEY, resume_point.probe.encode())
 
-    def restore(self, entry: Mapping[str, Any]) -> None:
+    def restore(self, entry: StepAnswered) -> None:
         """Restore one of a worker's last requests to the lost coordinator, and the answer that it got.
 
         Other workers may still be waiting for the same answer. A checkpoint that was in progress is skipped.
         """
-        step = int(entry["step"])
-        answer = entry["answer"]
-        common_answer = _answer(
-            int(answer["ask_after"]), bool(answer["save"]), bool(answer["last"]), bool(answer["meet"])
-        )
+        step = entry.step
         with self._lock:
-            self._keep(step, common_answer)
+            self._keep(step, entry.answer)
             if step == self._answered and self._completion is not None:
                 self._schedule.restore(step, time.monotonic())
 
-    def _save(self, _: Requester, ask: dict[str, Any]) -> dict[str, Any]:
+    def _save(self, _: Requester, request: requests.StepEnded) -> AfterStep:
         """Tell a worker whether to save or rebuild the ring after a step, and after which step to ask again."""
-        step = int(ask["step"])
+        step = request.step
         with self._lock:
             if step > self._answered and self._completion is not None:
                 now = time.monotonic()
                 # Every worker must write a part.
                 saves, last = (False, False) if self._membership.dropped else self._begin_if_due(step, now)
                 meet = not saves and self._has_replacement()
-                self._keep(step, _answer(self._schedule.next_poll(step, now), saves, last, meet))
+                self._keep(step, AfterStep(saves, self._schedule.next_poll(step, now), last, meet))
             elif step not in self._answers:
                 raise ValueError(f"a save request for step {step} arrived after the one for step {self._answered}")
             return self._answers[step]
 
-    def _keep(self, step: int, answer: dict[str, Any]) -> None:
+    def _keep(self, step: int, answer: AfterStep) -> None:
         self._answers[step] = answer
         self._answered = max(self._answered, step)
         if len(self._answers) > SAVE_ANSWERS:
             del self._answers[min(self._answers)]
 
-    def _saved(self, requester: Requester, ask: dict[str, Any]) -> None:
+    def _saved(self, requester: Requester, request: requests.PartSaved) -> None:
         """Handle a worker's report that it wrote its part or failed to."""
         if self._completion is not None:
-            self._completion.add_part(requester.worker, ask["part"])
+            self._completion.add_part(requester.worker, request.part)
 
     def _resume(self, *_: object) -> str | None:
         """Return the location of the checkpoint that the training resumes from, if any."""
         return self.restored.place.absolute if self.restored else None
-
-
-def _answer(ask_after: int, save: bool = False, last: bool = False, meet: bool = False) -> dict[str, Any]:
-    return {"save": save, "ask_after": ask_after, "last": last, "meet": meet}

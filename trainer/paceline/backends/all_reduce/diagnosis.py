@@ -5,11 +5,12 @@ from typing import Any, NamedTuple
 
 from paceline.control import divergence
 from paceline.control.membership import Membership, worker_names
+from paceline.control.messages import RingAnswer, RingInquiry
 from paceline.control.worker_lines import WorkerLines
 from paceline.transport.channel import Channel
-from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits
-from paceline_core.errors import PeerLost, ProtocolError
+from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
 
 ANSWER_SECONDS = 5.0  # A worker that takes longer to answer is considered hung.
@@ -28,6 +29,9 @@ class RingDiagnosis:
 
     When the first worker reports a broken ring, the others are asked whether they are waiting too. A worker that
     neither reports nor waits is the culprit. `verdict` names it once it is known.
+
+    The connections' threads record answers. A store connection's thread waits for them in `broken`, and the main
+    thread in `blocked_by`.
     """
 
     def __init__(self, launch: Launch, membership: Membership) -> None:
@@ -45,10 +49,10 @@ class RingDiagnosis:
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Serve a worker's connection until it ends, recording its answers."""
         with self._lines.kept(hello.worker, channel):
-            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            channel.reply(FrameKind.READY)
             while True:
                 header = channel.header(idle=True)
-                self._answered(hello.worker, channel.json(header))
+                self._answered(hello.worker, channel.message(header, RingAnswer))
 
     def broken(self, worker: int, step: int, too_late: bool) -> None:
         """Handle a worker's report that the ring broke in `step`. Raises PeerLost if a culprit is found."""
@@ -59,7 +63,7 @@ class RingDiagnosis:
             already_asked = self._asked
             self._asked = True
         if not already_asked:
-            self._lines.send({})
+            self._lines.send(RingInquiry())
         with self._news:
             self._news.wait_for(lambda: self._lines.workers <= self._answers.keys(), ANSWER_SECONDS)
             self._news.wait_for(lambda: self._is_late or not self._hangs(step), LATE_SECONDS)
@@ -71,7 +75,7 @@ class RingDiagnosis:
         """Ask all workers, and return those that wait in a reduction which none of `workers` has begun."""
         with self._news:
             self._progress = {}
-        self._lines.send({"progress": True})
+        self._lines.send(RingInquiry(progress=True))
         with self._news:
             self._news.wait_for(lambda: self._lines.workers <= self._progress.keys(), LATE_SECONDS)
             answers = dict(self._progress)
@@ -82,19 +86,14 @@ class RingDiagnosis:
 
     def announce_broken(self, workers: Collection[int], generation: int) -> None:
         """Tell `workers` that this ring generation is broken. A lost worker's connections may close late or never."""
-        self._lines.send({"broken": generation}, workers)
+        self._lines.send(RingInquiry(broken=generation), workers)
 
-    def _answered(self, worker: int, answer: dict[str, Any]) -> None:
-        try:
-            step = int(answer["step"])
-            completed = int(answer["completed"]) if "completed" in answer else None
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"malformed WAITING: {error}") from error
+    def _answered(self, worker: int, answer: RingAnswer) -> None:
         with self._news:
-            if completed is None:
-                self._answers.setdefault(worker, step)
+            if answer.completed is None:
+                self._answers.setdefault(worker, answer.step)
             else:
-                self._progress[worker] = Progress(completed, waits=step > 0)
+                self._progress[worker] = Progress(answer.completed, waits=answer.step > 0)
             self._news.notify_all()
 
     def _culprits(self, step: int) -> list[int]:

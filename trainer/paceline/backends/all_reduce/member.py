@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,15 +12,16 @@ import torch.distributed as dist
 from paceline._torch.gloo_sockets import SocketQueues
 from paceline._torch.tensors import uncompiled
 from paceline.checkpoint import weights
+from paceline.control.client import ControlClient
 from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.control.messages import Checksums, RingAnswer, RingInquiry
 from paceline.control.server_line import ServerLine
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.model import weight_checksum, weight_files
 from paceline.model.signature import Signature
 from paceline.telemetry import failure
 from paceline.telemetry.worker.phase_hooks import Observer
-from paceline.telemetry.worker.reporter import Reporter
-from paceline.telemetry.worker.step_metrics import LastStep, StepMetrics
+from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.step_record import StepRecords
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
@@ -37,6 +37,8 @@ class RingMember:
 
     All workers of a ring have the same step time, so the slow one is the one that waits least. A worker's wait lasts
     from its last local gradient until the mean arrives.
+
+    The training thread calls everything here, except `_answer`, which the `diagnosis` thread calls.
     """
 
     def __init__(
@@ -48,11 +50,9 @@ class RingMember:
         gradient_bytes: int,
         total_steps: int | None,
         store: RendezvousStore | None = None,
-        generation: Callable[[], int] = lambda: 0,
         reductions: Callable[[], int] = lambda: 0,
     ) -> None:
         self._reductions = reductions  # Returns the number of completed reductions.
-        self._generation = generation  # Returns the generation of the current ring.
         self.launch = launch
         self.clock = telemetry.clock
         self._injected_delay = telemetry.injected_delay
@@ -67,17 +67,23 @@ class RingMember:
         # Per group, the last step with a non-finite mean gradient, and the number of such steps in a row.
         self._not_finite: dict[int, tuple[int, int]] = {}
         self._moved = 0.0  # Gradient bytes in each direction.
-        step_metrics = StepMetrics(telemetry.metrics, observer.device, gradient_bytes)
-        self.reporter = Reporter(launch, signature, total_steps, step_metrics, telemetry.clocks_compared)
+        self.reporter = telemetry.reporter(observer.device, gradient_bytes, total_steps)
+        self.control = ControlClient(launch, signature, self.reporter, telemetry.clocks_compared)
         self.steps = StepRecords(telemetry, self.reporter, observer)
-        # The reporter connects first, so that a replacement that is refused never counts as present.
+        # The control client connects first, so that a replacement that is refused never counts as present.
         self.store = RendezvousStore(launch) if store is None else store
 
     def join(self, connections: Iterable[int], device: torch.device, backend: str) -> None:
         """Start watching the sockets of the new process group, and answering the coordinator's questions."""
         self.socket_queues.add(connections)
-        self._responder = ServerLine(self.launch, "diagnosis", self._answer)
+        self._responder = ServerLine(self.launch, "diagnosis", RingInquiry, self._answer)
         self._telemetry.describe(device, backend, self.launch.node)
+
+    def resume_after(self, step: int) -> None:
+        """Continue the count of steps from a checkpoint or snapshot."""
+        self.number = step
+        if step:
+            self.control.resumed_at(step)
 
     def not_finite(self, group: int, step: int, name: str, own: str | None) -> None:
         """Handle a non-finite mean gradient, whose update every worker skips.
@@ -92,7 +98,7 @@ class RingMember:
         if self.launch.replaced and not fails:
             self.store.gradients(group, step, own)
         elif own is not None:
-            self.reporter.gradient_not_finite(group, step, own)
+            self.control.gradient_not_finite(group, step, own)
         if fails or in_a_row >= MAX_CONSECUTIVE:
             mean = f"the mean gradient of {name} is not finite at step {step}"
             raise NotFinite(mean if own is None else finiteness.of_gradient(self.launch.ordinal, step, own))
@@ -115,12 +121,11 @@ class RingMember:
     def step_replayed(self) -> None:
         """Count a replayed step, which the lost worker has already reported."""
         self.number += 1
-        self.steps.last = LastStep(self.number, 0, True, "")
-        self.observer.discard_step()
+        self.steps.replayed(self.number)
 
     def weights_due(self) -> bool:
         """Return True if the workers' weights are compared after the step that just ended."""
-        return weight_checksum.due(self.number, self._total, was_rebuilt=self._generation() > 0)
+        return weight_checksum.due(self.number, self._total, was_rebuilt=self.store.generation > 0)
 
     def ends_uncompared(self) -> bool:
         """Return True if the weights of the last step have not been compared yet."""
@@ -129,7 +134,8 @@ class RingMember:
     def report_checksums(self, group: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         """Send checksums of the weights, which the coordinator compares with the other workers'."""
         sums = weight_checksum.checksums(parameters)
-        self.reporter.weights(partial(weight_checksum.to_message, self.number, group, names, sums))
+        step = self.number
+        self.control.compare_weights(lambda: Checksums(step, group, dict(zip(names, sums.tolist(), strict=True))))
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
         """Write the final weights."""
@@ -147,12 +153,12 @@ class RingMember:
                 ((n, t) for n, t in tensors.items() if n not in trained),
             )
             if name is not None:
-                self.reporter.weights_not_finite(name if index == 0 else f"{name} (model {index + 1})")
+                self.control.weights_not_finite(name if index == 0 else f"{name} (model {index + 1})")
 
     def leave(self) -> None:
         """Report that this worker is done, and close its connections."""
         self.socket_queues.close()
-        self.reporter.leave()
+        self.control.leave()
         if dist.is_initialized():
             dist.destroy_process_group()
         self.store.close()
@@ -174,15 +180,14 @@ class RingMember:
             return waited
         return error
 
-    def _answer(self, message: Mapping[str, Any]) -> dict[str, Any] | None:
+    def _answer(self, inquiry: RingInquiry) -> RingAnswer | None:
         """Answer whether this worker is waiting too, or shut down a generation that the coordinator declares broken."""
-        if "progress" in message:
+        if inquiry.progress:
             completed = self.number + self._reductions()  # Read first: a later wait is at least this far on.
-            return {"completed": completed, "step": self.number + 1 if self.waiting.active else 0}
-        broken = message.get("broken")
-        if broken is None:
-            return {"step": self._waits_in()}
-        if int(broken) >= self._generation():  # Otherwise the ring has already been rebuilt.
+            return RingAnswer(self.number + 1 if self.waiting.active else 0, completed)
+        if inquiry.broken is None:
+            return RingAnswer(self._waits_in())
+        if inquiry.broken >= self.store.generation:  # Otherwise the ring has already been rebuilt.
             self.socket_queues.shut_down()
         return None
 

@@ -2,22 +2,20 @@
 
 from collections.abc import Callable, Mapping
 
-from paceline.control.key_value_store import Ask, Requester
+from paceline.control.finiteness_record import GradientReports
+from paceline.control.key_value_store import Requester
 from paceline.control.membership import PRESENCE_SECONDS, Membership
-from paceline.control.report_server import NAME_LENGTH
-from paceline.telemetry.server import reported_rows
-from paceline.telemetry.server.reported_rows import whole
+from paceline.control.messages import NAME_LENGTH
+from paceline.control.store_requests import NonFiniteStep
 from paceline.terminal.text import printable
 from paceline_core.errors import NotFinite, PacelineError, WorkerQuarantined
-
-GradientReports = Mapping[int, tuple[int, str | None]]
 
 
 class RingGradients:
     """The workers' reports on a step with a non-finite mean gradient.
 
     `decide` is called once all have reported. It returns the workers to quarantine, and may raise NotFinite. Steps are
-    counted per optimizer group.
+    counted per optimizer group. Each store connection's thread waits in `report`, and the last one decides.
     """
 
     def __init__(
@@ -35,23 +33,23 @@ class RingGradients:
         self._decided: dict[int, int] = {}
         self._refusals: dict[tuple[int, int], PacelineError] = {}  # By worker and incarnation.
 
-    def report(self, requester: Requester, ask: Ask) -> None:
+    def report(self, requester: Requester, request: NonFiniteStep) -> None:
         """Record a worker's first parameter with a non-finite gradient, or None, and wait for the decision.
 
         The wait ends early if a worker is gone. Raises WorkerQuarantined, NotFinite.
         """
-        group, step = self.record(requester.worker, ask)
+        group, step = self.record(requester.worker, request)
         self._membership.wait_or_fail(lambda: self._is_over(group, step), self._timeout, requester.channel)
         if (refusal := self._refusals.get((requester.worker, requester.incarnation))) is not None:
             raise refusal
 
-    def record(self, worker: int, ask: Ask) -> tuple[int, int]:
+    def record(self, worker: int, request: NonFiniteStep) -> tuple[int, int]:
         """Record a worker's report without waiting, and return its optimizer group and step."""
-        group = reported_rows.group(ask["pair"])
-        step = whole(ask["step"])
-        name = ask["name"]
+        group = request.group
+        step = request.step
+        name = request.name
         with self._membership.changed:
-            self._reports[worker] = group, step, None if name is None else printable(str(name), NAME_LENGTH)
+            self._reports[worker] = group, step, None if name is None else printable(name, NAME_LENGTH)
             for gone in self._membership.dropped:
                 self._reports.pop(gone, None)
             all_here = len(self._reports) + len(self._membership.dropped) == self._membership.world_size

@@ -67,7 +67,20 @@ class RingGroup:
         self.star: Star | None = None  # The connections for small sums, if there are any.
         self.stream: StreamRing | None = None  # Those for large and encoded ones.
         self._has_ended = has_ended  # Returns True if a connection has closed; None if the library always reports it.
-        self.refuses: PacelineError | None = None  # If set, every collective raises this.
+        self._refusal: PacelineError | None = None  # If set, every collective raises this.
+
+    def use(self, made: Any, star: Star | None) -> None:
+        """Use a new process group, and its connections for small sums."""
+        self.made = made
+        self.star = star
+
+    def use_stream(self, stream: StreamRing) -> None:
+        """Use a new streaming ring."""
+        self.stream = stream
+
+    def refuse(self, error: PacelineError | None) -> None:
+        """Make every collective raise `error`, or work again if it is None."""
+        self._refusal = error
 
     def size(self) -> int:
         """Return the number of workers."""
@@ -151,8 +164,8 @@ class RingGroup:
         self._guarded(work if self._has_ended is None else Transfer(work, self.limit)).wait()
 
     def _check_ready(self) -> None:
-        if self.refuses is not None:
-            raise self.refuses
+        if self._refusal is not None:
+            raise self._refusal
 
 
 class GroupMaker:
@@ -178,7 +191,11 @@ class GroupMaker:
         self._host: str | None = None  # gloo's local address, once it is known.
         self._default = DefaultGroup()
         self.owns_default = not dist.is_initialized()
-        store.least_wait = limit.total_seconds()  # A wait for a key ends by itself when the ring must be rebuilt.
+
+    def start_generation(self, generation: int, members: Sequence[int]) -> None:
+        """Make the next groups for this generation of the ring."""
+        self.generation = generation
+        self.members = sorted(members)
 
     def make_default(self) -> set[int]:
         """Create torch's default group, and return the descriptors of its connections."""

@@ -70,7 +70,7 @@ class Reducer:
         self.policy = policy
         self._overlap = overlap
         self.passes = 0
-        self.paused = False
+        self._is_paused = False
         self._started_with: Any = None  # The autograd node of the model's output, during a backward pass.
         self._watches = self._keeps = False
         self._count = group.size()
@@ -108,7 +108,7 @@ class Reducer:
     def expect(self) -> None:
         """Make sure that the backward pass ends with a reduction, even if it is nested or reaches no parameter."""
         self._forget_failed()
-        if not self._queued and not self.paused:
+        if not self._queued and not self._is_paused:
             self._started_with = autograd.current_node()
             self._queue()
 
@@ -143,6 +143,10 @@ class Reducer:
         self._begin()
         self._waits.end()
 
+    def pause(self, is_paused: bool) -> None:
+        """Start or stop accumulating gradients without reducing them."""
+        self._is_paused = is_paused
+
     def forget(self) -> None:
         """Forget the gradients that arrived while paused, because they were discarded."""
         self._pending = False
@@ -170,9 +174,7 @@ class Reducer:
         """Average over only these workers from the next bucket on. Any other worker contributes zeros."""
         self._count = len(workers)
         self._adds = own in workers
-        for bucket in self._buckets:
-            bucket.world_size = self._count
-            bucket.adds = self._adds
+        self._configure_buckets()
 
     def drain(self) -> None:
         """Wait until the operations on a broken group have failed."""
@@ -245,6 +247,10 @@ class Reducer:
             except RuntimeError as error:
                 self._group.recover(error)
 
+    def _configure_buckets(self) -> None:
+        for bucket in self._buckets:
+            bucket.configure(self._count, watches=self._watches, keeps=self._keeps, adds=self._adds)
+
     def _plan(self) -> None:
         """Assign the parameters that now require gradients to buckets."""
         self._flags = self._frozen_or_not()
@@ -254,10 +260,7 @@ class Reducer:
             *self.policy.buckets(dense, self._count, self._keeps),
             *(SparseBucket(p, self._count) for p in trained if p in self._sparse),
         ]
-        for each in self._buckets:
-            each.watches = self._watches
-            each.keeps = self._keeps
-            each.adds = self._adds
+        self._configure_buckets()
         self._view_buckets = {n: bucket for n, bucket in enumerate(self._buckets) if isinstance(bucket, ViewBucket)}
         bucket_of = {p: number for number, bucket in enumerate(self._buckets) for p in bucket.parameters}
         self._bucket_indices = [bucket_of.get(p, -1) for p in self._parameters]
@@ -277,7 +280,7 @@ class Reducer:
         note = self._waits.gradient_ready
 
         def ready(parameter: torch.Tensor) -> None:  # This is the hot path: it runs for each parameter in each pass.
-            if self.paused:
+            if self._is_paused:
                 note(parameter)
                 self._pending = True
                 return
@@ -353,7 +356,7 @@ class Reducer:
         self._own.check("backward() or step() of a distributed model")
         if not self._next:
             for bucket in self._buckets[:1]:
-                bucket.common = self._group.settings_checksum()
+                bucket.carry(self._group.settings_checksum())
         while self._next < end:
             bucket = self._buckets[self._next]
             try:

@@ -27,7 +27,32 @@ class _Buffer:
         self.targets = [*self.views, self.presence]
 
 
-class ReductionBucket:
+class GradientBucket:
+    """Some parameters whose gradients are reduced together, with the settings that every kind of bucket has."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
+        self.parameters = parameters
+        self.world_size = world_size  # The number of workers to average over.
+        self.watches = False  # Check the local gradients for non-finite values.
+        # The rest serves rebuilds, which only a ring of ReductionBuckets makes.
+        self.keeps = False
+        self.adds = True
+        self.means: torch.Tensor | None = None
+        self.common: int | None = None
+
+    def configure(self, world_size: int, *, watches: bool, keeps: bool, adds: bool) -> None:
+        """Change the settings for the next reductions."""
+        self.world_size = world_size
+        self.watches = watches
+        self.keeps = keeps
+        self.adds = adds
+
+    def carry(self, checksum: int | None) -> None:
+        """Have the next reduction compare this number between the workers."""
+        self.common = checksum
+
+
+class ReductionBucket(GradientBucket):
     """Dense gradients of one device and dtype, which are copied into a buffer and stay unchanged until `write`.
 
     Half-precision gradients are averaged in float32 and rounded once. A parameter without a gradient on any worker
@@ -39,19 +64,13 @@ class ReductionBucket:
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
-        self.parameters = parameters
-        self.world_size = world_size
+        super().__init__(parameters, world_size)
         self._divisor = world_size  # It is 1 if the sum is already the mean.
         self._buffer = _Buffer(parameters)
         self._other: _Buffer | None = None  # The second buffer, for `keeps`.
-        self.keeps = False
-        self.adds = True
-        self.means: torch.Tensor | None = None
-        self.common: int | None = None
         self._ones = torch.ones_like(self._buffer.presence)
         self._gradients: list[torch.Tensor | None] = []
         self._work: Any = None
-        self.watches = False  # Check for non-finite values.
         self._own_norms: Sequence[tuple[int, torch.Tensor | float]] = ()  # By index; empty if the means are finite.
 
     @property
@@ -160,18 +179,13 @@ class ReductionBucket:
         return nowhere
 
 
-class SparseBucket:
+class SparseBucket(GradientBucket):
     """One parameter's sparse gradient. A worker without one contributes nothing."""
 
     def __init__(self, parameter: torch.Tensor, world_size: int) -> None:
-        self.parameters = [parameter]
-        self.world_size = world_size
+        super().__init__([parameter], world_size)
         self._sum: Any = None
         self._work: Any = None
-        self.watches = self.keeps = False
-        self.adds = True  # These settings serve rebuilds, and a ring with sparse gradients is never rebuilt.
-        self.means: torch.Tensor | None = None
-        self.common: int | None = None
         self.length = 0
         self._own: torch.Tensor | None = None
 

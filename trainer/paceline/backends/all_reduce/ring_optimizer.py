@@ -75,6 +75,19 @@ class RingOptimizer:
                 reducer.watch()
         on_step(self.optimizer, self._before, self._after)
 
+    def start(self, step: int, is_replaceable: bool) -> None:
+        """Continue the count of steps from a checkpoint or snapshot, before the first step."""
+        self.number = step
+        self.is_replaceable = is_replaceable
+
+    def replay_until(self, step: int) -> None:
+        """Replay the steps up to this one, which the others have made without this process."""
+        self.reached = step
+
+    def count_step(self) -> None:
+        """Count a step, which may have been replayed."""
+        self.number += 1
+
     def start_counting(self) -> None:
         """Attribute all reductions so far to earlier steps."""
         self._seen = [reducer.passes for reducer in self.reducers]

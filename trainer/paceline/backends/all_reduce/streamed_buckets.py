@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from paceline._torch.tensors import has_own_memory
-from paceline.backends.all_reduce.reduction_bucket import ReductionBucket
+from paceline.backends.all_reduce.reduction_bucket import GradientBucket, ReductionBucket
 from paceline.backends.all_reduce.ring_rounds import Summand
 
 
@@ -36,7 +36,7 @@ class StreamedBucket(ReductionBucket):
         self._summands = ()
 
 
-class InPlaceBucket:
+class InPlaceBucket(GradientBucket):
     """Gradients of one dtype that are overwritten with their means, without a buffer.
 
     A gradient is copied only if it is not contiguous, or if another tensor shares its memory. A parameter without a
@@ -44,13 +44,7 @@ class InPlaceBucket:
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
-        self.parameters = parameters
-        self.world_size = world_size
-        self.watches = False  # Check the local gradients for non-finite values.
-        self.keeps = False  # These settings serve rebuilds.
-        self.adds = True
-        self.means: torch.Tensor | None = None
-        self.common: int | None = None
+        super().__init__(parameters, world_size)
         self._presence = torch.empty(len(parameters), dtype=parameters[0].dtype, device="cpu")
         self._summands: list[Summand] = []
         self._copies: dict[int, torch.Tensor] = {}

@@ -9,10 +9,11 @@ import torch
 
 from paceline._torch.device import Readback
 from paceline._torch.tensors import copy_each, storage_users
+from paceline.backends.all_reduce.reduction_bucket import GradientBucket
 from paceline.model.finite_gradients import norms_by_index
 
 
-class ViewBucket:
+class ViewBucket(GradientBucket):
     """Dense gradients of one device and dtype, which become views of one flat buffer and are reduced in their dtype.
 
     The buffer ends with one presence flag per parameter. A parameter without a gradient on any worker keeps none. If
@@ -22,13 +23,7 @@ class ViewBucket:
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
-        self.parameters = parameters
-        self.world_size = world_size
-        self.watches = False  # Keep the norms of the local gradients.
-        self.keeps = False  # These settings serve rebuilds.
-        self.adds = True
-        self.means: torch.Tensor | None = None
-        self.common: int | None = None
+        super().__init__(parameters, world_size)
         self._offsets = list(accumulate((p.numel() for p in parameters), initial=0))
         self._strides = [torch.empty_like(p, device="meta").stride() for p in parameters]
         self._flat: torch.Tensor | None = None

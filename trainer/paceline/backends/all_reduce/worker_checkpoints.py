@@ -15,19 +15,20 @@ from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce import group_checkpoint
 from paceline.backends.all_reduce.repair.rebuild import RingRecovery
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
+from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.base import WorkerContext
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
+from paceline.control.client import ControlClient
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model import state_values
 from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
 from paceline.recovery.capture import MAX_CHANGED_BYTES
 from paceline.recovery.resume import Resume
-from paceline.telemetry.worker.reporter import Reporter
 from paceline_core.errors import UsageError
 
 MAX_COPIES = 16  # Per checkpoint, for a script that makes many steps with one batch.
@@ -44,9 +45,10 @@ class WorkerCheckpoints:
         context: WorkerContext,
         store: RendezvousStore,
         resume: Resume,
-        reporter: Reporter,
+        control: ControlClient,
         groups: Sequence[RingOptimizer],
         recovery: RingRecovery,
+        save_checks: SaveChecks,
     ) -> None:
         self._launch = launch = context.launch
         self._clock = context.telemetry.clock
@@ -65,13 +67,14 @@ class WorkerCheckpoints:
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
         self._restored = None if recovery.joins else self._verified()
         if self._restored or recovery.joins:
-            resume.start(reporter.fetch_snapshot()[0])
+            resume.start(control.fetch_snapshot()[0])
         if self._framework is not None and resume.snapshot is not None:  # The model must match the saved tensors.
             self._framework.restore_structure(resume.snapshot.objects)
         self._numbers = resume.snapshot.steps if resume.snapshot else []
         if self._restored is not None:
             self._check_lockstep(self._restored, self._numbers)
-        self.ask_after = self.step + 1  # The next step after which to ask the coordinator whether to save.
+        self._save_checks = save_checks
+        save_checks.skip_to(self.step + 1)
         self._last = False  # The training ends with the checkpoint.
         # These are filled while a checkpoint is due, with one entry per group.
         self._copies: list[Part | str] = []
@@ -137,7 +140,7 @@ class WorkerCheckpoints:
         """Copy this worker's share after an update, if a checkpoint is due."""
         number = self._groups.index(group)
         step = sum(each.number for each in self._groups)
-        if self._writer is not None and (self._copies or step >= self.ask_after):
+        if self._writer is not None and (self._copies or step >= self._save_checks.next_step):
             self._clock.enter("checkpoint")
             if self._copies or self._is_due(step):
                 self._copy()
@@ -155,9 +158,8 @@ class WorkerCheckpoints:
         where = self._store.resumed_from() if self._launch.resume is not None else None
         if where is None:
             return None
-        found = Restored(lookup.place_of(where))
+        found = Restored(lookup.place_of(where), warns=self._launch.ordinal == 0)
         found.verify(reads=False)
-        found.warns = self._launch.ordinal == 0
         return found
 
     def _check_lockstep(self, restored: Restored, numbers: Sequence[int]) -> None:
@@ -171,8 +173,7 @@ class WorkerCheckpoints:
             )
 
     def _is_due(self, step: int) -> bool:
-        decision = self._store.after(step)
-        self.ask_after = decision.ask_after
+        decision = self._save_checks.ask(step)
         self._last = decision.last
         if decision.meet:
             self._recovery.worker_is_waiting()

@@ -1,20 +1,17 @@
 """The backend in which the script's own optimizer makes the steps, and the servers merge the changes of each round."""
 
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 
 from paceline._torch.optimizer_hooks import on_step
-from paceline.backends.local_steps import optimizer_state
 from paceline.backends.local_steps.exchange import LocalExchange, merging_optimizer
 from paceline.backends.local_steps.learner import Learner, LearnerGradients
+from paceline.backends.local_steps.rounds import WorkerRounds
 from paceline.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.backends.parameter_server.client.session import ServerSession
-from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.model.description import refuse_modules, trained_parameters
-from paceline.recovery.learning_rates import warn_if_overridden
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
@@ -28,7 +25,6 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
     """A worker that trains alone between rounds, or together with the other processes of its pod."""
 
     _learner: Learner | None = None
-    _has_loaded_local_state = False
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None = None) -> None:
         """Join with the only model and optimizer."""
@@ -39,44 +35,10 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
             )
         super().add(model, optimizer, total_steps)
 
-    def is_finished(self) -> bool:
-        """Return True once the servers have made `localSteps.updates` updates."""
-        return self.exchanges[0].is_over
-
-    def local_steps(self) -> int:
-        """Return the number of steps of the script's optimizer."""
-        return self.exchanges[0].steps
-
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot only at the end of a round, because the servers do not have the steps within one."""
         if not self.exchanges[0].is_between:
             self._publish(step, 0, state)
-
-    def add_local_state(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Add the optimizer state and the open round. A learner's processes share the leader's."""
-        if self._learner is not None and not self._learner.is_leader:
-            return snapshot
-        exchange = self.exchanges[0]
-        state = optimizer_state.capture(exchange.optimizer)
-        return replace(snapshot, local_optimizer=state, local_round=exchange.open_round())
-
-    def load_local_state(self, snapshot: WorkerSnapshot) -> None:
-        """Restore the optimizer state and the open round, once."""
-        if self._has_loaded_local_state or not any(snapshot.steps):
-            return
-        self._has_loaded_local_state = True
-        exchange = self.exchanges[0]
-        with self.script.loaded.restoring():
-            optimizer_state.restore(exchange.optimizer, snapshot.local_optimizer)
-        if self.launch.ordinal == 0:  # The servers compare only the outer optimizer's settings.
-            warn_if_overridden(exchange.optimizer.param_groups, snapshot.param_groups[0])
-        if snapshot.local_round is not None:
-            exchange.resume_round(snapshot.local_round)
-
-    def loop_ended(self) -> None:
-        """End the round, so that the script holds the merged model."""
-        if self.exchanges[0].end_round():
-            self.resume.request_snapshot()
 
     def leave(self) -> None:
         """Leave the training, with a warning if the script never held the model that includes its last steps."""
@@ -99,9 +61,10 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
     def _connect(self, group: ModelAndOptimizer, others: set[torch.Tensor], total_steps: int | None) -> LocalExchange:
         if self.learner_size > 1:
             self._learner = Learner(self.launch, group.model, trained_parameters(group.optimizer))
-        if self._learner is None or self._learner.is_leader:
+        is_leader = self._learner is None or self._learner.is_leader
+        if is_leader:
             self._listen_for_calls()
-        return LocalExchange(
+        exchange = LocalExchange(
             self.launch,
             group,
             self.telemetry,
@@ -112,6 +75,8 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
             samples=lambda: self.script.loop.batch_size,
             learner=self._learner,
         )
+        self.rounds = WorkerRounds(exchange, self.script, self.launch.ordinal, is_leader)
+        return exchange
 
     def _hook_steps(self, exchange: LocalExchange) -> None:
         on_step(exchange.optimizer, partial(self._before_step, exchange), partial(self._after_step, exchange))

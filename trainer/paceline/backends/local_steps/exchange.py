@@ -20,7 +20,7 @@ from paceline._torch.optimizer_hooks import ADDED_LATE
 from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.backends.local_steps.learner import Learner, LearnerExchange, LearnerGradients
-from paceline.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer, PendingPush
+from paceline.backends.parameter_server.client.exchange import Exchange, LocalRound, ModelAndOptimizer, PendingPush
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.untrained_changes import TensorSlot, UntrainedChanges, slot_of
 from paceline.control.own_process import OwnProcess
@@ -148,10 +148,6 @@ class LocalExchange:
         """Return the number of the last exchange that has started."""
         return self._exchange.number + (self._pending_merge is not None)
 
-    @number.setter
-    def number(self, number: int) -> None:
-        self._exchange.number = number
-
     @property
     def version(self) -> int:
         """Return the version of the parameters that this worker last installed."""
@@ -207,7 +203,7 @@ class LocalExchange:
         for anchor, tensor in self._anchored():
             anchor.copy_(tensor.detach())
             anchor.grad = None
-        self._exchange.step({"weight": 1.0}, changed=self._all)
+        self._exchange.step(LocalRound(), changed=self._all)
         self._owed = self._exchange.save_requested, self._exchange.save_last
         self._install()
 
@@ -287,6 +283,10 @@ class LocalExchange:
             self._merged_at = self.steps - self._round_steps
             self._since_step.reset()
 
+    def resume_after(self, number: int) -> None:
+        """Continue the count of exchanges from a snapshot."""
+        self._exchange.resume_after(number)
+
     def resume_at(self, steps: int) -> None:
         """Continue the count of steps from a snapshot."""
         self.steps = steps
@@ -362,7 +362,7 @@ class LocalExchange:
             anchor.grad = None if is_kept else anchor.detach()  # It shares the anchor's memory.
         weight = float(max(1, self._weight)) if self._local.by_samples else 1.0
         weight = weight if self._round_steps else LEAST_WEIGHT
-        push = self._exchange.push({"weight": weight, "local": self._round_steps, "partial": partial, "last": waits})
+        push = self._exchange.push(LocalRound(weight, self._round_steps, partial, last=waits))
         self._round_steps = self._weight = 0
         steps = self._local.overlap
         follows = self._exchange.local_steps > 0
@@ -379,7 +379,7 @@ class LocalExchange:
         answer = push.answer
         if answer is None or self._exchange.local_steps:
             return False
-        return answer.last or self._called() >= answer.version
+        return answer.outcome.last or self._called() >= answer.version
 
     def _take_over(self, pending: PendingMerge, installs: bool = True) -> LastStep:
         """Wait for the merged parameters, and keep the steps made in the meantime unless the training is over."""

@@ -7,7 +7,7 @@ every decision that depends on the clock or on the servers.
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -24,7 +24,7 @@ from paceline.backends.all_reduce.direct_sum import connect
 from paceline.backends.all_reduce.process_group import RingGroup
 from paceline.backends.all_reduce.reducer import Reducer, Waits
 from paceline.backends.all_reduce.ring_optimizer import spread, with_sparse_gradients
-from paceline.backends.parameter_server.client.exchange import Exchange, PendingPush
+from paceline.backends.parameter_server.client.exchange import Exchange, LocalRound, PendingPush
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.telemetry.worker.step_metrics import LastStep
@@ -73,7 +73,8 @@ class Learner:
             self._gradients = _Gradients(self._tensor_group, _give_up, self._limit)
         else:
             self._gradients = _Gradients(self._group, _give_up, self._limit)
-            self._gradients.star = connect(self._rank, size, HERE, self._store, "first", connect_timeout, self._limit)
+            star = connect(self._rank, size, HERE, self._store, "first", connect_timeout, self._limit)
+            self._gradients.use(self._group, star)
 
     def reducer(self, names: Sequence[str], waits: Waits) -> Reducer:
         """Create the reducer that averages the gradients."""
@@ -135,7 +136,7 @@ class _Gradients(RingGroup):
 
 
 class LearnerGradients:
-    """One model's gradients, averaged over a learner's processes unless `paused` or `is_replaying` is set.
+    """One model's gradients, averaged over a learner's processes unless they are paused or replayed.
 
     The leader's buffers are broadcast along with them.
     """
@@ -144,29 +145,20 @@ class LearnerGradients:
         self._reducer = reducer
         self._seen = reducer.passes
         self._buffers = buffers
-        self._paused = self._repeats = False
+        self._is_paused = False
+        self.is_replaying = False
 
-    @property
-    def paused(self) -> bool:
-        """Return True while gradients accumulate locally."""
-        return self._paused
+    def pause(self, is_paused: bool) -> None:
+        """Start or stop accumulating gradients locally."""
+        self._is_paused = is_paused
+        self._reducer.pause(is_paused or self.is_replaying)
 
-    @paused.setter
-    def paused(self, paused: bool) -> None:
-        self._paused = paused
-        self._reducer.paused = paused or self._repeats
-
-    @property
-    def is_replaying(self) -> bool:
-        """Return True while steps do not count."""
-        return self._repeats
-
-    @is_replaying.setter
-    def is_replaying(self, is_replaying: bool) -> None:
-        if self._repeats and not is_replaying:
+    def set_replaying(self, is_replaying: bool) -> None:
+        """Start or stop a stretch of steps that do not count."""
+        if self.is_replaying and not is_replaying:
             self._reducer.forget()
-        self._repeats = is_replaying
-        self._reducer.paused = is_replaying or self._paused
+        self.is_replaying = is_replaying
+        self._reducer.pause(is_replaying or self._is_paused)
 
     def expect(self) -> None:
         """Handle the start of a backward pass."""
@@ -174,7 +166,7 @@ class LearnerGradients:
 
     def settle(self) -> None:
         """Finish averaging before a step."""
-        if self._repeats:
+        if self.is_replaying:
             return
         self._seen = self._reducer.settle(self._seen)
         if self._buffers:
@@ -188,6 +180,7 @@ class LearnerExchange:
     `make` creates it. The outcome of each exchange is broadcast, but not the parameters.
     """
 
+    number: int
     version: int
     reached: int
     local_steps: int
@@ -201,32 +194,27 @@ class LearnerExchange:
         self.untrained = untrained if self._own is None else self._own.untrained
         self._broadcast_result()
 
-    @property
-    def number(self) -> int:
-        """Return the number of the last exchange."""
-        return self._number
-
-    @number.setter
-    def number(self, number: int) -> None:
-        self._number = number
+    def resume_after(self, number: int) -> None:
+        """Continue the count of exchanges from a snapshot."""
+        self.number = number
         if self._own is not None:
-            self._own.number = number
+            self._own.resume_after(number)
 
     @property
     def traffic(self) -> tuple[int, int]:
         """Return the payload bytes that this process has exchanged with the servers."""
         return (0, 0) if self._own is None else self._own.traffic
 
-    def step(self, fields: Mapping[str, Any], changed: Changed) -> LastStep:
+    def step(self, local: LocalRound, changed: Changed) -> LastStep:
         """Exchange, and install the result."""
-        return self._broadcast_result(None if self._own is None else self._own.step(fields, changed))
+        return self._broadcast_result(None if self._own is None else self._own.step(local, changed))
 
-    def push(self, fields: Mapping[str, Any]) -> PendingPush:
+    def push(self, local: LocalRound) -> PendingPush:
         """Start an exchange that is weighted by the samples of all processes."""
-        weight = self._learner.total(fields["weight"])
+        weight = self._learner.total(local.weight)
         if self._own is None:
             return PendingPush((), Changed([], []), time.perf_counter())
-        return self._own.push({**fields, "weight": weight})
+        return self._own.push(local._replace(weight=weight))
 
     def take(self, push: PendingPush) -> LastStep:
         """Wait for the result and install it."""

@@ -130,7 +130,7 @@ class NativeBackend(Backend):
     def abort(self) -> None:
         """Send the remaining step reports."""
         if self._member is not None:
-            self._member.reporter.abort()
+            self._member.control.abort()
 
     def leave(self) -> None:
         """Write a DDP model's weights, and disconnect. Raises UsageError if this worker trained alone."""
@@ -194,7 +194,7 @@ class NativeBackend(Backend):
             autograd.after_backward(self._member.waiting.end)
         else:  # The gradients were reduced during backward, and those waits count as latency.
             clock = self.telemetry.clock
-            clock.last_gradient = time.perf_counter() - clock.waited
+            clock.gradient_ready(time.perf_counter() - clock.waited)
             clock.stamp_gradients(before=clock.waited)
             clock.enter("other")
 

@@ -30,11 +30,11 @@ class CollectiveWaits:
     def _begin(self) -> bool:
         if self._waiting.active or threading.get_ident() != self._thread:
             return False
-        self._waiting.active = True
+        self._waiting.mark(True)
         self._began = time.perf_counter()
         return True
 
     def _end(self) -> None:
-        self._clock.waited += time.perf_counter() - self._began
-        self._waiting.active = False
+        self._clock.add_wait(time.perf_counter() - self._began)
+        self._waiting.mark(False)
         self._has_waited = True

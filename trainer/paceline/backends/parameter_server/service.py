@@ -1,4 +1,4 @@
-"""Run one shard as a service: build its parts, and decide what happens when a worker or a server is lost."""
+"""Run one shard as a service: build its parts, poll them, and rescue the shard of a lost server."""
 
 import logging
 import math
@@ -18,19 +18,19 @@ from paceline.backends.parameter_server.server.merging import Merging
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.update_counter import UpdateCounter
-from paceline.backends.parameter_server.server.worker_connections import WorkerConnections
+from paceline.backends.parameter_server.server.worker_connections import WorkerConnections, own_shard
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.snapshot import with_replay
 from paceline.checkpoint.storage import folder_probe
-from paceline.control import divergence
+from paceline.control import divergence, worker_loss
 from paceline.control.acceptor import Acceptor, Handler
 from paceline.control.gathering import Gathering
-from paceline.control.key_value_store import KeyValueStore
-from paceline.control.membership import lost
-from paceline.control.report_server import Reports
+from paceline.control.report_server import ReportServer
 from paceline.control.server_shell import TICK_SECONDS, ServerShell, for_peers
 from paceline.control.snapshot_store import SnapshotStore
 from paceline.control.termination import Termination
+from paceline.control.worker_loss import Response, lost
+from paceline.model.signature import Signature
 from paceline.telemetry import metrics
 from paceline.telemetry.process_trace import Update
 from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken, UsageError
@@ -46,109 +46,73 @@ class ParameterService(ServerShell):
     """The parameter server for shard `launch.ordinal`.
 
     Shard 0 also sequences updates, decides when the training ends, hosts the store, collects reports, serves /status,
-    and holds the frozen parameters and buffers.
+    and holds the frozen parameters and buffers. It is the `Topology` of control/worker_loss.py for parameter servers.
     """
 
     checkpoints: ShardCheckpoints
 
     def __init__(self, launch: Launch) -> None:
         resume_point = ResumePoint.of(launch)
-        knobs = launch.spec.knobs
-        timeouts = launch.timeouts
+        super().__init__(launch)
+        plane = self.plane
         shards = launch.spec.server.replicas
-        grace = timeouts.short_worker_grace if knobs.continues_immediately else timeouts.worker_grace
-        super().__init__(launch, grace=grace, in_ring=False)
-        membership = self.membership
-        status = self.training_status
-        if knobs.greatest_delay is not None:
-            self.metrics.set(metrics.MAX_STALENESS, knobs.greatest_delay)
+        if self.knobs.greatest_delay is not None:
+            self.metrics.set(metrics.MAX_STALENESS, self.knobs.greatest_delay)
         self._over = threading.Event()  # Set when shard 0 declares the training over.
         self._has_diverged = False
-        self.executors: dict[int, Executor] = {}  # By optimizer group.
-        self.termination = Termination(launch.end_limit, self._can_exit)
+        self.executors: dict[int, Executor] = {}  # By optimizer group. Only `_executor_for` adds one.
+        self._executors_lock = threading.Lock()
         self.norms = Norms(shards, launch.step_limit)
         self.leader = None if self.first else LeaderConnection(launch, self.norms, resume_point)
-        self.store = self._new_store()
+        self.followers = followers = FollowerConnections(
+            shards, self.fail, self.norms, resume_point.step, resume_point.probe, launch.timeouts.retry
+        )
         self.checkpoints = ShardCheckpoints(
             launch,
             resume_point,
-            membership,
+            self.membership,
             self.store,
-            status.checkpoints,
+            plane.checkpoints,
             executors=self.executors,
             report_part=self.leader.send_saved if self.leader else None,
-            lacks_server=lambda: self.followers.away(GONE_SECONDS) is not None,
+            lacks_server=lambda: followers.away(GONE_SECONDS) is not None,
         )
-        self.followers: FollowerConnections = FollowerConnections(
-            shards,
-            arrived=lambda group, shard, event: self.ordering.sequence(group, shard, event),
-            fail=self.fail,
-            norms=self.norms,
-            saved=self.checkpoints.add_part,
-            start_step=resume_point.step,
-            probe=resume_point.probe,
-            retry_seconds=timeouts.retry,
-        )
-        counter = UpdateCounter(
-            knobs,
-            status,
-            membership,
-            executors=self.executors,
-            refuse=lambda worker, incarnation, error: self.connections.refuse(worker, incarnation, error),
-            fail=self.fail,
-        )
-        self.ordering: Ordering = Ordering(
+        self.termination = Termination(launch.end_limit, self._can_exit)
+        self.ordering = Ordering(
             launch,
-            membership,
-            status,
+            self.membership,
             self.metrics,
             executors=self.executors,
             checkpoints=self.checkpoints,
-            counter=counter,
+            counter=UpdateCounter(plane, self.executors, self.fail),
             leader=self.leader,
-            followers=self.followers,
+            followers=followers,
             fail=self.fail,
         )
-        self.connections: WorkerConnections = WorkerConnections(
-            launch,
-            membership,
-            status,
-            self.metrics,
-            ordering=self.ordering,
-            executors=self.executors,
-            new_executor=self._new_executor,
-        )
+        self.gathering = self._new_gathering()
         self.replication = self._new_replication() if launch.spec.replicated else None
-        self.reports = Reports(
-            membership,
-            status,
-            left=self.ordering.left,
+        self.connections = WorkerConnections(plane, self.ordering, self._executor_for)
+        self.reports = ReportServer(
+            plane,
+            leave=self._leave,
             fail=self.fail,
             states=self.checkpoints,
-            snapshots=self.snapshots,
             decided_steps=self._decided_steps,
             mirror=self.replication.snapshots if self.replication else None,
         )
-        self.acceptor = Acceptor(launch, self._handlers(), self.metrics, membership.is_newest)
+        self.acceptor = Acceptor(launch, self._handlers(), self.metrics, self.membership.is_newest)
 
-    def _new_store(self) -> KeyValueStore:
+    def _new_gathering(self) -> Gathering:
         in_step = self.knobs.waits_for_all
-        gathering = Gathering(
+        return Gathering(
             self.membership,
             self._store_timeout,
-            gathered=self.training_status.gathered,
+            gathered=self.plane.gathered,
             # The state machines must know who is in a collective, because another worker may be steps behind.
-            waits=lambda event: self.ordering.submit_to_all(event) if self.knobs.waits_for_steps else None,
+            waits=self.ordering.submit_to_all if self.knobs.waits_for_steps else lambda _: None,
             in_lockstep=in_step and self.knobs.minimum is None,
             # A worker may be hours behind and still reach the call in which the others wait.
-            stepped=lambda: -math.inf if in_step else self.training_status.stepped,
-        )
-        return KeyValueStore(
-            self.membership,
-            self._store_timeout,
-            gathering,
-            left=lambda *process: self.ordering.left(*process),
-            gpu_unused=self.training_status.gpu_unused,
+            stepped=lambda: -math.inf if in_step else self.statistics.stepped,
         )
 
     def _new_replication(self) -> Replication:
@@ -166,16 +130,27 @@ class ParameterService(ServerShell):
         """Return the handler for each kind of connection."""
         handlers: dict[str, Handler] = {"lane": self.connections.serve}
         if self.first:
+            arrivals = partial(
+                self.followers.serve_arrivals, arrived=self.ordering.sequence, saved=self.checkpoints.add_part
+            )
             handlers |= {
                 "report": self.reports.serve,
                 "idle": self.stalls.serve,
                 "orders": self.followers.serve_orders,
-                "arrivals": self.followers.serve_arrivals,
-                "store": partial(self.store.serve, extra=self.checkpoints.operations),
+                "arrivals": arrivals,
+                "store": partial(self.store.serve, extra=self._operations(self.gathering)),
             }
         if self.first and self.knobs.calls_workers:
             handlers["inquiry"] = self.ordering.lines.serve
         return handlers | (self.replication.handlers() if self.replication else {})
+
+    def _executor_for(self, group: int, signature: Signature) -> Executor:
+        """Return an optimizer group's executor, and create it when the group's first connection opens."""
+        with self._executors_lock:
+            if group not in self.executors:
+                others = [executor.shard.signature for executor in self.executors.values()]
+                self.executors[group] = self._new_executor(group, own_shard(self.launch, signature, others))
+            return self.executors[group]
 
     def _new_executor(self, group: int, shard: Shard) -> Executor:
         others = [executor.shard for executor in self.executors.values()]
@@ -192,8 +167,7 @@ class ParameterService(ServerShell):
             merging=Merging(shard, local, partial(self.metrics.set, metrics.OUTER_GAIN)) if local else None,
         )
         executor = Executor(shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, group))
-        if self.checkpoints.prepare(executor, group):
-            self.connections.initialised.add(group)
+        self.checkpoints.prepare(executor, group)
         return executor
 
     def _sum(self, key: Key, part: float) -> float:
@@ -218,7 +192,7 @@ class ParameterService(ServerShell):
 
     def fail(self, error: Exception) -> None:
         """Fail the training with this error, unless it is already over."""
-        if not self.training_status.finished:
+        if not self.plane.finished:
             self.membership.fail(error)
             for executor in list(self.executors.values()):
                 executor.fail(error)
@@ -240,9 +214,9 @@ class ParameterService(ServerShell):
             self._over.set()
         except PacelineError as error:
             if self.replication and not error.from_peer and not leader.may_exit:
-                leader.lost = 0
+                leader.declare_leader_lost()
             elif self.termination:
-                leader.may_exit = True  # Shard 0 is gone and cannot give permission to exit.
+                leader.allow_exit()
             else:
                 self.fail(error if error.from_peer else PeerLost(f"ps-0 was lost: {error}"))
         except Exception as error:  # Without orders, every worker would wait until its timeout.
@@ -262,8 +236,11 @@ class ParameterService(ServerShell):
             self._refuse_peers(error, linger=True)
             raise failure
         if self.first:  # Only shard 0 receives the workers' reports.
-            self._check_lost_workers()
-            self.store.gathering.check_deadlock(self.ordering.blocked_by)
+            try:
+                worker_loss.poll(self.membership, self.plane.situation, self)
+            except PeerLost as loss:
+                self.fail(loss)
+            self.gathering.check_deadlock(self.ordering.blocked_by)
         if (gone := self.followers.lost()) is not None:
             self.fail(gone)
         self.checkpoints.poll(None if self.knobs.waits_for_all else self._snapshot_of)
@@ -272,7 +249,7 @@ class ParameterService(ServerShell):
         if self._finished() or (self._lost_server(0.0) is None and self.termination.should_exit()):
             return True
         if terminating:
-            self.training_status.servers_end = True
+            self.plane.announce_servers_end()
         # A server that holds the only replica of a lost shard must stay until that is saved.
         if self.followers.has_terminating() and self._lost_server(0.0) is None and self._can_exit():
             self.followers.allow_exit()
@@ -292,66 +269,67 @@ class ParameterService(ServerShell):
             return True
         return self.leader.can_exit() if self.leader else self.checkpoints.can_exit()
 
-    def _check_lost_workers(self) -> None:
-        # Terminating workers are excluded, because the others may be about to exit too.
-        for worker in self.membership.overdue(at_once=self.membership.started - self.checkpoints.terminating()):
-            self._on_lost(worker)
-        if self.knobs.minimum is not None:
-            seconds = 0.0 if self.training_status.servers_end else self.knobs.lost_seconds
-            for worker, incarnation in self.membership.drop_lost(self.knobs.minimum, seconds):
-                self._drop(worker, incarnation)
-        for worker in self.membership.not_replaced() if self.knobs.replacement_resumes_step else ():
-            self.fail(lost(worker))
+    def _leave(self, worker: int, incarnation: int) -> None:
+        self.ordering.left(worker, incarnation)
+        super()._leave(worker, incarnation)
 
     def _check_replacements_end(self) -> None:
         """Warn once if a replacement trains on alone after the others, which were in step with it, have ended."""
         membership = self.membership
-        if self._has_diverged or not membership.replacements or self.knobs.continues_without_worker:
+        if self._has_diverged or self.knobs.continues_without_worker or not membership.replacements:
             return
         with membership.changed:
-            replaced = set(membership.replacements)
+            replaced = membership.replacements
             others = membership.members.keys() - replaced
             if not others or not others <= membership.left:
                 return
-        workers = self.training_status.workers
+        workers = self.statistics.workers
         last = max(workers[worker].step for worker in others)
         if any(workers[worker].step > last for worker in replaced):
             self._has_diverged = True
             divergence.explain(f"the others ended after step {last}, but it continues alone", membership)
 
-    def _on_lost(self, worker: int) -> None:
-        is_replaceable = self.knobs.replaces_alone and worker not in self.membership.irreplaceable
-        if not is_replaceable or (self.knobs.waits_for_all and not self.training_status.replaceable(worker)):
-            self.fail(lost(worker))
-            return
-        self._record_lost(worker)
-        if self.knobs.waits_for_all:
-            self._log_waiting(worker)
-            return
-        log.warning("%s; the others continue without it", lost(worker))
-        self.ordering.left(worker, self.membership.incarnation(worker), is_final=False)  # It may reconnect.
-        if snapshot := self._snapshot_of(worker):
-            self.checkpoints.record_dropped(worker, snapshot)
+    def newly_lost(self) -> list[int]:
+        """Declare workers lost. A terminating one keeps its grace period, because the others may be about to exit."""
+        return self.membership.overdue(at_once=self.membership.started - self.checkpoints.terminating())
 
-    def _drop(self, worker: int, incarnation: int) -> None:
-        """Let the others continue without a lost worker until its replacement joins."""
+    def loss_error(self, worker: int) -> PeerLost:
+        """Return the error for a lost worker."""
+        return lost(worker)
+
+    def survive_loss(self, worker: int, response: Response) -> None:
+        """Remove a lost worker from the update order, unless the others wait for it."""
+        if response is Response.CONTINUE:
+            self.ordering.left(worker, self.membership.incarnation(worker), is_final=False)  # It may reconnect.
+            if snapshot := self._snapshot_of(worker):
+                self.checkpoints.record_dropped(worker, snapshot)
+
+    def drop_lost(self, minimum: int) -> list[int]:
+        """Let the others continue without lost workers until their replacements join."""
+        seconds = 0.0 if self.plane.servers_end else self.knobs.lost_seconds
+        dropped = self.membership.drop_lost(minimum, seconds)
+        return [worker for worker, incarnation in dropped if self._drop(worker, incarnation)]
+
+    def _drop(self, worker: int, incarnation: int) -> bool:
+        """Drop a worker, or return False if its replacement has just arrived. Raises PeerLost if it has no snapshot."""
         self.ordering.left(worker, incarnation)  # None of its steps is decided after this.
         assert self.snapshots is not None, "snapshots are kept wherever workers can be dropped"
         snapshot = self.snapshots.of(worker, incarnation + 1, self._decided_steps(worker))
         if not snapshot:
-            self.fail(lost(worker))
-            return
+            raise lost(worker)
         state = with_replay(snapshot, self.ordering.decided_steps(worker))
         with self.membership.changed:  # A replacement's arrival is recorded under the same lock.
-            if self.membership.retire(worker, incarnation):
-                taken = PlaceTaken(f"the training has continued without worker-{worker}, which is being replaced")
-                self.connections.refuse(worker, incarnation, taken)  # In case it is still alive.
-                self.checkpoints.record_dropped(worker, state)
-                self._record_dropped(worker)
+            if not self.membership.retire(worker, incarnation):
+                return False
+            taken = PlaceTaken(f"the training has continued without worker-{worker}, which is being replaced")
+            self.membership.refuse(worker, incarnation, taken)  # In case it is still alive.
+            self.checkpoints.record_dropped(worker, state)
+            self.membership.leave_out(worker)
+            return True
 
     def _snapshot_of(self, worker: int) -> bytes | None:
         """Return the snapshot that a worker would resume from."""
-        if self.snapshots is None or worker in self.membership.irreplaceable:
+        if self.snapshots is None or self.membership.members[worker].is_irreplaceable:
             return None
         return self.snapshots.newest(worker, self._decided_steps(worker))
 
@@ -376,7 +354,7 @@ class ParameterService(ServerShell):
     def _worker_states(self) -> WorkerStates:
         """Return the worker state that shard 0 replicates to the next server."""
         snapshots = self.snapshots or SnapshotStore()
-        unrepeatable = self.training_status.has_gathered or snapshots.cleared()
+        unrepeatable = self.plane.has_gathered or snapshots.cleared()
         left = self.checkpoints.final_states()
         return WorkerStates(snapshots, left, self.store.firsts(), unrepeatable, self.checkpoints.restored)
 
@@ -388,7 +366,7 @@ class ParameterService(ServerShell):
         for group, executor in sorted(self.executors.items()):
             if executor.failure is None:
                 executor.stop()
-            if self.launch.output and group in self.connections.initialised:
+            if self.launch.output and executor.has_parameters:
                 try:
                     self._write_weights(group, executor, Path(self.launch.output))
                 except OSError as error:  # A checkpoint in progress must still be written.
@@ -396,9 +374,9 @@ class ParameterService(ServerShell):
 
     def _write_weights(self, group: int, executor: Executor, folder: Path) -> None:
         if (name := final_weights.not_finite(executor)) is not None:
-            self.training_status.weights_not_finite(name)
+            self.plane.finiteness.record_weights(name)
             try:
-                self.training_status.check_finite()
+                self.plane.check_finite()
             except NotFinite as error:
                 self.membership.fail(error)
         if self.first:
@@ -408,7 +386,7 @@ class ParameterService(ServerShell):
     def _close(self) -> None:
         if self.leader:
             self.leader.close()
-        for finish in (self.ordering.close, self.training_status.close, lambda: self.trace.write(self.launch.output)):
+        for finish in (self.ordering.close, self.statistics.close, lambda: self.trace.write(self.launch.output)):
             try:
                 finish()
             except OSError as error:

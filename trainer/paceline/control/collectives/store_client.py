@@ -2,16 +2,20 @@
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple, TypeVar
 
 from torch.utils.data import get_worker_info
 
+from paceline.control import store_requests as requests
 from paceline.control.collectives.store_connection import StoreConnection
 from paceline.control.own_process import OwnProcess
+from paceline.control.store_requests import Request
 from paceline_core.errors import PacelineError, UsageError
 from paceline_core.launch import Launch
 
+T = TypeVar("T")
 log = logging.getLogger("paceline")
 
 
@@ -49,6 +53,16 @@ class StoreClient:
         """Return this worker's rank."""
         return self._launch.ordinal
 
+    @contextmanager
+    def alone(self, is_alone: bool = True) -> Iterator[None]:
+        """Return a context in which collectives involve no other worker, if `is_alone` is True."""
+        before = self.is_alone
+        self.is_alone = before or is_alone
+        try:
+            yield
+        finally:
+            self.is_alone = before
+
     def gather(self, what: str, value: str) -> list[str]:
         """Return every worker's value in rank order. `what` names the function that the script called."""
         if self.is_alone:
@@ -57,31 +71,29 @@ class StoreClient:
             self._calls += 1
             here = self._call_site()
             self._here = here.data, (self._here[1] + 1 if self._here[0] == here.data else 0)
-            request = {"op": "gather", "call": self._calls, "what": what, "value": value, **here._asdict()}
-            request["place"] = f"{request.pop('data')}#{self._here[1]}"
-            return [str(v) for v in self._ask(request)]
+            position = f"{here.data}#{self._here[1]}"
+            flags = here.in_steps, here.is_early, here.is_clear
+            return self._ask(requests.Gather(self._calls, what, value, position, *flags))
 
     def first(self, name: str, value: str, waits_for: str) -> str:
         """Return the first value that worker 0 stored under this name, which a replacement of worker 0 gets too."""
-        request = {"op": "first", "name": name, "value": value, "waits_for": waits_for}
         with self._lock:
-            return str(self._ask(request))
+            return self._ask(requests.FirstValue(name, value, waits_for))
 
     def differs_from(self, name: str, text: str) -> int | None:
         """Return a worker that stored another text under this name, or None. This does not wait for the others."""
         with self._lock:
-            found = self._ask({"op": "agree", "name": name, "text": text})
-            return None if found is None else int(found)
+            return self._ask(requests.CompareText(name, text))
 
     def declare_irreplaceable(self) -> None:
         """Have the whole training restart if this worker is lost, even where the others could continue."""
         with self._lock:
-            self._ask({"op": "irreplaceable"})
+            self._ask(requests.Irreplaceable())
 
     def report_unused_gpu(self) -> None:
         """Have the training's status say that this worker trains on the CPU, although it was given a GPU."""
         with self._lock:
-            self._ask({"op": "gpu_unused"})
+            self._ask(requests.GpuUnused())
 
     def ending(self, checkpoint: int, ends: bool) -> tuple[bool, int]:
         """Return whether there is no checkpoint left to wait for, and the newest complete one (0 for none).
@@ -90,20 +102,20 @@ class StoreClient:
         requested.
         """
         with self._lock:
-            answer = self._ask({"op": "ending", "step": checkpoint, "ends": ends})
-            return bool(answer["over"]), int(answer["saved"])
+            state = self._ask(requests.AwaitCheckpoint(checkpoint, ends))
+            return state.over, state.saved
 
     def close(self, leave: bool) -> None:
         """Close the connection. If `leave` is True, first report that this worker is done."""
         with self._lock:
             try:
                 if self._connection.was_opened and leave:
-                    self._ask({"op": "leave"})
+                    self._ask(requests.LeaveStore())
             except PacelineError as error:
                 log.warning("could not report that this worker is done: %s", error)
             self._connection.close()
 
-    def _ask(self, request: Mapping[str, Any]) -> Any:
+    def _ask(self, request: Request[T]) -> T:
         if not self._own or get_worker_info() is not None:
             raise UsageError(
                 "paceline.all_gather(), mean() and shard() must be called in the script's own process, not in a "

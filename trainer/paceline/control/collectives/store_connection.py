@@ -3,18 +3,21 @@
 import math
 import threading
 import time
-from collections.abc import Mapping
-from typing import Any
+from typing import TypeVar
 
 from paceline.control.journal import journal
+from paceline.control.store_requests import Answer, Request
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
+from paceline.transport.connections import WORKER
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Hello
 from paceline.transport.retries import persist
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch
 from paceline_core.limits import Limit
 
+T = TypeVar("T")
 MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
 
 
@@ -28,7 +31,7 @@ class StoreConnection:
         self._training = bytes.fromhex(launch.training_id)
         self._lock = threading.Lock()
         self._opened_at = math.inf
-        self.journal = journal(launch)
+        self._journal = journal(launch)
         self.channel: Channel | None = None
         self.was_opened = False
 
@@ -36,13 +39,13 @@ class StoreConnection:
         """Connect now instead of at the first request."""
         persist(self._connected, self._launch.timeouts.retry)
 
-    def request(self, message: Mapping[str, Any], number: int = 0) -> Any:
+    def request(self, message: Request[T], number: int = 0) -> T:
         """Send a request and return the answer. The server executes a retried request with a `number` only once."""
         with self._lock:
-            self.journal.requested(message)
+            self._journal.requested(message)
             retry = self._launch.timeouts.retry
             answer = persist(lambda: self._attempt(message, number), retry, since=lambda: self._opened_at)
-            self.journal.answered(message, answer)
+            self._journal.answered(message, answer)
             return answer
 
     def close(self) -> None:
@@ -55,18 +58,18 @@ class StoreConnection:
         """Return the header of a frame from this worker."""
         return Header(kind, self._training, self._launch.ordinal, self._launch.incarnation, number)
 
-    def _attempt(self, message: Mapping[str, Any], number: int) -> Any:
+    def _attempt(self, message: Request[T], number: int) -> T:
         try:
             channel = self._connected()
             channel.send_json(self.header(FrameKind.STORE, number), message)
             while (header := channel.expect(FrameKind.VALUE, FrameKind.WAITING)).kind is FrameKind.WAITING:
                 channel.json(header)  # A keepalive, while a replacement catches up.
-            answer = channel.json(header)
-            value = answer.get("value")
-            while answer.get("more"):
-                answer = channel.control(FrameKind.VALUE)
-                value = [*(value or ()), *answer["value"]]
-            return value
+            answer = channel.message(header, Answer)
+            value = answer.value
+            while answer.more:
+                answer = channel.message(channel.expect(FrameKind.VALUE), Answer)
+                value = [*value, *answer.value]
+            return message.parse_answer(value)
         except PacelineError:
             self.close()
             raise
@@ -85,7 +88,7 @@ class StoreConnection:
             self._timeout,
             launch.spec.replaces_coordinator,
         )
-        channel.introduce(self.header(FrameKind.HELLO), {"role": "worker", "channel": "store"}, self.journal.parts)
+        channel.introduce(self.header(FrameKind.HELLO), Hello(WORKER, "store"), self._journal.parts)
         self.channel = channel
         self.was_opened = True
         self._opened_at = time.monotonic()

@@ -1,42 +1,41 @@
-"""The report of a worker that is not making progress."""
+"""The messages between an idle worker's watchdog and shard 0 or the coordinator."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from paceline.control.stalls import stacks
 from paceline.control.stalls.stacks import Stacks
+from paceline.transport.messages import Message, parse
+from paceline_core.errors import ProtocolError
 
 MAX_NUMBER = 2**53
+Duration = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
-@dataclass(frozen=True)
-class IdleReport:
+class IdleReport(Message, frozen=True):
     """One worker's state, with durations on its own clock."""
 
-    seconds: float  # Since it last changed its phase or issued a collective.
-    still_seconds: float  # Since its training thread's stack last changed.
+    seconds: Duration  # Since it last changed its phase or issued a collective.
+    still_seconds: Duration  # Since its training thread's stack last changed.
     stacks: Stacks
     waiting: bool | None  # It waits for other processes. None means unknown.
     native: bool = False  # Its script uses torch.distributed itself, or its ring waits on a device.
     frozen: bool = False  # No Python thread runs, because a call holds the GIL or the process is stopped.
-    collectives: int | None = None  # Issued on the default group, if that is NCCL, whose waits are invisible.
+    # Issued on the default group, if that is NCCL, whose waits are invisible.
+    collectives: Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)] | None = None
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> "IdleReport":
-        """Parse an untrusted report. Raises KeyError, TypeError or ValueError."""
-        return cls(
-            _number(data["seconds"]),
-            _number(data["still_seconds"]),
-            stacks.read(data["stacks"]),
-            None if data["waiting"] is None else data["waiting"] is True,
-            data["native"] is True,
-            data["frozen"] is True,
-            None if data["collectives"] is None else int(_number(data["collectives"])),
-        )
+    def from_json(cls, data: dict[str, Any]) -> "IdleReport":
+        """Parse an untrusted report, and make its stacks short and printable. Raises ProtocolError."""
+        report = parse(data, cls)
+        try:
+            return msgspec.structs.replace(report, stacks=stacks.read(report.stacks))
+        except ValueError as error:
+            raise ProtocolError("bad_payload", f"malformed IdleReport: {error}") from error
 
 
-def _number(value: Any) -> float:
-    if type(value) not in (int, float) or not 0 <= value <= MAX_NUMBER:
-        raise ValueError("a duration or count is out of range")
-    return float(value)
+class IdleAnswer(Message, frozen=True):
+    """The answer to an `IdleReport`: the reason why the worker must exit, if it must."""
+
+    exit: str | None

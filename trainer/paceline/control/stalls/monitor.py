@@ -8,13 +8,13 @@ from typing import Any
 
 from paceline.control.membership import Membership
 from paceline.control.stalls import verdict
-from paceline.control.stalls.idle_report import IdleReport
+from paceline.control.stalls.idle_report import IdleAnswer, IdleReport
 from paceline.control.stalls.verdict import Stall
-from paceline.telemetry.server.training_status import TrainingStatus
+from paceline.telemetry.server.training_statistics import TrainingStatistics
 from paceline.transport.channel import Channel
-from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits, stalls
-from paceline_core.errors import ProtocolError, WorkerHung
+from paceline_core.errors import WorkerHung
 from paceline_core.launch import Launch
 from paceline_core.number_ranges import ranges
 
@@ -23,7 +23,7 @@ log = logging.getLogger("paceline")
 
 
 class StallMonitor:
-    """The stall state of one training. Thread-safe.
+    """The stall state of one training. Connection threads store reports, and the main thread judges them in `poll`.
 
     A worker is connected only while it is idle, so a report lasts as long as its connection.
 
@@ -32,11 +32,11 @@ class StallMonitor:
     continue.
     """
 
-    def __init__(self, launch: Launch, membership: Membership, status: TrainingStatus) -> None:
+    def __init__(self, launch: Launch, membership: Membership, measured: TrainingStatistics) -> None:
         self._timeout = launch.step_limit
         self._replaces = launch.replaced and launch.replay is None and not launch.spec.knobs.waits_for_all
         self._membership = membership
-        self._status = status
+        self._measured = measured
         self._lock = threading.Lock()
         self._reports: dict[int, tuple[Header, IdleReport]] = {}  # With the HELLO of the connection.
         self._to_replace: dict[tuple[int, int], str] = {}  # The reason, by worker and incarnation.
@@ -47,18 +47,14 @@ class StallMonitor:
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Receive a worker's reports until it continues. Each answer says whether it must exit."""
         try:
-            channel.send_json(Header(FrameKind.READY, channel.training), {})
+            channel.reply(FrameKind.READY)
             while True:
-                value = channel.json(channel.header(idle=True))
-                try:
-                    report = IdleReport.from_json(value)
-                except UNREADABLE as error:
-                    raise ProtocolError("bad_payload", f"malformed REPORT: {error}") from error
+                report = IdleReport.from_json(channel.json(channel.header(idle=True)))
                 self._membership.check_newest(hello.worker, hello.incarnation)
                 with self._lock:
                     self._reports[hello.worker] = hello, report
                     reason = self._to_replace.get((hello.worker, hello.incarnation))
-                channel.send_json(Header(FrameKind.VALUE, channel.training), {"exit": reason})
+                channel.reply(FrameKind.VALUE, IdleAnswer(reason))
         finally:
             with self._lock:
                 if hello.worker in self._reports and self._reports[hello.worker][0] is hello:
@@ -82,7 +78,7 @@ class StallMonitor:
                 for worker, (hello, report) in self._reports.items()
                 if worker in present and hello.incarnation >= self._membership.incarnation(worker)
             }
-        limit = stalls.limit(statistics.median(self._status.step_seconds() or [0.0]), self._timeout)
+        limit = stalls.limit(statistics.median(self._measured.step_seconds() or [0.0]), self._timeout)
         stall = verdict.find(reports, len(present), limit, self._membership.awaits_replacement())
         self._announce(stall)
         reasons = {}
@@ -118,8 +114,8 @@ class StallMonitor:
 
     def _has_steps_left(self, worker: int, present: int) -> bool:
         """Return False if a worker may be past its last step, for example uploading its results."""
-        stats = self._status.workers[worker]
-        return stats.step < stats.total_steps if stats.total_steps else present > 1
+        total_steps = self._membership.members[worker].total_steps
+        return self._measured.workers[worker].step < total_steps if total_steps else present > 1
 
     def _timed_out(self, stall: Stall) -> str:
         advice = f"the limit is {limits.words(self._timeout)}, so raise it if this pause is expected"

@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +18,8 @@ from paceline.control.own_process import OwnProcess
 from paceline.control.stalls import own_stacks, watchdog
 from paceline.control.stalls.idle_report import IdleReport
 from paceline.control.stalls.stacks import Stacks
-from paceline.telemetry import json_text
 from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.transport.frames import to_json
 from paceline_core import stalls
 from paceline_core.launch import Launch
 
@@ -147,7 +146,7 @@ class ProgressWatch:
                     moved = now
                 if now - progressed >= self._limit / 2:
                     stacks = own_stacks.select(threads, thread)
-                    report = json_text.dumps(asdict(self._report(now - progressed, now - moved, frames, stacks)))
+                    report = to_json(self._report(now - progressed, now - moved, frames, stacks)).decode()
             yield f"{now - progressed} {target} {thread} {int(self._has_hidden_waits)} {report}\n"
 
     def _report(self, idle: float, still: float, frames: list[thread_stacks.Frame], stacks: Stacks) -> IdleReport:

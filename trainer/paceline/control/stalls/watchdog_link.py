@@ -5,15 +5,16 @@ import select
 import signal
 import time
 from contextlib import suppress
-from dataclasses import asdict
 
 from paceline._torch.thread_stacks import Frame
 from paceline.control.stalls import own_stacks, watchdog
-from paceline.control.stalls.idle_report import IdleReport
-from paceline.telemetry import failure, json_text
+from paceline.control.stalls.idle_report import IdleAnswer, IdleReport
+from paceline.telemetry import failure
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
-from paceline.transport.frames import FrameKind, Header
+from paceline.transport.connections import WORKER
+from paceline.transport.frames import FrameKind, Header, to_json
+from paceline.transport.messages import Hello
 from paceline_core.errors import PacelineError, WorkerHung
 from paceline_core.launch import Launch
 
@@ -53,7 +54,7 @@ class WatchdogLink:
         report = IdleReport(
             idle + silence, silence if frames else 0.0, stacks, own_stacks.is_waiting(frames, native), native, True
         )
-        self._send(json_text.dumps(asdict(report)).encode())
+        self._send(to_json(report))
 
     def _dump(self) -> dict[int, list[Frame]]:
         self._read_dumps(0.0)  # Discard the answers to earlier signals.
@@ -74,7 +75,7 @@ class WatchdogLink:
         try:
             self._channel = self._channel or self._connect()
             self._channel.send(self._header(FrameKind.REPORT), (memoryview(report),))
-            reason = self._channel.control(FrameKind.VALUE).get("exit")
+            reason = self._channel.message(self._channel.expect(FrameKind.VALUE), IdleAnswer).exit
         except (PacelineError, EOFError):  # The worker's own connections notice a lost server.
             self._close()
             return
@@ -88,7 +89,7 @@ class WatchdogLink:
         channel = endpoint.connect(
             launch.servers[0], hello.training, launch.first_server, launch.tls, 0.0, ANSWER_SECONDS
         )
-        channel.introduce(hello, {"role": "worker", "channel": "idle"})
+        channel.introduce(hello, Hello(WORKER, "idle"))
         return channel
 
     def _close(self) -> None:

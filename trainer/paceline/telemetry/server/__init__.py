@@ -1,1 +1,1 @@
-"""Combine the workers' reports into the training's status, and identify stragglers."""
+"""Combine the workers' reports into statistics, and identify stragglers."""

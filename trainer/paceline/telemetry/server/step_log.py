@@ -1,12 +1,12 @@
 """The step log in the run folder: one CSV row per step and worker."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from paceline.files import private_writing
 from paceline.files.patient_log import BufferingLog
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core.attribution import PHASES
 
 COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "staleness", "accepted", "reason")
@@ -31,13 +31,13 @@ class StepLog:
         if self._file and not self.reached:
             self._file.write_rows([[*COLUMNS, *PHASES]])
 
-    def write(self, worker: int, rows: Sequence[Mapping[str, Any]]) -> None:
+    def write(self, worker: int, rows: Sequence[ReportedStep]) -> None:
         """Append the rows that a worker has reported."""
         if self._file:
             self._file.write_rows(
-                [worker, *(row.get(c, "") for c in COLUMNS[1:]), *(row["phases"].get(p, 0.0) for p in PHASES)]
+                [worker, *(getattr(row, c) for c in COLUMNS[1:]), *(row.phases.get(p, 0.0) for p in PHASES)]
                 for row in rows
-                if row["step"] > self.reached.get(worker, 0)
+                if row.step > self.reached.get(worker, 0)
             )
             if self._bounded and self._bounded.stat().st_size > 2 * RECENT_BYTES:
                 self._file.close()

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core import advice
 from paceline_core.attribution import PHASES
 from paceline_core.finiteness import NONFINITE
@@ -38,10 +39,9 @@ class RecentSteps:
         other._sums = self._sums.copy()
         return other
 
-    def add(self, row: Mapping[str, Any]) -> None:
-        """Add a row. Raises KeyError, TypeError or ValueError, since workers are not trusted."""
-        phases = row["phases"]
-        step = (float(row["wall"]), float(row["latency"]), *(float(phases.get(p, 0.0)) for p in PHASES))
+    def add(self, row: ReportedStep) -> None:
+        """Add a step, and forget the oldest one beyond the limit."""
+        step = (row.wall, row.latency, *(row.phases.get(phase, 0.0) for phase in PHASES))
         self._steps.append(step)
         self._sums = [a + b for a, b in zip(self._sums, step, strict=True)]
         if len(self._steps) > self._limit:
@@ -75,17 +75,11 @@ class RecentSteps:
 
 @dataclass
 class WorkerStatistics:
-    """The state and statistics of one worker."""
+    """The statistics of one worker."""
 
     steps: RecentSteps
-    state: str = "waiting"  # One of waiting, training, finished and lost.
-    done: bool = False  # Finished, and its replica has nothing left to run.
-    is_dispensable: bool = False  # The others finished the training without it.
-    lost: tuple[int, float] | None = None  # The lost incarnation, and when it was lost (time.monotonic).
-    total_steps: int | None = None
     step: int = 0  # The script's step count, without repeated steps.
     repeated: int = 0
-    kept_step: int | None = None  # The update count of its latest snapshot.
     loss: float | None = None
     staleness: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
     # Staleness while all workers were training.
@@ -115,22 +109,38 @@ class WorkerStatistics:
         self.smoothed = before + EWMA_WEIGHT * (delay - before)
         return self.smoothed
 
-    def report(self, rows: Iterable[Mapping[str, Any]], reported: Mapping[str, float], repeats: bool) -> None:
-        """Record the steps since the last report. If `repeats` is True, a rejected step is repeated and counts once.
+    def resumed(self, step: int) -> None:
+        """Record that the worker has made at least this many steps."""
+        self.step = max(self.step, step)
 
-        Raises the same errors as `RecentSteps.add`.
-        """
+    def report(self, rows: Iterable[ReportedStep], reported: Mapping[str, float], repeats: bool) -> None:
+        """Record the steps since the last report. If `repeats` is True, a rejected step is repeated and counts once."""
         for row in rows:
             self.steps.add(row)
-            if int(row["step"]) <= self.repeated:
+            if row.step <= self.repeated:
                 self.repeated = 0  # A replacement has started.
-            self.repeated += repeats and not row["accepted"] and row["reason"] != NONFINITE
-            self.step = int(row["step"]) - self.repeated
+            self.repeated += repeats and not row.accepted and row.reason != NONFINITE
+            self.step = row.step - self.repeated
             # A script may report its loss only occasionally.
-            self.loss = self.loss if row.get("loss") is None else row["loss"]
+            self.loss = self.loss if row.loss is None else float(row.loss)
         for name, value in reported.items():
             if len(self.reported) < MAX_REPORTED or name in self.reported:
                 self.reported[str(name)[:NAME_LENGTH]] = float(value)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields of the worker's entry in /status that follow from its own statistics."""
+        return {
+            "step": self.step,
+            "loss": self.loss,
+            "step_seconds": self.steps.wall(),
+            "latency_seconds": self.steps.latency(),
+            "staleness": mean(self.staleness),
+            "applied": self.applied,
+            "rejected": self.rejected.total(),
+            "rejected_by_reason": dict(self.rejected),
+            "phases": self.steps.phases(),
+            "reported": self.reported,
+        }
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, or nothing while there are too few steps for a verdict."""

@@ -104,6 +104,18 @@ class PhaseClock:
             self._ready = self._timeline.stamp(before)
             self._ready_for = self.last_gradient
 
+    def forward_called(self) -> None:
+        """Record that a model is called with gradients enabled."""
+        self.last_forward = time.perf_counter()
+
+    def gradient_ready(self, at: float | None) -> None:
+        """Record when the newest gradient was ready, or with None that this step has none yet."""
+        self.last_gradient = at
+
+    def add_wait(self, seconds: float) -> None:
+        """Record that this much of the current phase was spent in a collective."""
+        self.waited += seconds
+
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()

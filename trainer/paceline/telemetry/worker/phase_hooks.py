@@ -59,7 +59,7 @@ class Observer:
 
     def step_ended(self) -> None:
         """Reset for the next step."""
-        self.clock.last_gradient = None
+        self.clock.gradient_ready(None)
         self._is_stamp_queued = False
 
     def check_not_captured(self) -> None:
@@ -75,7 +75,7 @@ class Observer:
 
     def gradient_ready(self, _: torch.Tensor) -> None:
         """Record that a gradient is ready. The last one of a step ends its backward phase."""
-        self.clock.last_gradient = time.perf_counter()
+        self.clock.gradient_ready(time.perf_counter())
         if self._stamps_gradients and not self._is_stamp_queued:  # One event per pass, not one per parameter.
             self._is_stamp_queued = True
             autograd.after_backward(self._stamp_gradients)
@@ -94,7 +94,7 @@ class Observer:
             return
         self.inputs.add(arguments)
         self.backward_ended()
-        self.clock.last_forward = time.perf_counter()
+        self.clock.forward_called()
         self.clock.enter("forward")
         self._injected_delay.pause(Slowed.COMPUTE)
 

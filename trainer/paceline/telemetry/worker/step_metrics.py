@@ -1,4 +1,4 @@
-"""Turn each step into metrics and a report row, in the reporter's thread."""
+"""Turn each step into metrics and a report row, in the control client's thread."""
 
 import math
 import time
@@ -12,8 +12,10 @@ import torch
 from paceline._torch import device as devices
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.reported_step import ReportedStep
 from paceline.telemetry.worker.input_checksums import StepInputs
 from paceline.telemetry.worker.phase_clock import Step
+from paceline.transport.messages import Number
 from paceline_core.metric_series import Metric
 
 
@@ -32,7 +34,7 @@ class LastStep(NamedTuple):
 
 @dataclass(slots=True)
 class StepRow:
-    """A finished step. The training thread creates it, and the reporter's thread completes it with `settle`."""
+    """A finished step. The training thread creates it, and `Reporter.take` completes it with `settle`."""
 
     number: int
     step: Step
@@ -80,7 +82,7 @@ class StepMetrics:
         self._gradient_bytes = gradient_bytes
         self._traffic = (0, 0)
 
-    def steps(self, rows: Sequence[StepRow]) -> list[dict[str, Any]]:
+    def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
         """Record settled steps, and return their report rows."""
         if rows:
             self._count(rows)
@@ -106,9 +108,9 @@ class StepMetrics:
         instruments.set(metrics.STEP, rows[-1].number)
         instruments.set(metrics.LAST_STEP, rows[-1].ended)
 
-    def reported(self, values: Mapping[str, Any]) -> dict[str, float]:
+    def reported(self, values: Mapping[str, Any]) -> dict[str, Number]:
         """Record the values that the script reported, and return them as numbers."""
-        numbers = {name: float(value) for name, value in values.items()}
+        numbers = {name: Number(value) for name, value in values.items()}
         if "loss" in numbers:
             self._number("loss", metrics.LOSS, numbers["loss"])
         for state, size in devices.memory_use(self._device).items():
@@ -122,18 +124,18 @@ class StepMetrics:
             self._metrics.add(metrics.NONFINITE, 1, where)
 
 
-def _report_row(row: StepRow) -> dict[str, Any]:
+def _report_row(row: StepRow) -> ReportedStep:
     """Return a step's report row."""
-    return {
-        "step": row.number,
-        "version": row.last.version,
-        "time": row.ended,
-        "loss": None if row.loss is None else float(row.loss),
-        "latency": row.latency,
-        "wall": row.step.wall,
-        "phases": row.phases,
-        "staleness": row.last.staleness,
-        "accepted": row.last.accepted,
-        "reason": row.last.reason,
-        **({} if row.inputs is None else {"inputs": row.inputs.checksum()}),
-    }
+    return ReportedStep(
+        step=row.number,
+        version=row.last.version,
+        time=row.ended,
+        latency=row.latency,
+        wall=row.step.wall,
+        phases=row.phases,
+        staleness=row.last.staleness,
+        accepted=row.last.accepted,
+        reason=row.last.reason,
+        loss=None if row.loss is None else Number(row.loss),
+        inputs=None if row.inputs is None else row.inputs.checksum(),
+    )

@@ -51,6 +51,11 @@ class StepRecords:
         self._norm = None
         self._observer.step_ended()
 
+    def replayed(self, number: int) -> None:
+        """Pass over a replayed step, which the lost worker has already reported."""
+        self.last = LastStep(number, 0, True, "")
+        self._observer.discard_step()
+
     def _ran(self, number: int, slept: float, step: Step) -> None:
         self._trace.step(number, step.marks, step.end)
         self._injected_delay.measured(step, slept)

@@ -12,6 +12,8 @@ from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.reporter import Reporter
+from paceline.telemetry.worker.step_metrics import StepMetrics
 from paceline_core import metric_series
 from paceline_core.launch import Launch
 
@@ -35,6 +37,10 @@ class WorkerTelemetry:
             ProcessTrace(launch.name, time.perf_counter()),
         )
 
+    def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
+        """Create the queue for the steps of a model on `device`."""
+        return Reporter(StepMetrics(self.metrics, device, gradient_bytes), self.metrics.level, total_steps)
+
     def describe(self, device: torch.device, backend: str, node: str) -> None:
         """Export where this worker runs."""
         name = devices.name(device)
@@ -43,5 +49,5 @@ class WorkerTelemetry:
 
     def clocks_compared(self, offset: float) -> None:
         """Record how many seconds the server's clock is ahead of this one."""
-        self.trace.offset = offset
+        self.trace.align(offset)
         self.metrics.set(metrics.CLOCK_OFFSET, offset)

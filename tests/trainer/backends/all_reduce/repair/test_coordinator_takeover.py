@@ -12,17 +12,20 @@ from paceline.control.acceptor import Acceptor
 from paceline.control.gathering import Call, Gathering, JournaledCall
 from paceline.control.journal import Journal
 from paceline.control.membership import Membership
+from paceline.control.store_requests import Gather
 from paceline.telemetry import metrics
-from paceline.telemetry.server.step_log import COLUMNS, StepLog
+from paceline.telemetry.server.step_log import StepLog
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
 from paceline.transport.frames import VALUE_LIMIT, FrameKind, Header
+from paceline.transport.messages import plain
 from paceline_core.launch import Role
 from paceline_core.spec import Level
 from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, launch
 from tests.support.runs import eventually
 from tests.support.strangers import counted
+from tests.support.trainer.messages import reported_step, store_request
 from tests.support.trainer.regrouping import Peer
 
 PEER = cast(Channel, Peer())
@@ -62,7 +65,7 @@ def test_the_next_call_is_a_new_one_where_all_had_their_answers() -> None:
 
 
 def told(journal: Journal) -> list[dict[str, Any]]:
-    return [entry for part in journal.parts() for entry in part]
+    return [plain(entry) for part in journal.parts() for entry in part]
 
 
 def test_a_worker_tells_what_it_made_of_each_key() -> None:
@@ -78,8 +81,9 @@ def test_a_worker_tells_what_it_made_of_each_key() -> None:
         ({"op": "regroup", "before": 0, "told": {}}, {"generation": 1, "members": {}, "without": {"2": 1}}),
         ({"op": "get", "keys": ["b"]}, ["eA=="]),
     ):
-        journal.requested(ask)
-        journal.answered(ask, answer)
+        request = store_request(**ask)
+        journal.requested(request)
+        journal.answered(request, request.parse_answer(answer))
     assert told(journal) == [
         {"op": "add", "key": "here", "amount": 3},
         {"op": "set", "key": "b", "value": "eA=="},
@@ -90,12 +94,12 @@ def test_a_worker_tells_what_it_made_of_each_key() -> None:
 def test_of_calls_for_all_the_newest_two_are_told_and_in_parts_that_fit() -> None:
     journal = Journal()
     for number in range(1, 5):
-        journal.requested({"op": "gather", "call": number, "what": "mean", "value": "x" * VALUE_LIMIT})
-    assert [[entry["call"] for entry in part] for part in journal.parts()] == [[3], [4]]
+        journal.requested(Gather(number, "mean", "x" * VALUE_LIMIT, "", in_steps=False, is_early=False, is_clear=True))
+    assert [[entry.call for entry in part] for part in journal.parts()] == [[3], [4]]
 
 
-def row(step: int) -> dict[str, Any]:
-    return dict.fromkeys(COLUMNS[1:], 0) | {"step": step, "phases": {}}
+def row(step):
+    return reported_step(step=step)
 
 
 def test_the_log_of_steps_goes_on_without_a_torn_row_or_one_twice(tmp_path: Path) -> None:

@@ -42,10 +42,11 @@ class Steps:
 steps = Steps()
 def watched(ask):
     def asks(self, value):
-        if value["op"] == "meet" and "LATE" in os.environ: open(os.environ["LATE"], "w").close()
-        happens("asks-" + value["op"])
+        op = value.__struct_config__.tag
+        if op == "meet" and "LATE" in os.environ: open(os.environ["LATE"], "w").close()
+        happens("asks-" + op)
         answer = ask(self, value)
-        happens("answered-" + value["op"])
+        happens("answered-" + op)
         return answer
     return asks
 for store in (RendezvousStore, StoreClient): store._ask = watched(store._ask)

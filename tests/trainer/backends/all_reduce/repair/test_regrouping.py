@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import pytest
@@ -10,8 +11,10 @@ from paceline.backends.all_reduce.repair.regrouping import Arrival, Regrouping, 
 from paceline.control.key_value_store import Keys, Requester
 from paceline.control.membership import Membership
 from paceline.transport.channel import Channel
+from paceline.transport.messages import plain
 from paceline_core.errors import PeerLost, RingMadeAnew
 from tests.support.runs import eventually
+from tests.support.trainer.messages import store_request
 from tests.support.trainer.regrouping import Peer
 
 NEWCOMER = {"before": -1, "told": None}
@@ -50,6 +53,11 @@ class Together:
         return self.answers
 
 
+def regroup(regrouping, requester, request, **callbacks):
+    """Regroup with a request and an answer in their JSON form."""
+    return plain(regrouping.regroup(requester, store_request("regroup", **request), **callbacks))
+
+
 def of(workers: int, patience: float = 20.0, **told: Callable[[int], None]) -> tuple[Membership, Regrouping]:
     membership = Membership(workers, patience, replaced=True, in_ring=True)
     for worker in range(workers):
@@ -59,11 +67,11 @@ def of(workers: int, patience: float = 20.0, **told: Callable[[int], None]) -> t
 
 def test_all_meet_and_hear_of_all() -> None:
     retired, joined = list[int](), list[int]()
-    membership, regrouping = of(3, retire=retired.append, joined=joined.append)
-    assert not regrouping.is_replacement(asker(1), {})
+    membership, regrouping = of(3, retire=retired.append)
+    assert not regrouping.is_replacement(asker(1))
     membership.connected(1, 1)
-    assert regrouping.is_replacement(asker(1, 1), {})
-    together = Together(regrouping.regroup)
+    assert regrouping.is_replacement(asker(1, 1))
+    together = Together(partial(regroup, regrouping, joined=joined.append))
     together.ask("0", asker(0), told(7))
     together.ask("2", asker(2), told(8))
     together.ask("1", asker(1, 1), NEWCOMER)
@@ -72,17 +80,17 @@ def test_all_meet_and_hear_of_all() -> None:
     assert answers["0"]["generation"] == 1
     assert answers["0"]["members"] == {"0": {"updates": [7]}, "1": None, "2": {"updates": [8]}}
     assert (regrouping.updates, retired, joined) == (8, [0], [1])
-    assert regrouping.regroup(asker(0), told(7))["generation"] == 1, "it asks once more, over another connection"
+    assert regroup(regrouping, asker(0), told(7))["generation"] == 1, "it asks once more, over another connection"
 
 
 def test_a_newcomer_whose_ring_broke_before_it_was_given_anything_meets_the_others_again() -> None:
     membership, regrouping = of(2)
     membership.connected(1, 1)
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("0", asker(0), told(7))
     together.ask("1", asker(1, 1), NEWCOMER)
     assert together.ended()["1"]["generation"] == 1
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("1", asker(1, 1), {"before": 1, "told": None})
     eventually(lambda: regrouping.waiting() == {1})
     together.ask("0", asker(0), told(7) | {"before": 1})
@@ -93,7 +101,7 @@ def test_a_newcomer_whose_ring_broke_before_it_was_given_anything_meets_the_othe
 def test_who_has_died_while_it_waited_is_not_counted_when_the_last_comes() -> None:
     membership, regrouping = of(2)
     membership.connected(1, 1)
-    dead, together = Peer(), Together(regrouping.regroup)
+    dead, together = Peer(), Together(partial(regroup, regrouping))
     together.ask("dead", asker(1, 1, dead), NEWCOMER)
     eventually(lambda: regrouping.waiting() == {1})
     dead.broken = True
@@ -109,7 +117,7 @@ def test_who_has_died_while_it_waited_is_not_counted_when_the_last_comes() -> No
 def test_a_group_is_not_waited_for_whose_member_was_lost_when_all_had_met() -> None:
     retired = list[int]()
     _, regrouping = of(2, retire=retired.append)
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     for worker in range(2):
         together.ask(str(worker), asker(worker), told(7))
     together.ended()
@@ -120,7 +128,7 @@ def test_a_group_is_not_waited_for_whose_member_was_lost_when_all_had_met() -> N
 
 def a_meeting(workers: int, patience: float = 20.0) -> tuple[StartBarrier, Together]:
     meeting = StartBarrier(Membership(workers, patience, in_ring=True), patience)
-    return meeting, Together(meeting.meet)
+    return meeting, Together(lambda requester, _: meeting.meet(requester))
 
 
 def test_before_all_begin_they_wait_for_each_other() -> None:
@@ -158,7 +166,7 @@ def test_whoever_does_not_come_is_named() -> None:
 def test_one_whose_connection_broke_and_that_asks_once_more_is_there(first: bool) -> None:
     meeting, of_first = a_meeting(2)
     _, regrouping = of(2)
-    together = of_first if first else Together(regrouping.regroup)
+    together = of_first if first else Together(partial(regroup, regrouping))
 
     def is_known(who: Requester) -> bool:
         return (
@@ -179,7 +187,7 @@ def test_one_whose_connection_broke_and_that_asks_once_more_is_there(first: bool
 
 def test_who_is_gone_while_all_gather_is_waited_for_again() -> None:
     membership, regrouping = of(2)
-    together, leaves = Together(regrouping.regroup), Peer()
+    together, leaves = Together(partial(regroup, regrouping)), Peer()
     together.ask("leaves", asker(1, 0, leaves), told(3))
     eventually(lambda: 1 in regrouping._meeting.arrivals)
     leaves.broken = True
@@ -198,7 +206,7 @@ def test_a_process_in_whose_place_another_is_takes_no_part() -> None:
     membership, regrouping = of(2)
     membership.connected(1, 1)
     with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
-        regrouping.regroup(asker(1, 0), told(3))
+        regroup(regrouping, asker(1, 0), told(3))
     assert not regrouping._meeting.arrivals
 
 
@@ -211,7 +219,7 @@ def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
     assert membership.drop_lost(1, 0.0) == [(1, 0)]
     membership.connected(1, 5)
     with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
-        Regrouping(membership, 20.0).regroup(asker(1, 5), told(3))
+        regroup(Regrouping(membership, 20.0), asker(1, 5), told(3))
 
 
 def test_a_ring_that_is_being_made_is_given_up_when_another_is_needed() -> None:
@@ -239,7 +247,7 @@ def test_a_ring_that_is_being_made_is_given_up_when_another_is_needed() -> None:
 def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     membership, regrouping = of(4)
     divides = {"before": 0, "told": {"updates": [7], "shares": {"divides": True}}}
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("1", asker(1), divides)
     together.ask("3", asker(3), divides)
     eventually(lambda: regrouping.waits_for() == {0, 2})
@@ -251,7 +259,7 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     assert together.ended()["1"]["members"].keys() == {"1", "3"}
     assert (membership.dropped, regrouping.has_replacement()) == ({0, 2}, False)
     membership.connected(2, 1)
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("2", asker(2, 1), NEWCOMER)
     eventually(regrouping.has_replacement)
     for name, worker in (("1", 1), ("3", 3)):
@@ -266,7 +274,7 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
 def test_nobody_is_gone_without_before_all_others_have_come() -> None:
     membership, regrouping = of(3)
     divides = {"before": 0, "told": {"updates": [7], "shares": {"divides": True}}}
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("1", asker(1), divides)
     eventually(lambda: regrouping.waits_for() == {0, 2})
     membership.disconnected(0)
@@ -281,7 +289,7 @@ def test_nobody_is_gone_without_before_all_others_have_come() -> None:
 
 def test_where_data_cannot_be_divided_all_wait_for_another_that_takes_the_lost_one_s_place() -> None:
     membership, regrouping = of(2)
-    together = Together(regrouping.regroup)
+    together = Together(partial(regroup, regrouping))
     together.ask("0", asker(0), told(7))
     eventually(lambda: 0 in regrouping._meeting.arrivals)
     assert regrouping.waits_for() == set()

@@ -125,7 +125,7 @@ def asks(self, value):
     global calls
     answer = ask(self, value)
     key = os.environ["SEEN"] + "-joined"
-    if str(value.get("key", value.get("keys"))).strip("['").startswith("generation-1/") and paceline.rank() == 1:
+    if str(getattr(value, "key", getattr(value, "keys", None))).strip("['").startswith("generation-1/") and paceline.rank() == 1:
         calls += 1
         if calls == int(os.environ["CALLS"]) and not os.path.exists(key):
             open(key, "w").close()

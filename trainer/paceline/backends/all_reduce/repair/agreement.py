@@ -5,9 +5,9 @@ can be more than one operation ahead, because each operation needs all of them.
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Self
+from typing import Any
 
 
 class Content(StrEnum):
@@ -54,16 +54,6 @@ class Position:
     obstacle: str | None = None  # The reason why a replacement could not start at this worker's last batch request.
     shares: Shares | None = None  # None if the data is never resharded.
     between_steps: bool = False  # The script is requesting a batch, so a replacement has no step to replay.
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the form in which it is sent."""
-        return asdict(self)
-
-    @classmethod
-    def from_json(cls, value: Mapping[str, Any]) -> Self:
-        """Parse the result of `to_json`. Raises KeyError or TypeError for anything else."""
-        shares = value.get("shares")
-        return cls(**{**value, "shares": None if shares is None else Shares(**shares)})
 
 
 @dataclass(frozen=True)

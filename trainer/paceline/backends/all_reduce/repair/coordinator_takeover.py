@@ -11,30 +11,33 @@ from contextlib import suppress
 from typing import Any
 
 from paceline.control.acceptor import Handler
+from paceline.control.journal import Entry, RingFormed
 from paceline.control.membership import Membership, worker_names
-from paceline.model.signature import Signature
+from paceline.control.messages import ModelHello
+from paceline.control.store_requests import Meet
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline.transport.messages import JournalPart, parse
 from paceline_core import limits
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
 
-Entry = dict[str, Any]
-JournalEntries = list[tuple[int, Entry]]  # The (worker, journal entry) pairs of one kind.
+JournalEntries = list[tuple[int, Any]]  # The (worker, journal entry) pairs of one type.
+JournalHandlers = Mapping[type[Entry], Callable[[JournalEntries], object]]
 log = logging.getLogger("paceline")
 
 
 class ReturningWorkers:
     """The workers that reconnect to a replacement coordinator.
 
-    `restore` maps each kind of journal entry to its handler. `waits` is False for a training's first coordinator.
+    `restore` maps each type of journal entry to its handler. `waits` is False for a training's first coordinator.
 
     A worker that has already finished does not reconnect. It is assumed finished if the others had met it and it stays
     away for the grace period: a lost worker would break the ring, and the others would report that.
+
+    Connection threads collect the journals. The last of them applies all, or the main thread does.
     """
 
-    def __init__(
-        self, membership: Membership, waits: bool, restore: Mapping[str, Callable[[JournalEntries], object]]
-    ) -> None:
+    def __init__(self, membership: Membership, waits: bool, restore: JournalHandlers) -> None:
         self._membership = membership
         self._waits = waits
         self._handlers = restore
@@ -46,7 +49,7 @@ class ReturningWorkers:
     def after_journal(self, handler: Handler, waits_for_all: bool = False) -> Handler:
         """Wrap `handler` so that a worker first replays its journal and, optionally, waits for the others' too."""
 
-        def serve(channel: Channel, hello: Header, request: Entry) -> None:
+        def serve(channel: Channel, hello: Header, request: dict[str, Any]) -> None:
             if self._waits:
                 self._membership.connected(hello.worker, hello.incarnation)
                 try:
@@ -76,35 +79,34 @@ class ReturningWorkers:
             for kind, take in self._handlers.items():
                 journal = [(w, entry) for w, entries in sorted(self._journals.items()) for entry in entries]
                 try:
-                    take([(worker, entry) for worker, entry in journal if entry.get("op") == kind])
+                    take([(worker, entry) for worker, entry in journal if isinstance(entry, kind)])
                 except (*UNREADABLE, PacelineError) as error:
-                    log.warning("could not restore all of the previous coordinator's state: %s: %r", kind, error)
+                    log.warning(
+                        "could not restore all of the previous coordinator's state: %s: %r", kind.__name__, error
+                    )
             log.info("the workers have reconnected, and this coordinator has replaced the lost one")
             self._membership.changed.notify_all()
 
-    def _handle(self, hello: Header, entries: list[Entry], request: Entry) -> None:
+    def _handle(self, hello: Header, entries: list[Entry], request: dict[str, Any]) -> None:
         with self._membership.changed:
             if self._membership.is_newest(hello.worker, hello.incarnation):
                 self._journals[hello.worker] = entries
                 self._learn_ring(entries)
-                if any(entry.get("op") == "met" for entry in entries):
+                if any(isinstance(entry, Meet) for entry in entries):
                     self._met = self._met or time.monotonic()
                     self._learn_model(request)
         self.poll()
 
     def _learn_ring(self, entries: list[Entry]) -> None:
-        with suppress(*UNREADABLE):  # `poll` logs the error.
-            for entry in entries:
-                if entry.get("op") == "regroup" and (generation := int(entry["generation"])) > self._ring:
-                    without = {int(worker): int(incarnation) for worker, incarnation in entry["without"].items()}
-                    self._ring = generation
-                    self.without = without
+        for entry in entries:
+            if isinstance(entry, RingFormed) and entry.generation > self._ring:
+                self._ring = entry.generation
+                self.without = entry.without
 
-    def _learn_model(self, request: Entry) -> None:
+    def _learn_model(self, request: dict[str, Any]) -> None:
         """Adopt a returning worker's signature as worker 0's. They matched earlier, and worker 0 may have exited."""
-        with suppress(*UNREADABLE):  # A store connection has no signature, and the handler reports a bad one.
-            self._membership.signatures.setdefault(0, Signature.from_json(request["signature"]))
-            self._membership.changed.notify_all()
+        with suppress(ProtocolError):  # A store connection has no signature, and the handler reports a bad one.
+            self._membership.adopt_model(parse(request, ModelHello).model())
 
     def _wait_for_all(self, channel: Channel) -> None:
         membership = self._membership
@@ -115,14 +117,11 @@ class ReturningWorkers:
 
 def _read_journal(channel: Channel) -> list[Entry]:
     """Request a worker's journal and return its entries. Raises ProtocolError, PeerLost."""
-    channel.send_json(Header(FrameKind.AGAIN, channel.training), {})
+    channel.reply(FrameKind.AGAIN)
     entries = list[Entry]()
     more = True
     while more:
-        part = channel.control(FrameKind.AGAIN)
-        try:
-            entries += [dict(entry) for entry in part["told"]]
-            more = bool(part["more"])
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"malformed AGAIN: {error}") from error
+        part = parse(channel.control(FrameKind.AGAIN), JournalPart)
+        entries += parse(part.entries, list[Entry])
+        more = part.more
     return entries

@@ -113,7 +113,7 @@ class DataShares:
     def joins(self, found: Resharding) -> None:
         """Start as a joining worker, which reads another worker's share until the resharding."""
         self.agreed(found)
-        self._data_sets.division = Division(0, len(self._members))
+        self._data_sets.set_division(Division(0, len(self._members)))
 
     def position_at_request(self) -> dict[str, Any] | None:
         """Return the open iteration's position at the newest batch request."""

@@ -131,8 +131,8 @@ class GroupRecovery:
             raise PeerLost("another worker's model has different tensors from this worker's")
         self._received = received
         self._taken = False
-        self.process_group.refuses = PeerLost(
-            "after the replay, the script made a different number of batch requests than on the other workers"
+        self.process_group.refuse(
+            PeerLost("after the replay, the script made a different number of batch requests than on the other workers")
         )
         self._take_weights(received)
 
@@ -172,7 +172,7 @@ class GroupRecovery:
         self._passes_at_step = received["passes at step"]
         self._was_changed = received["changed"]
         self._received = None
-        self.process_group.refuses = None
+        self.process_group.refuse(None)
         self._to_verify = received
 
     def verify_rejoin(self) -> None:

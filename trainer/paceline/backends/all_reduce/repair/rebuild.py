@@ -10,10 +10,11 @@ This works only if nothing but gradients and small buffers was in flight; `obsta
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -27,10 +28,12 @@ from paceline.backends.all_reduce.repair.data_shares import DataShares
 from paceline.backends.all_reduce.repair.group_recovery import GroupRecovery
 from paceline.backends.all_reduce.repair.registered_modules import RegisteredModules
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
+from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model import state_values
 from paceline.recovery.resume import Resume
 from paceline.telemetry import failure
+from paceline.transport.messages import parse, plain
 from paceline_core.errors import PeerLost, RingMadeAnew
 from paceline_core.launch import Launch
 
@@ -55,17 +58,18 @@ class RingRecovery:
         resume: Resume,
         modules: RegisteredModules,
         shares: DataShares,
-        next_save_check: Callable[[], int],
+        save_checks: SaveChecks,
     ) -> None:
         self._launch = launch
         self._store = store
         self._backend = backend
         self._limit = timedelta(seconds=launch.step_limit + (0 if backend == GLOO else ABORT_DELAY_SECONDS))
-        self._reporter = member.reporter
+        self._control = member.control
         self.socket_queues = member.socket_queues
         self._resume = resume
-        self._next_save_check = next_save_check
+        self._save_checks = save_checks
         self._has_waiting_worker = False
+        store.extend_waits(self._limit)  # A wait for a key ends by itself when the ring must be rebuilt.
         self._maker = GroupMaker(launch, store, backend, member.observer.device, self._limit)
         self._process_groups: list[RingGroup] = []
         self._groups: list[GroupRecovery] = []
@@ -103,13 +107,19 @@ class RingRecovery:
             self.recover,
             self._limit,
             has_ended,
-            settings_checksum=lambda: self._groups[number].settings_checksum(),
-            verify_rejoin=lambda: self._groups[number].verify_rejoin(),
+            settings_checksum=partial(self._settings_checksum, number),
+            verify_rejoin=partial(self._verify_rejoin, number),
         )
         self._process_groups.append(process_group)
         with self._joining_again(number):
             self._make_another(number)
         return process_group
+
+    def _settings_checksum(self, number: int) -> int | None:
+        return self._groups[number].settings_checksum()
+
+    def _verify_rejoin(self, number: int) -> None:
+        self._groups[number].verify_rejoin()
 
     def joined(self, group: RingOptimizer, shared: Sequence[tuple[int, int]]) -> int:
         """Add an optimizer group. In a replacement, receive its state and return the number of steps to replay.
@@ -129,6 +139,7 @@ class RingRecovery:
         group.start_counting()
         with self._joining_again(number):
             self._hand_over(number, self._agreement)
+        self._save_checks.skip_to(self._agreement.ask_after())
         return group.reached - group.number
 
     @contextmanager
@@ -148,10 +159,6 @@ class RingRecovery:
         for process_group in self._process_groups:
             process_group.end_stream()
 
-    def generation(self) -> int:
-        """Return the generation of the ring that exists or is being built."""
-        return self._maker.generation
-
     @property
     def is_first(self) -> bool:
         """Return True on the lowest rank in the ring."""
@@ -160,12 +167,6 @@ class RingRecovery:
     def takes_over(self, group: int) -> bool:
         """Return True if this process receives the group from others, and False if all workers create it together."""
         return self._agreement is not None and group < self._agreement.groups
-
-    def next_save_check(self, own: int) -> int:
-        """Return the step after which to ask whether to save: the other workers' in a replacement, or else `own`."""
-        if self._agreement is None or not self.takes_over(len(self._groups) - 1):
-            return own
-        return self._agreement.ask_after()
 
     def batch_requested(self) -> None:
         """Handle a request for a training batch, which is the point at which a replacement joins."""
@@ -219,7 +220,7 @@ class RingRecovery:
                 log.warning("a worker is waiting to join, but cannot be admitted: %s", why)
             return
         self._kept_out = 0
-        self._reporter.flush_snapshot()  # The new worker starts from it.
+        self._control.flush_snapshot()  # The new worker starts from it.
         self._rebuild(between_steps=True)
         if self._shares.take_effect(self._groups[0].group.reducers[0].passes):
             self._resharded()
@@ -287,7 +288,7 @@ class RingRecovery:
             [group.reducers[0].passes for group in groups],
             [group.reducers[0].means() is not None for group in groups],
             [group.buffers.completed for group in groups],
-            self._next_save_check(),
+            self._save_checks.next_step,
             self._modules.digests(),
             self._obstacle_to_replacement(),
             self._own_shares(),
@@ -339,14 +340,11 @@ class RingRecovery:
     def _agree(self, position: Position | None) -> Agreement:
         """Meet the other workers at the coordinator. Raises PeerLost if they cannot continue together."""
         before = ALONE if self.joins and self._agreement is None else self._maker.generation
-        own = None if position is None else position.to_json()
-        self._maker.generation, members = self._store.regroup(before, own)
-        agreement = Agreement(
-            {w: None if member is None else Position.from_json(member) for w, member in members.items()}
-        )
+        ring = self._store.regroup(before, None if position is None else plain(position))
+        self._maker.start_generation(ring.generation, list(ring.members))
+        agreement = Agreement({w: None if each is None else parse(each, Position) for w, each in ring.members.items()})
         if obstacle := agreement.obstacle():
             raise PeerLost(f"a worker was lost and cannot be replaced alone: {obstacle}")
-        self._maker.members = sorted(members)
         return agreement
 
     def _form_ring(self, agreement: Agreement) -> Exception | None:
@@ -373,11 +371,12 @@ class RingRecovery:
 
     def _make_another(self, number: int) -> None:
         process_group = self._process_groups[number]
-        process_group.made, process_group.star, connections = self._maker.make(number)
+        made, star, connections = self._maker.make(number)
+        process_group.use(made, star)
         self.socket_queues.add(connections)
-        process_group.stream = self._maker.make_stream(number)
-        if process_group.stream is not None:
-            self.socket_queues.add(process_group.stream.descriptors())
+        if (stream := self._maker.make_stream(number)) is not None:
+            process_group.use_stream(stream)
+            self.socket_queues.add(stream.descriptors())
 
     def _hand_over(self, number: int, agreement: Agreement) -> None:
         """Send and receive what the workers lack of one optimizer group.
@@ -389,7 +388,7 @@ class RingRecovery:
         passes, exchanges = recovery.group.shared
         recovery.compare_settings(agreement.updates(number))
         if agreement.is_replacement(own):
-            recovery.group.reached = agreement.updates(number)
+            recovery.group.replay_until(agreement.updates(number))
             if recovery.group.number > recovery.group.reached or passes > agreement.passes(number):
                 raise PeerLost(
                     f"cannot rejoin: worker-{own}'s snapshot (step {recovery.group.number}) is ahead of the ring (step "

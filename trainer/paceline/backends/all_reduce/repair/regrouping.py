@@ -4,15 +4,33 @@ Each worker reports its progress, and gets everyone's once all have arrived, exc
 continue without. A worker that finds the resulting group broken requests the next one. No process group is kept here.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from paceline.control import divergence
 from paceline.control.key_value_store import Requester
 from paceline.control.membership import Membership, superseded, worker_names
+from paceline.control.store_requests import NewRing, Regroup
+from paceline.transport.messages import Message, parse
 from paceline_core import limits
 from paceline_core.errors import PeerLost
+
+Joined = Callable[[int], None]
+
+
+class DataProgress(Message, frozen=True):
+    """The part of a worker's `Shares` that the coordinator reads."""
+
+    divides: bool = False  # Its data can be redistributed.
+
+
+class Progress(Message, frozen=True):
+    """The part of a worker's `Position` that the coordinator reads."""
+
+    updates: list[int]
+    shares: DataProgress | None = None
+    between_steps: bool = False
 
 
 class Arrival(NamedTuple):
@@ -20,7 +38,8 @@ class Arrival(NamedTuple):
 
     incarnation: int
     before: int  # The generation of its previous group, or -1.
-    progress: Any = None  # Its reported progress.
+    position: dict[str, Any] | None = None  # As it was sent, for the other workers.
+    progress: Progress | None = None
     requester: Requester | None = None  # Its newest request and connection.
 
     @property
@@ -31,8 +50,7 @@ class Arrival(NamedTuple):
     @property
     def divides(self) -> bool:
         """Return True if its data can be redistributed."""
-        shares = self.progress.get("shares") if isinstance(self.progress, Mapping) else None
-        return isinstance(shares, Mapping) and bool(shares.get("divides"))
+        return bool(self.progress and self.progress.shares and self.progress.shares.divides)
 
 
 @dataclass
@@ -57,7 +75,7 @@ class StartBarrier:
         self._arrived: dict[int, Requester] = {}
         self._is_over = False
 
-    def meet(self, requester: Requester, _: Mapping[str, Any]) -> None:
+    def meet(self, requester: Requester) -> None:
         """Wait until every worker has arrived. Raises PeerLost, naming those that did not."""
         membership = self._membership
         with membership.changed:
@@ -83,27 +101,21 @@ class StartBarrier:
         """Open the barrier, because all workers have arrived, here or at a previous coordinator."""
         with self._membership.changed:
             self._is_over = True
-            self._membership.started.update(range(self._membership.world_size))
-            self._membership.changed.notify_all()
+            self._membership.start_all()
 
 
 class Regrouping:
     """The newest group's generation and the workers that have arrived for it. A training starts with generation 0.
 
-    `retire` is called with the old generation when a new one is needed, and `joined` with each replacement worker.
+    `retire` is called with the old generation when a new one is needed. Each store connection's thread waits in
+    `regroup`, and the main thread calls `poll`. Whichever completes the rendezvous calls its `joined` with each
+    replacement worker. All state is under the membership's lock.
     """
 
-    def __init__(
-        self,
-        membership: Membership,
-        timeout: float,
-        retire: Callable[[int], None] = lambda _: None,
-        joined: Callable[[int], None] = lambda _: None,
-    ) -> None:
+    def __init__(self, membership: Membership, timeout: float, retire: Callable[[int], None] = lambda _: None) -> None:
         self._membership = membership
         self._timeout = timeout
         self._retire = retire
-        self._joined = joined
         self._meeting = Rendezvous(0, is_complete=True)
         self._ring = set(range(membership.world_size))  # The members of the newest complete group.
         self._first: dict[int, int] = {}  # The first incarnation of each worker that arrived.
@@ -117,21 +129,18 @@ class Regrouping:
         self._ring = set(range(self._membership.world_size)) - self._membership.dropped
         self._first = dict.fromkeys(range(self._membership.world_size), 0)
 
-    def is_replacement(self, requester: Requester, _: Mapping[str, Any]) -> bool:
+    def is_replacement(self, requester: Requester) -> bool:
         """Return True if this process is a replacement. Each worker asks this after the first rendezvous."""
         with self._membership.changed:
             return requester.incarnation > self._first.setdefault(requester.worker, requester.incarnation)
 
-    def regroup(self, requester: Requester, ask: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost.
-
-        The answer holds the generation, each member's progress by rank, and the missing workers, each with the first
-        incarnation to admit.
-        """
-        before = int(ask["before"])
+    def regroup(self, requester: Requester, request: Regroup, joined: Joined = lambda _: None) -> NewRing | None:
+        """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost."""
+        before = request.before
+        progress = None if request.position is None else parse(request.position, Progress)
         with self._membership.changed:
             meeting = self._meeting
-            self._check_newest(requester, is_new=ask["told"] is None)
+            self._check_newest(requester, is_new=progress is None)
             known = meeting.arrivals.get(requester.worker, Arrival(-1, 0))
             if known[:2] == (requester.incarnation, before):
                 meeting.arrivals[requester.worker] = known._replace(requester=requester)
@@ -140,8 +149,10 @@ class Regrouping:
                     self._retire(meeting.generation)
                     meeting = Rendezvous(meeting.generation + 1)
                     self._meeting = meeting
-                meeting.arrivals[requester.worker] = Arrival(requester.incarnation, before, ask["told"], requester)
-            self.poll()
+                meeting.arrivals[requester.worker] = Arrival(
+                    requester.incarnation, before, request.position, progress, requester
+                )
+            self.poll(joined)
             self._membership.poll_soon()
             try:
                 self._wait_until_complete(meeting, requester)
@@ -154,12 +165,9 @@ class Regrouping:
                 raise
             if not meeting.is_complete:
                 return None  # The others are training or evaluating, and will admit it later. It asks again.
-            self._check_newest(requester, is_new=ask["told"] is None)
-            return {
-                "generation": meeting.generation,
-                "members": {str(worker): member.progress for worker, member in meeting.arrivals.items()},
-                "without": {str(worker): incarnation for worker, incarnation in meeting.without.items()},
-            }
+            self._check_newest(requester, is_new=progress is None)
+            positions = {worker: member.position for worker, member in meeting.arrivals.items()}
+            return NewRing(meeting.generation, positions, meeting.without)
 
     def waits_for(self) -> set[int]:
         """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
@@ -211,19 +219,18 @@ class Regrouping:
                 if member.requester is None or not member.requester.channel.is_broken()
             }
 
-    def poll(self) -> None:
+    def poll(self, joined: Joined = lambda _: None) -> None:
         """Complete the rendezvous if possible, for example because a lost worker has been dropped."""
         with self._membership.changed:
             if not self._meeting.is_complete:
-                self._complete_if_ready(self._meeting)
+                self._complete_if_ready(self._meeting, joined)
                 self._membership.changed.notify_all()
 
     def has_replacement(self) -> bool:
         """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
         with self._membership.changed:
-            if (
-                self._meeting.is_complete or self._membership.left
-            ):  # If one has left, the others are about to finish too.
+            # If one has left, the others are about to finish too.
+            if self._meeting.is_complete or self._membership.left:
                 return False
             arrived = self._meeting.arrivals.values()
             return bool(arrived) and all(member.is_new for member in arrived)
@@ -244,7 +251,7 @@ class Regrouping:
         if was_dropped or not self._membership.is_newest(requester.worker, requester.incarnation):
             raise superseded(requester.worker)
 
-    def _complete_if_ready(self, meeting: Rendezvous) -> None:
+    def _complete_if_ready(self, meeting: Rendezvous, joined: Joined) -> None:
         arrived = meeting.arrivals
         everyone = set(range(self._membership.world_size))
         if everyone <= arrived.keys() | self._membership.dropped:
@@ -254,14 +261,12 @@ class Regrouping:
         if here and everyone <= {*here, *self._membership.dropped}:
             meeting.is_complete = True
             self._ring = {*arrived}
-            self._membership.dropped -= arrived.keys()
+            self._membership.readmit(arrived)
             meeting.without = {w: self._membership.incarnation(w) for w in self._membership.dropped}
-            self.updates = max(
-                (_updates(member.progress) for member in arrived.values() if not member.is_new), default=0
-            )
+            self.updates = max((_updates(member.progress) for member in arrived.values() if member.progress), default=0)
             for worker, member in arrived.items():
                 if member.is_new:
-                    self._joined(worker)
+                    joined(worker)
 
     def _wait_until_complete(self, meeting: Rendezvous, requester: Requester) -> None:
         membership = self._membership
@@ -284,6 +289,5 @@ class Regrouping:
         )
 
 
-def _updates(progress: Mapping[str, Any]) -> int:
-    updates = [int(number) for number in progress["updates"]]
-    return sum(updates) + (len(updates) if progress.get("between_steps") else 0)
+def _updates(progress: Progress) -> int:
+    return sum(progress.updates) + (len(progress.updates) if progress.between_steps else 0)

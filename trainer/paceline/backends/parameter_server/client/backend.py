@@ -21,7 +21,7 @@ class ParameterServerBackend(ServerSession[Exchange]):
         clipped = {parameter for parameter in parameters if parameter.requires_grad}
         for exchange in self.exchanges:
             if clipped == {parameter for parameter in exchange.parameters if parameter.requires_grad}:
-                exchange.max_norm = min(exchange.max_norm, max_norm)
+                exchange.clip_next_step(max_norm)
                 return True
         return False
 

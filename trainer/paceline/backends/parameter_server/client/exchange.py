@@ -3,10 +3,10 @@
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from operator import is_not
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -17,6 +17,7 @@ from paceline.backends.parameter_server.client.gradient_buckets import GradientB
 from paceline.backends.parameter_server.client.parameter_targets import Targets
 from paceline.backends.parameter_server.client.shard_connection import Commit, PushAnswer, ShardConnection, answers
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
+from paceline.backends.parameter_server.messages import PushEnd
 from paceline.model import optimizer_state, optimizers
 from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
@@ -47,6 +48,18 @@ class ModelAndOptimizer:
     signature: Signature
 
 
+class LocalRound(NamedTuple):
+    """What a push says about the local steps behind it; see `PushEnd`. The defaults describe one gradient."""
+
+    weight: float = 1.0
+    steps: int = 0
+    partial: bool = False
+    last: bool = False
+
+
+ONE_GRADIENT = LocalRound()
+
+
 @dataclass(frozen=True)
 class PendingPush:
     """A push in flight: its commits, the script's changes that it carries, and when sending began."""
@@ -63,7 +76,7 @@ class PendingPush:
 
     def wanted(self) -> int:
         """Wait for the answers, and return the number of local steps that they request next, or 0."""
-        return max(answer.local for answer in answers(self.commits))
+        return max(answer.outcome.local for answer in answers(self.commits))
 
 
 class Exchange:
@@ -115,7 +128,7 @@ class Exchange:
         self._first = True  # This process has not sent a step yet.
         self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
         self.save_last = False  # The training ends with that checkpoint.
-        self.max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
+        self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
         self.gradients = GradientBuckets(
             self.parameters,
@@ -140,16 +153,16 @@ class Exchange:
         """Return the script's optimizer."""
         return self.group.optimizer
 
-    def step(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> LastStep:
+    def step(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> LastStep:
         """Push this step's gradients, and return when the model holds the parameters for the next forward pass.
 
-        `fields` are added to the commit. `changed` are the script's changes to parameters, if the caller knows them.
+        `changed` are the script's changes to parameters, if the caller knows them.
         """
-        last = self._replay() if self.skips_step else self.take(self.push(fields, changed))
-        self.max_norm = math.inf
+        last = self._replay() if self.skips_step else self.take(self.push(local, changed))
+        self._max_norm = math.inf
         return last
 
-    def push(self, fields: Mapping[str, Any] | None = None, changed: Changed | None = None) -> PendingPush:
+    def push(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> PendingPush:
         """Start a push. The gradients' memory must stay untouched until `take` returns."""
         # All of these are started before any is read, so that the host waits for a device once.
         read_changed = self._start_comparison(changed)
@@ -159,20 +172,31 @@ class Exchange:
         scaled = read_scaling()
         untrained = read_untrained()
         changed = read_changed()
-        payload = self._payload(absent) | scaled | dict(fields or {})
-        if late:
-            payload["late"] = True
-        if self.max_norm < math.inf:
-            payload["max_norm"] = self.max_norm
-        if not_finite is not None and not scaled.get("found_inf"):
-            payload["not_finite"] = not_finite
+        settings = self._settings()
         is_lowest = self._lowest == self.launch.ordinal
         if self.is_restarted_replacement and self._first:
             is_lowest = False
             if changed.all or self._state_loaded:
-                payload["absent"] = self._discard_loaded(payload["absent"], changed)
+                absent = self._discard_loaded(absent, changed)
                 changed = Changed([], [])
-        payload |= self._push_changed(changed) | ({} if is_lowest or not untrained else {"touched": untrained})
+        self._push_changed(changed)
+        payload = PushEnd(
+            absent,
+            settings,
+            unscale=scaled.unscale,
+            found_inf=scaled.found_inf,
+            max_norm=self._max_norm if self._max_norm < math.inf else None,
+            not_finite=None if scaled.found_inf else not_finite,
+            changed=tuple(changed.all),
+            certain=tuple(changed.certain),
+            has_state=self._state_loaded,
+            touched=() if is_lowest else tuple(untrained),
+            late=late,
+            weight=local.weight,
+            local=local.steps,
+            partial=local.partial,
+            last=local.last,
+        )
         began = time.perf_counter()
         packed = self.untrained.pack(untrained) if is_lowest else {}
         if not self._is_watched:  # Copy them, because the script may continue before they are sent.
@@ -184,19 +208,27 @@ class Exchange:
         """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
-        if found[0].reason == NONFINITE:
+        if found[0].outcome.reason == NONFINITE:
             report_overflow(self.group.optimizer)
         self._warn_if_ignored(found[0], push.changed)
         self._install(found)
         self.number = self.number + 1
         self._first = False
-        self.save_requested, self.save_last = max((answer.save, answer.last) for answer in found)
-        return LastStep(found[0].version, found[0].delay, found[0].accepted, found[0].reason)
+        self.save_requested, self.save_last = max((answer.outcome.save, answer.outcome.last) for answer in found)
+        return LastStep(found[0].version, found[0].outcome.delay, found[0].accepted, found[0].outcome.reason)
 
     @property
     def skips_step(self) -> bool:
         """Return True if the next step was already made by the lost worker."""
         return self._is_early or self.steps_to_replay > 0
+
+    def clip_next_step(self, max_norm: float) -> None:
+        """Have the servers clip the mean gradient of the next step to at most this norm."""
+        self._max_norm = min(self._max_norm, max_norm)
+
+    def resume_after(self, number: int) -> None:
+        """Continue the count of steps from a snapshot."""
+        self.number = number
 
     def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
         """Replace a lost worker from its snapshot after step `number`, and replay the steps since.
@@ -208,16 +240,16 @@ class Exchange:
         self.steps_to_replay = max(0, (reached or self.reached) - number)
         self._has_snapshot = number > 0
         self._is_early = is_early and number > 0
-        self.gradients.is_replaying = self.skips_step
+        self.gradients.set_replaying(self.skips_step)
 
     def refetch(self) -> None:
         """Fetch parameters and buffers from the servers, discarding the script's local changes."""
         self._is_early = False
-        self.gradients.is_replaying = self.skips_step
+        self.gradients.set_replaying(self.skips_step)
         self._drop_state()
-        found = self._commit(self._header(FrameKind.JOIN, step=self.number), {}, {})
+        found = self._commit(self._header(FrameKind.JOIN, step=self.number), None, {})
         self._install(found, joining=True)
-        self._watcher.compare_whole(found[0].watched)  # Like the other workers, which have seen these change.
+        self._watcher.compare_whole(found[0].outcome.watched)  # Like the other workers, which have seen these change.
         self._watcher.reset()
 
     def fetch_optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]] | None:
@@ -226,7 +258,7 @@ class Exchange:
             return None
         slices: dict[int, list[tuple[int, dict[str, Any]]]] = {}
         with_state = [c for c in self._connections if c.carries_state]
-        commits = [(connection, Commit(self._header(FrameKind.ASK_STATE), {})) for connection in with_state]
+        commits = [(connection, Commit(self._header(FrameKind.ASK_STATE), None)) for connection in with_state]
         for connection, commit in commits:
             connection.commit(commit)
         for answer in answers([commit for _, commit in commits]):
@@ -258,7 +290,16 @@ class Exchange:
         if self._lowest != self.launch.ordinal:
             self._warn_of_unsaved_changes(changed)
         elif changed.all or untrained:
-            payload = self._payload([]) | self._push_changed(changed) | {"final": True}
+            settings = self._settings()
+            self._push_changed(changed)
+            payload = PushEnd(
+                [],
+                settings,
+                changed=tuple(changed.all),
+                certain=tuple(changed.certain),
+                has_state=self._state_loaded,
+                final=True,
+            )
             self._commit(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained))
         self._close()
 
@@ -291,7 +332,7 @@ class Exchange:
     def _join(self) -> None:
         self._targets.load()
         untrained = self.untrained.everything() if self.launch.ordinal == 0 else {}
-        self._install(self._commit(self._header(FrameKind.JOIN, step=0), {}, untrained), joining=True)
+        self._install(self._commit(self._header(FrameKind.JOIN, step=0), None, untrained), joining=True)
 
     @property
     def is_restarted_replacement(self) -> bool:
@@ -311,7 +352,8 @@ class Exchange:
                 self.refetch()
         return LastStep(self.version - self.steps_to_replay, 0, True, "")
 
-    def _payload(self, absent: list[int]) -> dict[str, Any]:
+    def _settings(self) -> list[dict[str, Any]]:
+        """Return the optimizer's current settings. Raises UsageError if its parameters have changed."""
         optimizer = self.group.optimizer
         settings = self.group.signature.settings
         now = trained_parameters(optimizer)
@@ -319,13 +361,12 @@ class Exchange:
             raise UsageError(ADDED_LATE)
         if len(optimizer.param_groups) != len(settings):
             raise UsageError(ADDED_LATE)
-        return {"absent": absent, "settings": optimizers.settings(optimizer)}
+        return list(optimizers.settings(optimizer))
 
-    def _push_changed(self, changed: Changed) -> dict[str, Any]:
-        """Send the script's changes to parameters, and return the commit's fields that describe all its changes."""
-        fields: dict[str, Any] = {"state": True} if self._state_loaded else {}
+    def _push_changed(self, changed: Changed) -> None:
+        """Send the script's changes to parameters."""
         if not changed.all:
-            return fields
+            return
         if converted := sorted({*changed.all} - {*self._still_fitting(changed).all}):
             info = self.group.signature.parameters[converted[0]]
             now = self.parameters[converted[0]]
@@ -340,7 +381,6 @@ class Exchange:
                 if any(cut.parameter in changed.all for cut in bucket.slices):
                     pieces = self._targets.pieces(bucket)
                     self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, pieces, self._targets.transfers)
-        return fields | {"changed": changed.all, "certain": changed.certain}
 
     def _still_fitting(self, changed: Changed) -> Changed:
         """Leave out the parameters that the script has converted, for example with half() before an export."""
@@ -379,18 +419,16 @@ class Exchange:
         count = self.launch.spec.gradients.connections
         self._connections[shard * count + bucket % count].push(self._header(kind, bucket=bucket), pieces, transfers)
 
-    def _commit(self, header: Header, payload: dict[str, Any], untrained: dict[int, memoryview]) -> list[PushAnswer]:
+    def _commit(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[PushAnswer]:
         return answers(self._send_commits(header, payload, untrained))
 
-    def _send_commits(self, header: Header, payload: dict[str, Any], untrained: dict[int, memoryview]) -> list[Commit]:
+    def _send_commits(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[Commit]:
         self._targets.refresh()
         commits = []
         for connection in self._connections:
-            commit = Commit(header, payload)
-            if connection.carries_untrained:
-                commit.untrained = untrained
-            if connection.carries_state and "state" in payload:
-                commit.state = self._state(connection)
+            has_state = connection.carries_state and payload is not None and payload.has_state
+            state = self._state(connection) if has_state else b""
+            commit = Commit(header, payload, untrained if connection.carries_untrained else {}, state)
             commits.append(commit)
             connection.commit(commit)
         return commits
@@ -414,14 +452,14 @@ class Exchange:
         self._clock.enter("apply", at=max(a.done for a in found))
 
     def _warn_if_ignored(self, answer: PushAnswer, changed: Changed) -> None:
-        if answer.ignored and not self._ignored:
+        if answer.outcome.ignored and not self._ignored:
             self._ignored = True
             names = ", ".join(self.group.signature.parameters[i].name for i in changed.certain[:SHOWN])
             script_warnings.warn(
                 "this worker changed %s between two steps, but when updates do not wait for all workers, only "
                 "worker-%d's changes are applied",
                 names,
-                answer.lowest,
+                answer.outcome.lowest,
             )
 
     def _install(self, found: Sequence[PushAnswer], joining: bool = False) -> None:
@@ -430,9 +468,9 @@ class Exchange:
                 self.untrained.install(answer.untrained)
         self._targets.finish()
         self.version = found[0].version
-        self._lowest = found[0].lowest
-        self.reached = max(self.reached, found[0].reached)
-        self.local_steps = max(answer.local for answer in found)
+        self._lowest = found[0].outcome.lowest
+        self.reached = max(self.reached, found[0].outcome.reached)
+        self.local_steps = max(answer.outcome.local for answer in found)
         if not joining:
             self._drop_state()
             self._watcher.reset()

@@ -102,7 +102,7 @@ class GradientBuckets:
         self._device = DeviceGradients(parameters)
         self._lock = threading.Lock()  # Autograd runs the hooks of each device in another thread.
         self.overlap = overlap
-        self.paused = False
+        self._is_paused = False
         self.is_replaying = False  # The step is replayed, so nothing is sent.
         # Clipping needs a warning only if gradients are averaged with those of other workers.
         self._steps = 0
@@ -111,6 +111,14 @@ class GradientBuckets:
         for index, parameter in enumerate(parameters):
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(self._hook(index))
+
+    def pause(self, is_paused: bool) -> None:
+        """Start or stop accumulating gradients without sending them."""
+        self._is_paused = is_paused
+
+    def set_replaying(self, is_replaying: bool) -> None:
+        """Start or stop a stretch of steps that do not count."""
+        self.is_replaying = is_replaying
 
     def finish(self, rewritten: bool = False) -> Finished:
         """Send the buckets that are unsent or have changed. If `rewritten` is True, all are known to have changed."""
@@ -149,7 +157,7 @@ class GradientBuckets:
     def _hook(self, index: int) -> Callable[[torch.Tensor], None]:
         def ready(gradient_of: torch.Tensor) -> None:
             self._on_ready(gradient_of)
-            if self.paused or self.is_replaying or not (self.overlap or self._steps < WATCHED_STEPS):
+            if self._is_paused or self.is_replaying or not (self.overlap or self._steps < WATCHED_STEPS):
                 return
             with self._lock:
                 self._flat.pop(index, None)

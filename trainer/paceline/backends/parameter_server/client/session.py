@@ -2,40 +2,41 @@
 
 import logging
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 
-from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, Backend, WorkerContext
-from paceline.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer
+from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
+from paceline.backends.parameter_server.client.exchange import ModelAndOptimizer
+from paceline.backends.parameter_server.client.session_exchange import SessionExchange
+from paceline.backends.parameter_server.messages import VersionNotice
+from paceline.control.client import ControlClient
 from paceline.control.server_line import ServerLine
 from paceline.model.description import describe, trained_parameters, warn_of_frozen
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.recovery.resume import Phase
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.reporter import Reporter
-from paceline.telemetry.worker.step_metrics import LastStep, StepMetrics
+from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.step_record import StepRecords
 from paceline_core.errors import PeerLost, UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
-if TYPE_CHECKING:
-    from paceline.backends.local_steps.exchange import LocalExchange
-
-E = TypeVar("E", Exchange, "LocalExchange")
+E = TypeVar("E", bound=SessionExchange)
 log = logging.getLogger("paceline")
 
 
-class ServerSession(Backend, ABC, Generic[E]):
-    """One worker's session with the parameter servers: an exchange per optimizer, and one reporter for all."""
+class ServerSession(TrainingBackend, Generic[E]):
+    """One worker's session with the parameter servers: an exchange per optimizer, and one control client for all."""
 
     snapshots_untrained = True
     # These are created with the first model.
     reporter: Reporter
+    control: ControlClient
     _observer: Observer
 
     def __init__(self, context: WorkerContext) -> None:
@@ -49,9 +50,10 @@ class ServerSession(Backend, ABC, Generic[E]):
         self.number = 0  # The steps of all optimizers together.
         self.last: LastStep | None = None
         self._called = defaultdict[int, int](lambda: -1)  # Per group, the newest version that the servers asked for.
-        self._calls: ServerLine | None = None
+        self._calls: ServerLine[VersionNotice] | None = None
         self._records: list[StepRecords] = []
         self._is_replacement = False
+        self._is_replaying = False  # The script reports values of steps that the lost worker had made.
         self._replayed_batch = 0  # The batch request, counted from 1, of the last replayed step.
         self._gradients_ready = 0.0
 
@@ -86,7 +88,7 @@ class ServerSession(Backend, ABC, Generic[E]):
         others = {parameter for other in self.exchanges for parameter in other.parameters}
         exchange = self._connect(ModelAndOptimizer(number, model, optimizer, signature), others, total_steps)
         if number == 0:
-            self._start_reporter(exchange, total_steps)
+            self._start_reporting(exchange, total_steps)
             self._start_resume()
         for other in self.exchanges:
             other.untrained.leave_out(set(exchange.parameters))
@@ -102,7 +104,7 @@ class ServerSession(Backend, ABC, Generic[E]):
         if exchange.skips_step:
             return
         self._gradients_ready = self.telemetry.clock.last_gradient or time.perf_counter()
-        self.reporter.is_replaying = False
+        self._is_replaying = False
         if self.is_exact and 0 < self._replayed_batch == self.script.loop.training_requests:
             # The script has computed this step's gradients with other weights than the remaining workers.
             raise PeerLost(
@@ -131,19 +133,19 @@ class ServerSession(Backend, ABC, Generic[E]):
     def no_sync(self) -> Iterator[None]:
         """Send no gradients before the step."""
         for exchange in self.exchanges:
-            exchange.gradients.paused = True
+            exchange.gradients.pause(True)
         try:
             yield
         finally:
             for exchange in self.exchanges:
-                exchange.gradients.paused = False
+                exchange.gradients.pause(False)
 
     @contextmanager
     def dry_run(self) -> Iterator[DryRun]:
         """Send no gradients and make no steps."""
         previous = [exchange.gradients.is_replaying for exchange in self.exchanges]
         for exchange in self.exchanges:
-            exchange.gradients.is_replaying = True
+            exchange.gradients.set_replaying(True)
         groups = [exchange.group for exchange in self.exchanges]
         try:
             with dry_run(
@@ -152,11 +154,11 @@ class ServerSession(Backend, ABC, Generic[E]):
                 yield run
         finally:
             for exchange, was_replaying in zip(self.exchanges, previous, strict=True):
-                exchange.gradients.is_replaying = was_replaying
+                exchange.gradients.set_replaying(was_replaying)
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to shard 0."""
-        self.reporter.report(values)
+        self.reporter.report(values, self._is_replaying)
 
     def last_step(self) -> LastStep | None:
         """Return the outcome of the last step."""
@@ -164,7 +166,7 @@ class ServerSession(Backend, ABC, Generic[E]):
 
     def abort(self) -> None:
         """Send the remaining step reports."""
-        self.reporter.abort()
+        self.control.abort()
 
     def leave(self) -> None:
         """Send the final snapshot and any changes after the last step, and disconnect."""
@@ -174,7 +176,7 @@ class ServerSession(Backend, ABC, Generic[E]):
             exchange.leave()
         if self._calls is not None:
             self._calls.close()
-        self.reporter.leave(self.number)
+        self.control.leave(self.number)
 
     def untrained_tensors(self) -> list[torch.Tensor | None]:
         """Return the frozen parameters and buffers of all models."""
@@ -182,7 +184,7 @@ class ServerSession(Backend, ABC, Generic[E]):
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint to shard 0."""
-        self.reporter.send_snapshot(checkpoint, state)
+        self.control.send_snapshot(checkpoint, state)
 
     def reload_model(self) -> None:
         """Fetch the servers' parameters again, if they have been updated."""
@@ -197,28 +199,28 @@ class ServerSession(Backend, ABC, Generic[E]):
         # A weight average would differ after a replay, which runs with the servers' newest weights.
         trained = [part for exchange in self.exchanges for part in (exchange.group.model, exchange.group.optimizer)]
         would_differ = self.is_exact and self.script.depends_on_weights(trained)
-        self.reporter.publish_snapshot(step, replayed_groups, b"" if would_differ else state)
+        self.control.publish_snapshot(step, replayed_groups, b"" if would_differ else state)
 
     def _backward_started(self) -> None:
         """Handle the start of a backward pass through the first model."""
 
     def _listen_for_calls(self) -> None:
-        def record(call: Mapping[str, Any]) -> None:
-            self._called[int(call["pair"])] = int(call["version"])
+        def record(notice: VersionNotice) -> None:
+            self._called[notice.group] = notice.version
 
         if self._calls is None and self.launch.spec.knobs.calls_workers:
-            self._calls = ServerLine(self.launch, "calls", record)
+            self._calls = ServerLine(self.launch, "calls", VersionNotice, record)
 
-    def _start_reporter(self, exchange: E, total_steps: int | None) -> None:
+    def _start_reporting(self, exchange: E, total_steps: int | None) -> None:
         telemetry = self.telemetry
         telemetry.describe(exchange.parameters[0].device, "paceline", self.launch.node)
         nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
-        metrics = StepMetrics(telemetry.metrics, self._observer.device, nbytes)
-        self.reporter = Reporter(self.launch, exchange.group.signature, total_steps, metrics, telemetry.clocks_compared)
+        self.reporter = telemetry.reporter(self._observer.device, nbytes, total_steps)
+        self.control = ControlClient(self.launch, exchange.group.signature, self.reporter, telemetry.clocks_compared)
 
     def _fetch_snapshot(self) -> tuple[bytes, bool]:
         """Return this worker's snapshot, and whether it is a lost worker's rather than a checkpoint's."""
-        return self.reporter.fetch_snapshot()
+        return self.control.fetch_snapshot()
 
     def _start_resume(self) -> None:
         if self.launch.resume is None and self.launch.incarnation == 0:
@@ -228,17 +230,18 @@ class ServerSession(Backend, ABC, Generic[E]):
         if (snapshot := self.resume.snapshot) is not None:
             self.number = snapshot.local_steps or sum(snapshot.steps)
         if self.number:
-            self.reporter.resumed_at(self.number)
+            self.control.resumed_at(self.number)
 
     def _resume_exchange(self, exchange: E) -> None:
         index = exchange.group.number
         snapshot = self.resume.snapshot
-        step = exchange.number = self.resume.restored_steps(index)
+        step = self.resume.restored_steps(index)
+        exchange.resume_after(step)
         replay_until = (snapshot.replay_until or [])[index : index + 1] if snapshot else []
         self._is_replacement = self._is_replacement or bool(replay_until)
         if self._is_replacement:
             exchange.replace_lost_worker(step, sum(replay_until), not self.is_exact and self.resume.is_before_position)
-            self.reporter.is_replaying = self.reporter.is_replaying or exchange.steps_to_replay > 0
+            self._is_replaying = self._is_replaying or exchange.steps_to_replay > 0
             log.warning(REJOINED, self.launch.ordinal, step, exchange.steps_to_replay)
 
     def _replay_step(self, exchange: E) -> None:

@@ -16,6 +16,7 @@ from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.client.gradient_encoder import GradientEncoder
 from paceline.backends.parameter_server.client.parameter_targets import Targets
+from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd, PushOutcome
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.control.own_process import OwnProcess
 from paceline.model import optimizer_state
@@ -24,7 +25,9 @@ from paceline.model.tensor_bytes import Data, memory
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
+from paceline.transport.connections import WORKER
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Message, parse
 from paceline.transport.retries import persist
 from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError
@@ -36,26 +39,18 @@ DIRECT_BYTES = 64 << 10  # Smaller slices cost less to copy than to receive one 
 ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # WAITING is a keepalive.
 
 
-@dataclass
+@dataclass(frozen=True)
 class PushAnswer:
     """The server's answer on one connection. Times are from time.perf_counter."""
 
     accepted: bool
     version: int
-    delay: int
-    reason: str
+    outcome: PushOutcome
     untrained: dict[int, Data] | None  # Changed frozen parameters and buffers, on the connection that carries them.
     sent: float  # When the push had left this machine.
     begun: float  # When the answer's header arrived.
-    done: float = 0.0  # When its last byte arrived.
-    lowest: int = 0  # The lowest active rank.
-    ignored: bool = False  # The script's changes to parameters were not applied.
+    done: float  # When its last byte arrived.
     state: bytes = b""  # The optimizer state, if it was requested.
-    save: int = 0  # The checkpoint for which this worker must send its snapshot, or 0.
-    last: bool = False  # The training ends with that checkpoint.
-    reached: int = 0  # For a replacement, the lost worker's last applied step.
-    local: int = 0  # When replaying a recorded run, the number of local steps in the next round.
-    watched: frozenset[int] = frozenset()  # On joining, the parameters that scripts have changed between steps.
 
 
 @dataclass
@@ -63,7 +58,7 @@ class Commit:
     """The end of a push or join: what is sent after the buckets, and the future for the answer."""
 
     header: Header
-    payload: dict[str, Any]
+    payload: PushEnd | None  # None for a join, and for a request for the optimizer state.
     untrained: dict[int, memoryview] = field(default_factory=dict)
     state: bytes = b""  # The optimizer state, if the script has loaded one.
     answer: "Future[PushAnswer]" = field(default_factory=Future)
@@ -73,7 +68,11 @@ Job = tuple[Header, list[memoryview], Sequence[Any]] | Commit | None
 
 
 class ShardConnection:
-    """Connection `number` of n to a shard, which carries every n-th bucket."""
+    """Connection `number` of n to a shard, which carries every n-th bucket.
+
+    The training thread and autograd's threads queue jobs. The connection's own thread does all the sending and
+    receiving, and writes the new parameters while the training thread waits for the commit's future.
+    """
 
     def __init__(
         self,
@@ -161,8 +160,8 @@ class ShardConnection:
             commit.answer.set_exception(error)  # It is raised in the training thread.
         else:
             self._pushed.clear()
-            if self._codecs and commit.header.kind is FrameKind.COMMIT:
-                self._encoder.end_step(answer.accepted, frozenset(commit.payload["absent"]))
+            if self._codecs and commit.payload is not None:
+                self._encoder.end_step(answer.accepted, frozenset(commit.payload.absent))
             commit.answer.set_result(answer)
 
     def _send_early(self, header: Header, pieces: list[memoryview], transfers: Sequence[Any]) -> None:
@@ -198,9 +197,8 @@ class ShardConnection:
             address, self._training, self._peer, self.launch.tls, connect_timeout, limit.plus(MARGIN_SECONDS)
         )
         hello = replace(commit.header, kind=FrameKind.HELLO)
-        introduction = {"role": "worker", "channel": "lane", "lane": self.number, "pair": self._group}
-        ready = channel.introduce(hello, introduction | {"signature": self._signature.to_json()})
-        self._initialised = bool(ready.get("initialised"))
+        introduction = LaneHello(WORKER, "lane", self._signature.to_json(), self.number, self._group)
+        self._initialised = parse(channel.introduce(hello, introduction), LaneReady).initialised
         return channel
 
     def _resend(self) -> None:
@@ -218,38 +216,23 @@ class ShardConnection:
             channel.send(replace(commit.header, kind=FrameKind.STATICS), untrained_codec.encode(commit.untrained))
         if commit.state:
             channel.send(replace(commit.header, kind=FrameKind.STATE), (memoryview(commit.state),))
-        channel.send_json(commit.header, commit.payload)
+        channel.send_json(commit.header, commit.payload or Message())
         channel.drain()
         sent = time.perf_counter()
-        if commit.header.kind is FrameKind.ASK_STATE or commit.payload.get("final"):
+        if commit.header.kind is FrameKind.ASK_STATE or (commit.payload and commit.payload.final):
             return self._short_answer(channel, commit, sent)
         while (header := channel.expect(*ANSWERS)).kind is FrameKind.WAITING:
             channel.json(header)
         begun = time.perf_counter()
-        value = channel.json(header)
-        answer = PushAnswer(
-            header.kind is FrameKind.APPLIED,
-            header.version,
-            int(value.get("delay", 0)),
-            str(value.get("reason", "")),
-            self._untrained(channel) if self.carries_untrained else None,
-            sent,
-            begun,
-            lowest=int(value.get("lowest", 0)),
-            ignored=bool(value.get("ignored")),
-            save=int(value.get("save", 0)),
-            last=bool(value.get("last")),
-            reached=int(value.get("reached", 0)),
-            local=int(value.get("local", 0)),
-            watched=frozenset(int(n) for n in value.get("watched", ())),
-        )
+        outcome = channel.message(header, PushOutcome)
+        untrained = self._untrained(channel) if self.carries_untrained else None
         for index in self.buckets:
             self._receive(channel, self.shard.buckets[index])
-        answer.done = time.perf_counter()
+        done = time.perf_counter()
         self.bytes_sent = channel.sent
         self.bytes_received = channel.received
         self._slow_down(channel)
-        return answer
+        return PushAnswer(header.kind is FrameKind.APPLIED, header.version, outcome, untrained, sent, begun, done)
 
     def _slow_down(self, channel: Channel) -> None:
         """Throttle the next push by the injected delay."""
@@ -264,7 +247,8 @@ class ShardConnection:
         else:
             channel.control(FrameKind.READY)
             state = b""
-        return PushAnswer(True, commit.header.version, 0, "", None, sent, time.perf_counter(), state=state)
+        now = time.perf_counter()
+        return PushAnswer(True, commit.header.version, PushOutcome(), None, sent, now, now, state)
 
     def _untrained(self, channel: Channel) -> dict[int, Data]:
         infos = self._signature.untrained

@@ -46,13 +46,3 @@ def check_whole_rounds(versions: Sequence[int], snapshots: Sequence[Sequence[int
         rounds = {version - step for version, step in zip(versions, snapshot_steps, strict=True)}
         if len(rounds) > 1 or min(rounds) < 0:
             raise PeerLost("the server was lost between two optimizers' updates for the same batch")
-
-
-def to_wire(shards: Shards) -> dict[str, list[int]]:
-    """Encode a shard's versions as JSON."""
-    return {str(group): list(reached) for group, reached in shards.items()}
-
-
-def from_wire(value: Mapping[str, Sequence[int]]) -> dict[int, Reached]:
-    """Decode a shard's versions. Raises ValueError, TypeError, AttributeError."""
-    return {int(group): Reached(*map(int, reached)) for group, reached in value.items()}

@@ -1,8 +1,7 @@
 """The checkpoint that servers write when one is lost: their own shards, its replica and the workers' snapshots."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
 
 from paceline.backends.parameter_server.replication.agreement import check_whole_rounds
 from paceline.checkpoint import part_writer
@@ -83,8 +82,3 @@ def commit(
     manifest = new_manifest(launch, step, versions, launch.spec.server.replicas, kept.firsts, (*files, *state_files))
     where.commit(manifest)
     return manifest
-
-
-def to_wire(files: Sequence[StoredFile]) -> dict[str, Any]:
-    """Encode the files that one server has written as JSON."""
-    return {"files": [asdict(file) for file in files]}

@@ -1,16 +1,15 @@
 """The frames that a server sends to the holder of its replica: a REPLICA frame, then the data that it describes.
 
-The `what` in REPLICA's JSON is ALL (one optimizer group's whole shard), UPDATE (the update to its next version) or,
-from shard 0 only, SNAPSHOT (a worker's snapshot) or LEFT (a worker's final state). The holder replies READY once it has
-the data.
+REPLICA carries one of the messages below. The holder replies READY once it has the data.
 
 The frames that REPLICA announces follow in this order: INITIAL (parameters, by bucket), STATE (the optimizer state),
 STATICS (untrained tensors), PUSH (the mean gradient, by bucket), KEPT or SNAPSHOT.
 """
 
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+
+import msgspec
 
 from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.server.prepared_update import PreparedUpdate
@@ -20,20 +19,68 @@ from paceline.model import optimizer_state
 from paceline.model.tensor_bytes import Data
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Message, Number
 from paceline_core.errors import ProtocolError
 
-ALL = "all"
-UPDATE = "update"
-SNAPSHOT = "place"
-LEFT = "left"
+
+class Replica(Message, frozen=True, tag_field="what"):
+    """The payload of a REPLICA frame."""
+
+
+class WholeShard(Replica, frozen=True, tag="all"):
+    """One optimizer group's whole shard."""
+
+    group: int = msgspec.field(name="pair")
+    version: int
+
+
+class SharedState(Message, frozen=True):
+    """The state that all workers share, which shard 0 holds."""
+
+    firsts: dict[str, str] | None  # Worker 0's first values, or None if they are unchanged.
+    unrepeatable: bool  # The workers' steps cannot be replayed from their snapshots.
+
+
+class ShardUpdate(Replica, frozen=True, tag="update"):
+    """The update to a shard's next version. See `PreparedUpdate` and `Changes`."""
+
+    group: int = msgspec.field(name="pair")
+    version: int
+    settings: list[dict[str, Any]]
+    factor: float
+    scale: Number
+    skipped: bool
+    worker: int  # The one whose changes follow.
+    changed: list[int]  # The parameters that its script has changed.
+    values: list[int]  # The buckets that hold them.
+    state: bool  # An optimizer state follows.
+    without: list[list[int]]  # By bucket: the positions of slices without a gradient.
+    shared: SharedState
+
+
+class WorkerSnapshot(Replica, frozen=True, tag="place"):
+    """A worker's snapshot, from shard 0."""
+
+    worker: int
+    incarnation: int
+    step: int
+    optimizers: int
+
+
+class WorkerLeft(Replica, frozen=True, tag="left"):
+    """A worker's final state, from shard 0."""
+
+    worker: int
+
+
+ANY_REPLICA: Any = WholeShard | ShardUpdate | WorkerSnapshot | WorkerLeft
 
 
 def send_all(
     channel: Channel, head: Header, group: int, shard: Shard, untrained: UntrainedTensors, version: int
 ) -> None:
     """Send a whole shard, which is at `version`."""
-    value = {"what": ALL, "pair": group, "version": version}
-    channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
+    channel.send_json(replace(head, kind=FrameKind.REPLICA), WholeShard(group, version))
     for index, bucket in enumerate(shard.parameters):
         channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (bucket.view,))
     channel.send(replace(head, kind=FrameKind.STATE), (memoryview(shard.optimizer_state()),))
@@ -41,27 +88,26 @@ def send_all(
 
 
 def send_update(
-    channel: Channel, head: Header, group: int, shard: Shard, update: PreparedUpdate, shared: Mapping[str, Any]
+    channel: Channel, head: Header, group: int, shard: Shard, update: PreparedUpdate, shared: SharedState
 ) -> None:
     """Send the update to a shard's next version, along with the state that all workers share."""
     changes = update.changes
     buckets = range(0 if update.skipped else len(shard.buckets))
-    value = {
-        "what": UPDATE,
-        "pair": group,
-        "version": update.version,
-        "settings": update.settings,
-        "factor": update.factor,
-        "scale": update.scale,
-        "skipped": update.skipped,
-        "worker": changes.worker,
-        "changed": sorted(changes.changed),
-        "values": sorted(changes.values),
-        "state": changes.state is not None,
-        "without": [shard.without_gradient(index) for index in buckets],
-        "shared": shared,
-    }
-    channel.send_json(replace(head, kind=FrameKind.REPLICA), value)
+    message = ShardUpdate(
+        group=group,
+        version=update.version,
+        settings=[dict(each) for each in update.settings],
+        factor=update.factor,
+        scale=Number(update.scale),
+        skipped=update.skipped,
+        worker=changes.worker,
+        changed=sorted(changes.changed),
+        values=sorted(changes.values),
+        state=changes.state is not None,
+        without=[shard.without_gradient(index) for index in buckets],
+        shared=shared,
+    )
+    channel.send_json(replace(head, kind=FrameKind.REPLICA), message)
     for index in sorted(changes.values):
         channel.send(replace(head, kind=FrameKind.INITIAL, bucket=index), (changes.values[index].view,))
     if changes.state is not None:
@@ -95,10 +141,9 @@ def receive_payload(channel: Channel, kind: FrameKind, limit: int) -> bytes:
     return bytes(channel.bytes(_expect(channel, kind, limit)))
 
 
-def whole_numbers(values: Any, limit: int) -> Sequence[int]:
-    """Return `values` as integers. Raises ValueError unless all are in range(most)."""
-    numbers = [int(value) for value in values]
-    if any(not 0 <= value < limit for value in numbers):
+def indices(numbers: list[int], limit: int) -> list[int]:
+    """Return `numbers`. Raises ValueError unless all are in range(limit)."""
+    if any(not 0 <= number < limit for number in numbers):
         raise ValueError(f"an index is outside range({limit})")
     return numbers
 

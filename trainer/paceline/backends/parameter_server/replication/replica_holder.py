@@ -10,6 +10,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.backends.parameter_server.replication import replica_frames
+from paceline.backends.parameter_server.replication.replica_frames import (
+    ANY_REPLICA,
+    Replica,
+    ShardUpdate,
+    WholeShard,
+    WorkerLeft,
+    WorkerSnapshot,
+)
 from paceline.backends.parameter_server.server.prepared_update import Changes, PreparedUpdate
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
@@ -45,9 +53,9 @@ class PendingUpdate:
 class ShardReplica:
     """The replica of one optimizer group's shard at `version`, with the pending update to the next version."""
 
-    def __init__(self, shard: Shard) -> None:
+    def __init__(self, shard: Shard, version: int = 0) -> None:
         self.shard = shard
-        self.version = 0
+        self.version = version
         self.untrained = UntrainedTensors(shard.signature.untrained)
         self._prepared: list[PendingUpdate] = []  # Oldest first. Briefly holds two.
         self._spare: list[list[Bytes]] = []  # Reusable gradient buffers.
@@ -81,7 +89,10 @@ class ShardReplica:
 
 
 class ReplicaHolder:
-    """The holder of the previous server's replica. It serves that server's connections."""
+    """The holder of the previous server's replica.
+
+    The threads of that server's connections change it under `lock`. In a rescue, the main thread closes and reads it.
+    """
 
     def __init__(self, ordinal: int, shards: int, workers: int, new_shard: NewShard) -> None:
         self._workers = workers  # The world size.
@@ -98,14 +109,14 @@ class ReplicaHolder:
         """Serve one connection until it ends."""
         if hello.worker != self.of:
             raise ProtocolError("bad_server", f"ps-{hello.worker} has its replica on another server")
-        channel.send_json(Header(FrameKind.READY, channel.training), {})
+        channel.reply(FrameKind.READY)
         while True:
             header = channel.header(idle=True)
             if header.kind is not FrameKind.REPLICA:
                 raise ProtocolError("unexpected", f"{header.kind.name} where REPLICA was expected")
-            value = channel.json(header)
+            message = channel.message(header, ANY_REPLICA)
             try:
-                self._take(channel, value)
+                self._take(channel, message)
             except UNREADABLE as error:
                 raise ProtocolError("bad_payload", f"malformed REPLICA: {error}") from error
 
@@ -114,20 +125,15 @@ class ReplicaHolder:
         with self.lock:
             self._closed = True
 
-    def _take(self, channel: Channel, value: dict[str, Any]) -> None:
+    def _take(self, channel: Channel, message: Replica) -> None:
         """Receive one message and acknowledge it. Work that can wait is done after the acknowledgement."""
-        match value["what"]:
-            case replica_frames.ALL:
-                self._take_all(channel, int(value["pair"]), int(value["version"]))
-            case replica_frames.UPDATE:
-                self._take_update(channel, value)
-            case replica_frames.SNAPSHOT | replica_frames.LEFT:
-                self._take_state(channel, value)
-            case other:
-                raise ProtocolError("bad_payload", f"a REPLICA of unknown kind {other!r}")
-
-    def _ready(self, channel: Channel) -> None:
-        channel.send_json(Header(FrameKind.READY, channel.training), {})
+        match message:
+            case WholeShard():
+                self._take_all(channel, message.group, message.version)
+            case ShardUpdate():
+                self._take_update(channel, message)
+            case WorkerSnapshot() | WorkerLeft():
+                self._take_state(channel, message)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -137,84 +143,80 @@ class ReplicaHolder:
         shard = self._new_shard(group, self.of)
         if shard is None:
             raise ProtocolError("unexpected", f"received a shard of the unknown model {group + 1}")
-        replica = ShardReplica(shard)
+        replica = ShardReplica(shard, version)
         for index, bucket in enumerate(shard.parameters):
             replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, bucket.view)
         shard.load_optimizer_state(replica_frames.receive_state(channel, shard))
         replica.untrained.take(0, replica_frames.receive_untrained(channel, shard))
-        replica.version = version
         with self.lock:
             self._check_open()
             self.replicas[group] = replica
-        self._ready(channel)
+        channel.reply(FrameKind.READY)
 
-    def _take_update(self, channel: Channel, value: dict[str, Any]) -> None:
-        replica = self.replicas[int(value["pair"])]
-        version = int(value["version"])
-        again = int(value["version"]) == replica.next_version
+    def _take_update(self, channel: Channel, update: ShardUpdate) -> None:
+        replica = self.replicas[update.group]
+        version = update.version
+        again = version == replica.next_version
         if version != replica.next_version + (0 if again else 1):
             raise ProtocolError("bad_version", f"version {version} cannot follow version {replica.next_version}")
         mean = replica.memory()
-        pending = _received(channel, replica.shard, value, mean)
-        sent_firsts = value["shared"]["firsts"]
-        firsts = None if sent_firsts is None else {str(name): str(text) for name, text in sent_firsts.items()}
+        pending = _received(channel, replica.shard, update, mean)
+        firsts = update.shared.firsts
         with self.lock:
             self._check_open()
             kept = self.shared.firsts if firsts is None else firsts
-            self.shared = Shared(kept, bool(value["shared"]["unrepeatable"]))
+            self.shared = Shared(kept, update.shared.unrepeatable)
             if again:
                 replica.spare(mean)
             else:
                 replica.hold(pending)
-            self._ready(channel)
+            channel.reply(FrameKind.READY)
             replica.settle(version - 1)
 
-    def _take_state(self, channel: Channel, value: dict[str, Any]) -> None:
-        worker = int(value["worker"])
+    def _take_state(self, channel: Channel, message: WorkerSnapshot | WorkerLeft) -> None:
+        worker = message.worker
         if self.of != 0:
             raise ProtocolError("unexpected", f"ps-{self.of} sent a worker's state, which only ps-0 may do")
         if not 0 <= worker < self._workers:
             raise ProtocolError(
                 "bad_worker", f"received a state of worker-{worker}, but there are {self._workers} workers"
             )
-        if value["what"] == replica_frames.LEFT:
+        if isinstance(message, WorkerLeft):
             self.left[worker] = replica_frames.receive_payload(channel, FrameKind.SNAPSHOT, STATE_BYTES)
         else:
             header = Header(
                 FrameKind.KEPT,
                 channel.training,
                 worker,
-                int(value["incarnation"]),
-                int(value["step"]),
-                bucket=int(value["optimizers"]),
+                message.incarnation,
+                message.step,
+                bucket=message.optimizers,
             )
             self.snapshots.record(header, replica_frames.receive_payload(channel, FrameKind.KEPT, SNAPSHOT_LIMIT))
-        self._ready(channel)
+        channel.reply(FrameKind.READY)
 
 
-def _received(channel: Channel, shard: Shard, value: Mapping[str, Any], mean: list[Bytes]) -> PendingUpdate:
+def _received(channel: Channel, shard: Shard, update: ShardUpdate, mean: list[Bytes]) -> PendingUpdate:
     """Receive an update, reading its gradient into `mean`."""
     signature = shard.signature
-    skipped = bool(value["skipped"])
-    settings = [dict(group) for group in value["settings"]]
+    skipped = update.skipped
+    settings = update.settings
     if not optimizers.same_options(settings, signature.settings):
         raise ProtocolError("bad_payload", "the update's settings do not match the optimizer's")
-    changed = frozenset(replica_frames.whole_numbers(value["changed"], len(signature.parameters)))
-    values = {index: shard.memory(index) for index in replica_frames.whole_numbers(value["values"], len(shard.buckets))}
+    changed = frozenset(replica_frames.indices(update.changed, len(signature.parameters)))
+    values = {index: shard.memory(index) for index in replica_frames.indices(update.values, len(shard.buckets))}
     buckets = shard.buckets if not skipped else ()
     without = [
-        list(replica_frames.whole_numbers(positions, len(bucket.slices)))
-        for positions, bucket in zip(value["without"], buckets, strict=True)
+        replica_frames.indices(positions, len(bucket.slices))
+        for positions, bucket in zip(update.without, buckets, strict=True)
     ]
     for index, into in values.items():
         replica_frames.receive_bucket(channel, FrameKind.INITIAL, index, into.view)
-    state = replica_frames.receive_state(channel, shard) if value["state"] else None
+    state = replica_frames.receive_state(channel, shard) if update.state else None
     untrained = replica_frames.receive_untrained(channel, shard)
     for bucket in buckets:
         replica_frames.receive_bucket(channel, FrameKind.PUSH, bucket.index, mean[bucket.index].view)
-    changes = Changes(int(value["worker"]), changed, values, state, untrained)
-    factor = float(value["factor"])
-    scale = float(value["scale"])
+    changes = Changes(update.worker, changed, values, state, untrained)
     return PendingUpdate(
-        PreparedUpdate(int(value["version"]), settings, factor, scale, skipped, changes), mean, without
+        PreparedUpdate(update.version, settings, update.factor, float(update.scale), skipped, changes), mean, without
     )

@@ -5,15 +5,17 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from paceline.backends.parameter_server.replication import replica_frames
+from paceline.backends.parameter_server.replication.replica_frames import SharedState, WorkerLeft, WorkerSnapshot
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.gradient_norm import REPLICATED, Key
 from paceline.backends.parameter_server.server.prepared_update import Interrupted, PreparedUpdate
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel
+from paceline.transport.connections import SERVER
 from paceline.transport.frames import FrameKind, Header
+from paceline.transport.messages import Hello
 from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.launch import Launch
 
@@ -82,9 +84,7 @@ class ReplicaConnection:
         channel = endpoint.connect(
             launch.servers[self._next], self._training, f"ps-{self._next}", launch.tls, 0.0, launch.step_limit
         )
-        channel.introduce(
-            Header(FrameKind.HELLO, self._training, worker=launch.ordinal), {"role": "server", "channel": "replica"}
-        )
+        channel.introduce(Header(FrameKind.HELLO, self._training, worker=launch.ordinal), Hello(SERVER, "replica"))
         return channel
 
     def _drop(self) -> None:
@@ -97,13 +97,14 @@ class ReplicaSender:
     """The sender of all optimizer groups' updates. `agree` blocks until every server has replicated an update.
 
     `shared` returns the worker state to send with each update, and `sent` is called with the payload size in bytes.
+    Each executor thread sends its own group's updates, and the main thread may interrupt them.
     """
 
     def __init__(
         self,
         launch: Launch,
         agree: Callable[[Key], object],
-        shared: Callable[[], Mapping[str, Any]],
+        shared: Callable[[], SharedState],
         sent: Callable[[int], None],
     ) -> None:
         self._launch = launch
@@ -124,10 +125,9 @@ class ReplicaSender:
                     channel, head, group, executor.shard, executor.untrained, executor.version
                 )
             )
-            executor.is_replicated = True
-        shared = dict(self._shared())
-        if (firsts := shared["firsts"]) == self._known_firsts:
-            shared["firsts"] = None  # Unchanged.
+        shared = self._shared()
+        if (firsts := shared.firsts) == self._known_firsts:
+            shared = SharedState(None, shared.unrepeatable)
         self._sent(
             connection.exchange(
                 lambda channel, head: replica_frames.send_update(channel, head, group, executor.shard, update, shared)
@@ -154,23 +154,25 @@ class ReplicaSender:
 
 
 class SnapshotSender:
-    """Shard 0's background sender of worker snapshots to the next server. Only each worker's newest is sent."""
+    """Shard 0's background sender of worker snapshots to the next server. Only each worker's newest is sent.
+
+    Report connections' threads queue them, and the `snapshots` thread sends.
+    """
 
     def __init__(self, launch: Launch) -> None:
         self._connection = ReplicaConnection(launch)
-        self._waiting: dict[tuple[str, int], tuple[Mapping[str, Any], bytes]] = {}
+        self._waiting: dict[tuple[type, int], tuple[WorkerSnapshot | WorkerLeft, bytes]] = {}
         self._news = threading.Condition()
         self._ended = False
-        threading.Thread(target=self._run, name="places", daemon=True).start()
+        threading.Thread(target=self._run, name="snapshots", daemon=True).start()
 
     def store(self, header: Header, data: bytes) -> None:
         """Queue a worker's snapshot. Empty `data` means that no replacement can resume from its snapshots."""
-        value = {"incarnation": header.incarnation, "step": header.step, "optimizers": header.bucket}
-        self._put(replica_frames.SNAPSHOT, header.worker, value, data)
+        self._put(WorkerSnapshot(header.worker, header.incarnation, header.step, header.bucket), data)
 
     def left(self, worker: int, data: bytes) -> None:
         """Queue the final state of a worker that has finished."""
-        self._put(replica_frames.LEFT, worker, {}, data)
+        self._put(WorkerLeft(worker), data)
 
     def interrupt(self) -> None:
         """Stop sending."""
@@ -179,9 +181,9 @@ class SnapshotSender:
             self._news.notify_all()
         self._connection.interrupt()
 
-    def _put(self, what: str, worker: int, value: Mapping[str, Any], data: bytes) -> None:
+    def _put(self, message: WorkerSnapshot | WorkerLeft, data: bytes) -> None:
         with self._news:
-            self._waiting[what, worker] = {"what": what, "worker": worker, **value}, data
+            self._waiting[type(message), message.worker] = message, data
             self._news.notify_all()
 
     def _run(self) -> None:
@@ -191,15 +193,15 @@ class SnapshotSender:
                     self._news.wait_for(lambda: self._waiting or self._ended)
                     if self._ended:
                         return
-                    (what, _), (value, data) = self._waiting.popitem()
-                kind = FrameKind.KEPT if what == replica_frames.SNAPSHOT else FrameKind.SNAPSHOT
-                self._connection.exchange(partial(_send, kind=kind, value=value, data=data))
+                    _, (message, data) = self._waiting.popitem()
+                self._connection.exchange(partial(_send, message=message, data=data))
         except (Interrupted, PeerLost, ProtocolError):
             pass  # The executors' connections report a lost server.
         except Exception as error:
             log.warning("stopped replicating worker snapshots to the next server: %r", error)
 
 
-def _send(channel: Channel, head: Header, kind: FrameKind, value: Mapping[str, Any], data: bytes) -> None:
-    channel.send_json(head, value)
+def _send(channel: Channel, head: Header, message: WorkerSnapshot | WorkerLeft, data: bytes) -> None:
+    kind = FrameKind.KEPT if isinstance(message, WorkerSnapshot) else FrameKind.SNAPSHOT
+    channel.send_json(head, message)
     channel.send(Header(kind, head.training, worker=head.worker), (memoryview(data),))

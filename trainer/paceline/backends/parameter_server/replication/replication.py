@@ -4,35 +4,41 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from paceline.backends.parameter_server.replication import emergency_checkpoint
 from paceline.backends.parameter_server.replication import survivors as meeting
-from paceline.backends.parameter_server.replication.agreement import Reached, Shards, agreed, from_wire, newest, to_wire
+from paceline.backends.parameter_server.replication.agreement import Reached, Shards, agreed, newest
 from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkerStates
+from paceline.backends.parameter_server.replication.replica_frames import SharedState
 from paceline.backends.parameter_server.replication.replica_holder import ReplicaHolder
 from paceline.backends.parameter_server.replication.replica_sender import ReplicaSender, SnapshotSender
-from paceline.backends.parameter_server.replication.survivors import RescueRendezvous
+from paceline.backends.parameter_server.replication.survivors import (
+    RescuedFiles,
+    RescueHello,
+    RescueOrders,
+    RescueRendezvous,
+    RescueResult,
+)
 from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints, copied
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms
 from paceline.backends.parameter_server.server.prepared_update import Interrupted
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.worker_connections import new_shard
-from paceline.checkpoint.commit import stored
 from paceline.checkpoint.manifest import StoredFile
+from paceline.checkpoint.part_report import check_file
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.control.acceptor import Handler
-from paceline.transport.frames import UNREADABLE
+from paceline.transport.connections import SERVER
 from paceline_core.errors import PeerLost
 from paceline_core.events import Save
 from paceline_core.launch import Launch
 
 MEET_SECONDS = 20.0  # The wait for the other survivors to arrive. Writing may take as long as the step timeout.
-NOTHING_LOST = {"step": None, "why": ""}  # The newest checkpoint already has every update.
+NOTHING_LOST = RescueResult()  # The newest checkpoint already has every update.
 log = logging.getLogger("paceline")
 
 
@@ -89,7 +95,7 @@ class Replication:
             step = self._lead(lost, checkpoints) if leads else self._follow(lost, lowest, checkpoints)
         except Exception as error:  # The training resumes from the newest checkpoint, as without replication.
             why = str(error) or type(error).__name__
-            self._meeting.end({"step": None, "why": why})
+            self._meeting.end(RescueResult(error=why))
             log.warning("the shard of ps-%d and the updates since the newest checkpoint are lost: %s", lost, why)
             return None
         if step is not None:
@@ -108,9 +114,9 @@ class Replication:
         began = time.monotonic()
         others = {*range(launch.spec.server.replicas)} - {lost, launch.ordinal}
         arrived = self._meeting.wait_for_reports(others)
-        if any(report["lost"] != lost for report in arrived.values()):
+        if any(report.lost != lost for report in arrived.values()):
             raise PeerLost("more than one server was lost")
-        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in _parse_shards(report))]
+        shards = [*self._reached(lost), *(shard for report in arrived.values() for shard in report.shards)]
         checkpoints.close()  # A checkpoint in progress may be for the same step.
         if newest(shards) <= (self._restored.manifest.step if self._restored else 0):
             self._meeting.end(NOTHING_LOST)
@@ -124,33 +130,31 @@ class Replication:
             return None
         workers = emergency_checkpoint.states(kept, launch.world_size, in_order)
         lookup.of_step(root, step).begin()
-        self._meeting.order({"versions": in_order})
+        self._meeting.order(RescueOrders(in_order))
         files = self._write(lost, in_order)
         for report in self._meeting.wait_for_files(others):
-            files += _parse_files(report)
+            files += _checked_files(report)
         manifest = emergency_checkpoint.commit(launch, root, in_order, kept, workers, files)
         checkpoints.saved(manifest, time.monotonic() - began)
-        self._meeting.end({"step": step})
+        self._meeting.end(RescueResult(step))
         return step
 
     def _follow(self, lost: int, lowest: int, checkpoints: ShardCheckpoints) -> int | None:
-        shards = [to_wire(shard) for shard in self._reached(lost)]
+        report = RescueHello(SERVER, "rescue", lost, [dict(shard) for shard in self._reached(lost)])
 
-        def write(orders: Mapping[str, Any]) -> dict[str, Any]:
-            if "versions" not in orders:
-                return {"files": []}
+        def write(orders: RescueOrders) -> RescuedFiles:
+            if orders.versions is None:
+                return RescuedFiles([])
             try:
                 checkpoints.close()
-                return emergency_checkpoint.to_wire(self._write(lost, [int(v) for v in orders["versions"]]))
+                return RescuedFiles(self._write(lost, orders.versions))
             except Exception as error:  # The leader receives the error and logs it.
-                return {"error": f"ps-{self._launch.ordinal}: {error}"}
+                return RescuedFiles([], f"ps-{self._launch.ordinal}: {error}")
 
-        report = {"lost": lost, "shards": shards}
-        limit = self._launch.step_limit
-        result = meeting.attend(self._launch, lowest, report, write, self._timeout, limit)
-        if result.get("why"):
-            raise PeerLost(str(result["why"]))
-        return None if result["step"] is None else int(result["step"])
+        result = meeting.attend(self._launch, lowest, report, write, self._timeout, self._launch.step_limit)
+        if result.error:
+            raise PeerLost(result.error)
+        return result.step
 
     def _reached(self, lost: int) -> list[Shards]:
         """Return the versions of this shard and, if held here, of the lost shard's replica. Raises PeerLost."""
@@ -186,12 +190,12 @@ class Replication:
             raise PeerLost("the training saves no checkpoints")
         return root
 
-    def _shared(self) -> dict[str, Any]:
+    def _shared(self) -> SharedState:
         """Return the shared worker state that is sent to shard 0's replica."""
         if self._launch.ordinal:
-            return {"firsts": {}, "unrepeatable": False}
+            return SharedState({}, unrepeatable=False)
         kept = self._kept()
-        return {"firsts": dict(kept.firsts), "unrepeatable": kept.unrepeatable}
+        return SharedState(dict(kept.firsts), kept.unrepeatable)
 
     def _states_of_replica(self) -> WorkerStates:
         shared = self._holder.shared
@@ -224,17 +228,12 @@ def _is_complete(root: CheckpointLocation, step: int) -> bool:
     return lookup.of_step(root, step).manifest() is not None
 
 
-def _parse_shards(report: Mapping[str, Any]) -> list[Shards]:
+def _checked_files(report: RescuedFiles) -> list[StoredFile]:
+    if report.error is not None:
+        raise PeerLost(report.error)
     try:
-        return [from_wire(shard) for shard in report["shards"]]
-    except UNREADABLE as error:
+        for file in report.files:
+            check_file(file, int(file.name.partition(".")[0].removeprefix("ps-")))
+    except ValueError as error:
         raise PeerLost(f"another server sent a malformed report: {error}") from error
-
-
-def _parse_files(report: Mapping[str, Any]) -> list[StoredFile]:
-    if "error" in report:
-        raise PeerLost(str(report["error"]))
-    try:
-        return [stored(file, int(str(file["name"]).partition(".")[0].removeprefix("ps-"))) for file in report["files"]]
-    except UNREADABLE as error:
-        raise PeerLost(f"another server sent a malformed report: {error}") from error
+    return report.files

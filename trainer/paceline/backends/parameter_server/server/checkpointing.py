@@ -3,13 +3,13 @@
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.checkpoint import part_writer, weights
+from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
@@ -40,7 +40,7 @@ class ShardCheckpoints(CheckpointController):
         record: CheckpointRecord,
         *,
         executors: Mapping[int, Executor],
-        report_part: Callable[[dict[str, Any]], None] | None,
+        report_part: Callable[[PartReport], None] | None,
         lacks_server: Callable[[], bool],
     ) -> None:
         spec = launch.spec
@@ -68,15 +68,10 @@ class ShardCheckpoints(CheckpointController):
         """Return an optimizer group's starting version."""
         return self.restored.version(group) if self.restored else 0
 
-    def prepare(self, executor: Executor, group: int) -> bool:
-        """Restore an optimizer group's shard. Returns False if there is nothing to restore.
-
-        Raises ModelMismatch, CheckpointDamaged.
-        """
-        if self.restored is None or self.restored.lacks(group):
-            return False
-        fill(executor, self.restored, group)
-        return True
+    def prepare(self, executor: Executor, group: int) -> None:
+        """Restore an optimizer group's shard, if there is one to restore. Raises ModelMismatch, CheckpointDamaged."""
+        if self.restored is not None and not self.restored.lacks(group):
+            fill(executor, self.restored, group)
 
     def after(self, group: int, event: Event, actions: Sequence[Action], order_of: OrderOf) -> Sequence[Action]:
         """Return the actions, plus a Save if a checkpoint is due and this update completes a step. Shard 0 only.

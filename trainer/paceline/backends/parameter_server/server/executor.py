@@ -76,6 +76,9 @@ class UpdateRules:
 class Executor:
     """The thread that owns one shard's tensors. Connections hand it pushes and wait for the outcomes.
 
+    A connection's thread calls the `receive_` methods before its push is ordered, so the executor thread reads nothing
+    that is still being written. Whichever thread decides or receives an order queues it with `order`.
+
     If `reads_parameters` is True, replies are sent directly from the parameters. That is safe because the next update
     needs every worker, so it cannot start before all have their replies. Otherwise each reply is copied into the
     worker's own buffer, so that a slow reader neither sees mixed versions nor blocks anyone.
@@ -93,20 +96,21 @@ class Executor:
         self._save = save
         self._merging = rules.merging
         if rules.merging:  # Model buffers have their own parameter group and are averaged without clipping.
-            shard.without_norm = frozenset(n for n, group in enumerate(shard.signature.groups) if group)
+            shard.exempt_from_clipping(n for n, group in enumerate(shard.signature.groups) if group)
         self._observe = observe
         self.pushes: dict[int, Push] = {}  # Complete, but not yet applied.
         self.outcomes: dict[int, Outcome] = {}  # The latest for each worker.
         # By worker: its incarnation and the untrained tensors that it sent.
-        self.sent_untrained: dict[int, tuple[int, dict[int, Data]]] = {}
+        self._sent_untrained: dict[int, tuple[int, dict[int, Data]]] = {}
         # For each push whose reply is delayed: whether its update was skipped, whether its changes were ignored, and
         # the untrained tensors that it touched.
         self._held = dict[int, tuple[bool, bool, frozenset[int]]]()
-        self.final: dict[int, Push] = {}  # The changes that each script made after its last step.
+        self._final: dict[int, Push] = {}  # The changes that each script made after its last step.
         self._watched = frozenset[int]()  # Parameters that scripts have changed between steps.
         self._sent = SentParameters(shard)
         self.untrained = UntrainedTensors(shard.signature.untrained)
         self.version = 0
+        self.has_parameters = False  # The initial ones have arrived, from worker 0 or a checkpoint.
         self.lowest = 0
         self._asks_last = False
         self._asking = 0  # The step of the checkpoint that needs the workers' states.
@@ -124,6 +128,27 @@ class Executor:
         self._news_for = defaultdict[int, threading.Condition](lambda: threading.Condition(lock))
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
         self._thread.start()
+
+    def restored(self, version: int) -> None:
+        """Record that the shard was filled from a checkpoint. Call this before the first order."""
+        self.version = version
+        self.has_parameters = True
+
+    def receive_parameters(self) -> None:
+        """Record that worker 0's initial parameters are complete."""
+        self.has_parameters = True
+
+    def receive_untrained(self, worker: int, incarnation: int, tensors: dict[int, Data]) -> None:
+        """Hold the untrained tensors that belong to a worker's next push or join."""
+        self._sent_untrained[worker] = incarnation, tensors
+
+    def receive_push(self, worker: int, push: Push) -> None:
+        """Hold a complete push until an order applies or rejects it."""
+        self.pushes[worker] = push
+
+    def receive_final(self, worker: int, push: Push) -> None:
+        """Hold the changes that a script made after its last step, until `stop`."""
+        self._final[worker] = push
 
     def order(self, actions: Sequence[Action]) -> None:
         """Queue actions for execution in FIFO order."""
@@ -182,10 +207,10 @@ class Executor:
         """Drain the queue and stop, then apply the changes that the most up-to-date script made after its last step."""
         self._orders.put(None)
         self._thread.join()
-        if not self.final:
+        if not self._final:
             return
-        worker = max(self.final.copy(), key=lambda worker: (self.final[worker].version, -worker))
-        last = self.final[worker]
+        worker = max(self._final.copy(), key=lambda worker: (self._final[worker].version, -worker))
+        last = self._final[worker]
         if last.version >= self.version - self._max_trailing_updates():
             self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)
             self.untrained.take(worker, self._sent_by(worker))
@@ -346,6 +371,7 @@ class Executor:
         settings = self._settings(pushes)
         self.prepared = PreparedUpdate(action.version, settings, action.factor, scale, skipped, changes, min(pushes))
         self.rules.replicate(self, self.prepared)
+        self.is_replicated = True
         return scale
 
     @staticmethod
@@ -412,7 +438,7 @@ class Executor:
 
     def _sent_by(self, worker: int, incarnation: int | None = None) -> dict[int, Data]:
         """Pop the untrained tensors that a worker sent. Returns none if they are not from the given `incarnation`."""
-        sender, tensors = self.sent_untrained.pop(worker, (0, {}))
+        sender, tensors = self._sent_untrained.pop(worker, (0, {}))
         return tensors if incarnation in (None, sender) else {}
 
     def _take_changes(

@@ -14,18 +14,20 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from paceline.backends.parameter_server.messages import ArrivalsReady, OrdersHello, OrdersReady, ServerLost
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
-from paceline.backends.parameter_server.server.sequencer import event_from_wire, to_wire
-from paceline.checkpoint.storage import folder_probe
+from paceline.backends.parameter_server.server.sequencer import arrival_from_wire, to_wire
+from paceline.checkpoint.part_report import PartReport
 from paceline.transport.channel import Channel, remote_error, wait_for_bytes
 from paceline.transport.frames import FrameKind, Header
-from paceline.transport.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
+from paceline.transport.messages import Message, parse
+from paceline.transport.resumable_stream import ResumableReceiver, ResumableSender
 from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.events import Action, Event, Joined, Pushed
 from paceline_core.timeouts import Timeouts
 
-BEGINS_AT = "begins_at"  # Key in READY. Every shard must resume from the checkpoint of the same step.
 Arrived = Callable[[int, int, Joined | Pushed], None]  # Takes the optimizer group, the shard and the event.
+Saved = Callable[[int, PartReport], None]  # Takes the shard and its report.
 
 
 class Follower:
@@ -39,6 +41,14 @@ class Follower:
         self._open: Counter[str] = Counter()
         self._broken: dict[str, float] = {}  # When each missing connection broke.
         self._lock = threading.Lock()
+
+    def handle_ending(self) -> None:
+        """Record that the follower is terminating."""
+        self.is_terminating = True
+
+    def handle_end(self) -> None:
+        """Record that the follower has acknowledged the end."""
+        self.ended = True
 
     @contextmanager
     def connected(self, name: str) -> Iterator[None]:
@@ -61,15 +71,17 @@ class Follower:
 
 
 class FollowerConnections:
-    """Shard 0's side of the connections to all followers."""
+    """Shard 0's side of the connections to all followers.
+
+    Each connection's thread runs `serve_orders` or `serve_arrivals`. The thread that decides an update sends its order,
+    executor threads add norms, and the main thread polls for lost followers and announces the end.
+    """
 
     def __init__(
         self,
         shards: int,
-        arrived: Arrived,
         fail: Callable[[Exception], None],
         norms: Norms,
-        saved: Callable[[int, dict[str, Any]], None] = lambda *_: None,
         start_step: int = 0,
         probe: str | None = None,
         retry_seconds: float = Timeouts.retry,
@@ -77,10 +89,8 @@ class FollowerConnections:
         self._retry_seconds = retry_seconds
         self._probe = probe  # The probe that followers must find in the checkpoint folder.
         self._start_step = start_step  # The step of the checkpoint that the training resumes from.
-        self._arrived = arrived
         self._fail = fail
         self._norms = norms
-        self._saved = saved
         self._followers = {ordinal: Follower() for ordinal in range(1, shards)}
         self._over_since: float | None = None
         self._exit_allowed = False  # Terminating followers have been allowed to exit.
@@ -102,7 +112,7 @@ class FollowerConnections:
         with self._news:
             if self._over_since is None:
                 self._over_since = time.monotonic()
-                self._broadcast(FrameKind.END, {})
+                self._broadcast(FrameKind.END, Message())
             all_ended = self._news.wait_for(lambda: all(f.ended for f in self._followers.values()), seconds)
             return all_ended or time.monotonic() > self._over_since + self._retry_seconds
 
@@ -114,7 +124,7 @@ class FollowerConnections:
         """Tell every follower that it may exit on SIGTERM without waiting."""
         if not self._exit_allowed:
             self._exit_allowed = True
-            self._broadcast(FrameKind.ENDING, {})
+            self._broadcast(FrameKind.ENDING, Message())
 
     def away(self, seconds: float) -> int | None:
         """Return a follower that has been disconnected for more than `seconds`, unless the training is over."""
@@ -128,7 +138,7 @@ class FollowerConnections:
 
     def announce_lost(self, ordinal: int) -> None:
         """Tell every follower that a server is lost, so that they save its shard."""
-        self._broadcast(FrameKind.RESCUE, {"lost": ordinal})
+        self._broadcast(FrameKind.RESCUE, ServerLost(ordinal))
 
     def lost(self) -> PeerLost | None:
         """Return the error for a follower that disconnected and did not reconnect, if there is one."""
@@ -144,25 +154,28 @@ class FollowerConnections:
     def serve_orders(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve a follower's `orders` connection, on which it only receives."""
         follower = self._followers[hello.worker]
-        ready = {BEGINS_AT: self._start_step, folder_probe.KEY: self._probe}
-        channel.send_json(Header(FrameKind.READY, channel.training), ready)
+        channel.reply(FrameKind.READY, OrdersReady(self._start_step, self._probe))
         with follower.connected("orders"):
-            follower.orders.resume(channel, request.get(RECEIVED))
+            follower.orders.resume(channel, parse(request, OrdersHello).received)
             wait_for_bytes(channel)
 
-    def serve_arrivals(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
+    def serve_arrivals(
+        self, channel: Channel, hello: Header, _: dict[str, Any], arrived: Arrived, saved: Saved
+    ) -> None:
         """Serve a follower's `arrivals` connection."""
         follower = self._followers[hello.worker]
         with follower.connected("arrivals"):
             with follower.arrivals.lock:
                 received = follower.arrivals.received
-            channel.send_json(Header(FrameKind.READY, channel.training), {RECEIVED: received})
+            channel.reply(FrameKind.READY, ArrivalsReady(received))
             try:
                 while True:
                     header = channel.header(idle=True)
                     value = channel.json(header)
                     follower.orders.acknowledged(header.version)
-                    follower.arrivals.take(header, partial(self._handle, hello.worker, header.kind, value))
+                    follower.arrivals.take(
+                        header, partial(self._handle, hello.worker, header.kind, value, arrived, saved)
+                    )
             except (PeerLost, EOFError, ProtocolError):
                 raise
             except Exception as error:  # No other thread handles this shard's arrivals.
@@ -170,24 +183,24 @@ class FollowerConnections:
                 self._fail(error)
                 raise
 
-    def _handle(self, ordinal: int, kind: FrameKind, value: dict[str, Any]) -> None:
+    def _handle(self, ordinal: int, kind: FrameKind, value: dict[str, Any], arrived: Arrived, saved: Saved) -> None:
         match kind:
             case FrameKind.NORM:
                 self.add_norm(ordinal, *norm_from_wire(value))
             case FrameKind.ARRIVED:
-                group, event = event_from_wire(value)
-                self._arrived(group, ordinal, event)
+                group, event = arrival_from_wire(value)
+                arrived(group, ordinal, event)
             case FrameKind.SAVED:
-                self._saved(ordinal, value)
+                saved(ordinal, parse(value, PartReport))
             case FrameKind.ENDING:
-                self._followers[ordinal].is_terminating = True
+                self._followers[ordinal].handle_ending()
             case FrameKind.ERROR:
                 self._fail(remote_error(value))
             case FrameKind.END:
                 with self._news:
-                    self._followers[ordinal].ended = True
+                    self._followers[ordinal].handle_end()
                     self._news.notify_all()
 
-    def _broadcast(self, kind: FrameKind, value: dict[str, Any]) -> None:
+    def _broadcast(self, kind: FrameKind, message: Message) -> None:
         for follower in self._followers.values():
-            follower.orders.send(kind, value)
+            follower.orders.send(kind, message)

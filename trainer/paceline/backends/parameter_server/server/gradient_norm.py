@@ -7,7 +7,9 @@ shard has sent the update to the next one.
 import threading
 from typing import Any
 
+from paceline.backends.parameter_server.messages import SquaredNorm
 from paceline.transport.frames import UNREADABLE
+from paceline.transport.messages import parse
 from paceline_core import limits
 from paceline_core.errors import PeerLost, ProtocolError
 
@@ -18,7 +20,10 @@ Key = tuple[int, int, str]  # Optimizer group, resulting version and kind of sum
 
 
 class Norms:
-    """The partial squared norms that are being collected, and the finished sums."""
+    """The partial squared norms that are being collected, and the finished sums.
+
+    Executor threads wait in `total`, and the threads that serve the other shards' connections supply the values.
+    """
 
     def __init__(self, shards: int, timeout: float) -> None:
         self._shards = shards
@@ -60,15 +65,15 @@ class Norms:
             return self._sums.pop(key)
 
 
-def norm_to_wire(key: Key, squares: float) -> dict[str, Any]:
-    """Encode a squared norm as JSON."""
-    # Hexadecimal text, because the value may be infinite or NaN.
-    return {"pair": key[0], "version": key[1], "of": key[2], "squares": squares.hex()}
+def norm_to_wire(key: Key, squares: float) -> SquaredNorm:
+    """Return the message for a squared norm."""
+    return SquaredNorm(*key, squares.hex())
 
 
-def norm_from_wire(value: dict[str, Any]) -> tuple[Key, float]:
+def norm_from_wire(payload: dict[str, Any]) -> tuple[Key, float]:
     """Decode a squared norm. Raises ProtocolError."""
+    norm = parse(payload, SquaredNorm)
     try:
-        return (int(value["pair"]), int(value["version"]), str(value["of"])), float.fromhex(value["squares"])
+        return (norm.group, norm.version, norm.kind), float.fromhex(norm.squares)
     except UNREADABLE as error:
         raise ProtocolError("bad_payload", f"malformed norm: {error}") from error

@@ -48,6 +48,10 @@ class IncomingPush:
         with self._lock:
             return self.values.setdefault(bucket, shard.memory(bucket))
 
+    def received_state(self, state: bytes) -> None:
+        """Keep the optimizer state that the script has loaded."""
+        self.state = state
+
     def received(self, bucket: int) -> None:
         """Mark a bucket as completely received."""
         with self._lock:

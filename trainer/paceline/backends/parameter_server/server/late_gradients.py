@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Sequence
 
+from paceline.backends.parameter_server.messages import VersionNotice
 from paceline.control.worker_lines import WorkerLines
 from paceline_core.events import Action, Admit, Apply, Refresh, Reject, Reply
 from paceline_core.ranking import Ranking
@@ -28,4 +29,4 @@ class LateGradients:
                 case Apply():
                     newest = action.version
         if late := versions.pop_up_to(newest - self._greatest_delay - 1):
-            self._lines.send({"pair": group, "version": newest}, late)
+            self._lines.send(VersionNotice(group, newest), late)

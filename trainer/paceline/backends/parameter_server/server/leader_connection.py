@@ -6,15 +6,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from paceline.backends.parameter_server.server.followers import BEGINS_AT
+from paceline.backends.parameter_server.messages import ArrivalsReady, OrdersHello, OrdersReady, ServerLost
 from paceline.backends.parameter_server.server.gradient_norm import Key, Norms, norm_from_wire, norm_to_wire
-from paceline.backends.parameter_server.server.sequencer import event_to_wire, from_wire
+from paceline.backends.parameter_server.server.sequencer import from_wire, to_wire
+from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.resume_point import ResumePoint
-from paceline.checkpoint.storage import folder_probe
 from paceline.transport import endpoint
 from paceline.transport.channel import Channel, error_to_wire, remote_error, wait_for_bytes
+from paceline.transport.connections import SERVER
 from paceline.transport.frames import FrameKind, Header
-from paceline.transport.resumable_stream import RECEIVED, ResumableReceiver, ResumableSender
+from paceline.transport.messages import Hello, Message, parse
+from paceline.transport.resumable_stream import ResumableReceiver, ResumableSender
 from paceline.transport.retries import Attempts, persist
 from paceline_core.errors import CheckpointDamaged, PeerLost, ProtocolError
 from paceline_core.events import Action, Event, Joined, Pushed
@@ -54,7 +56,11 @@ class Reopened:
 
 
 class LeaderConnection:
-    """A follower's link to shard 0: it reports arrivals and receives orders."""
+    """A follower's link to shard 0: it reports arrivals and receives orders.
+
+    The `orders` thread runs `listen`, and alone reopens the connections. Any thread may send, and the main thread polls
+    `can_exit` and `away`.
+    """
 
     def __init__(self, launch: Launch, norms: Norms, resume_point: ResumePoint) -> None:
         self._launch = launch
@@ -80,22 +86,22 @@ class LeaderConnection:
 
     def arrived(self, group: int, event: Joined | Pushed) -> None:
         """Tell shard 0 that a push is complete on this shard."""
-        self._sent.send(FrameKind.ARRIVED, event_to_wire(group, event))
+        self._sent.send(FrameKind.ARRIVED, to_wire(group, event))
 
     def send_norm(self, key: Key, squares: float) -> None:
         """Send shard 0 the squared norm of this shard's part of a gradient."""
         self._sent.send(FrameKind.NORM, norm_to_wire(key, squares))
 
-    def send_saved(self, value: dict[str, Any]) -> None:
+    def send_saved(self, report: PartReport) -> None:
         """Tell shard 0 that this shard's part of a checkpoint is written."""
-        self._sent.send(FrameKind.SAVED, value)
+        self._sent.send(FrameKind.SAVED, report)
 
     def can_exit(self) -> bool:
         """Return True if this terminating shard may exit. The first call asks shard 0 to save a checkpoint first."""
         if not self.may_exit and not self._asked_to_end:
             self._asked_to_end = True
             self._answered = time.monotonic()
-            self._sent.send(FrameKind.ENDING, {})
+            self._sent.send(FrameKind.ENDING, Message())
         if not self._arrivals.channel.is_broken():
             self._answered = time.monotonic()
         return self.may_exit or time.monotonic() > self._answered + GONE_SECONDS
@@ -112,6 +118,14 @@ class LeaderConnection:
             self._seen = now
         return 0 if now - self._seen > seconds and not self.may_exit else None
 
+    def declare_leader_lost(self) -> None:
+        """Record that shard 0 cannot be reached, so that `away` names it."""
+        self.lost = 0
+
+    def allow_exit(self) -> None:
+        """Let this terminating shard exit, because shard 0 is gone and cannot give permission."""
+        self.may_exit = True
+
     def send_failure(self, error: Exception) -> None:
         """Send shard 0 the error that ends this shard."""
         self._sent.send(FrameKind.ERROR, error_to_wire(error))
@@ -127,7 +141,7 @@ class LeaderConnection:
                 self._sent.acknowledged(header.version)
                 self._received.take(header, partial(self._handle, header.kind, value, execute))
                 if header.kind is FrameKind.END:
-                    self._sent.send(FrameKind.END, {})  # Acknowledge the end.
+                    self._sent.send(FrameKind.END, Message())  # Acknowledge the end.
                     return
 
     def close(self) -> None:
@@ -160,16 +174,17 @@ class LeaderConnection:
             case FrameKind.ENDING:
                 self.may_exit = True
             case FrameKind.RESCUE:
-                self.lost = int(value["lost"])
+                self.lost = parse(value, ServerLost).lost
             case FrameKind.END:
                 pass  # `listen` returns on this frame.
             case _:
                 raise ProtocolError("unexpected", f"unexpected {kind.name} from shard 0")
 
     def _open_orders(self, timeout: float | None = None) -> Channel:
-        channel, ready = self._connect("orders", {RECEIVED: self._received.received}, timeout)
-        self.probe = ready.get(folder_probe.KEY)
-        step = int(ready.get(BEGINS_AT, 0))
+        channel, payload = self._connect(OrdersHello(SERVER, "orders", self._received.received), timeout)
+        ready = parse(payload, OrdersReady)
+        self.probe = ready.probe
+        step = ready.start_step
         if (here := self._resume_point.align(step)) != step:
             channel.close()
             raise CheckpointDamaged(
@@ -179,11 +194,11 @@ class LeaderConnection:
         return channel
 
     def _open_arrivals(self, timeout: float | None = None) -> Channel:
-        channel, ready = self._connect("arrivals", {}, timeout)
-        self._sent.resume(channel, ready.get(RECEIVED))
+        channel, ready = self._connect(Hello(SERVER, "arrivals"), timeout)
+        self._sent.resume(channel, parse(ready, ArrivalsReady).received)
         return channel
 
-    def _connect(self, name: str, more: dict[str, Any], timeout: float | None) -> tuple[Channel, dict[str, Any]]:
+    def _connect(self, introduction: Hello, timeout: float | None) -> tuple[Channel, dict[str, Any]]:
         launch = self._launch
         training = bytes.fromhex(self._launch.training_id)
         channel = endpoint.connect(
@@ -195,4 +210,4 @@ class LeaderConnection:
             launch.step_limit,
         )
         hello = Header(FrameKind.HELLO, training, worker=launch.ordinal)
-        return channel, channel.introduce(hello, {"role": "server", "channel": name, **more})
+        return channel, channel.introduce(hello, introduction)

@@ -18,7 +18,6 @@ from paceline.control.worker_lines import WorkerLines
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline_core.events import (
     SILENT,
     Action,
@@ -39,13 +38,15 @@ class Ordering:
 
     Shard 0 has one sequencer for each optimizer group, and sends each order to its `followers`. Any other shard reports
     its arrivals to its `leader`, and gets the orders from there. An error in a sequencer fails the training.
+
+    On shard 0, the connection thread that completes a push runs the sequencer, under that sequencer's lock, and so
+    executes the order. On a follower, the `orders` thread executes it.
     """
 
     def __init__(
         self,
         launch: Launch,
         membership: Membership,
-        status: TrainingStatus,
         instruments: Instruments,
         *,
         executors: Mapping[int, Executor],
@@ -57,7 +58,6 @@ class Ordering:
     ) -> None:
         self._launch = launch
         self._membership = membership
-        self._status = status
         self._executors = executors
         self._checkpoints = checkpoints
         self._counter = counter
@@ -87,7 +87,7 @@ class Ordering:
     def sequence(self, group: int, shard: int, event: Joined | Pushed) -> None:
         """Sequence a push or join that is complete on one shard. Shard 0 only."""
         if isinstance(event, Pushed):
-            self._status.pushed(event.worker)
+            self._membership.pushed(event.worker)
         with self._failing_on_error():
             self._sequencer(group).arrived(shard, event)
 

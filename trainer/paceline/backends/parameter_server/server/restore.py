@@ -20,7 +20,7 @@ def fill(executor: Executor, restored: Restored, group: int) -> None:
     restored.check_model(group, shard.signature)
     _fill_parameters(shard, restored, group)
     shard.load_optimizer_states(_optimizer_states(shard, restored, group))
-    executor.version = restored.version(group)
+    executor.restored(restored.version(group))
     if shard.ordinal == 0:
         executor.untrained.take(FROM_CHECKPOINT, saved_tensors.untrained(restored, group, shard.signature))
 

@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from paceline.backends.parameter_server.messages import VersionNotice
 from paceline.control.worker_lines import WorkerLines
 from paceline_core.events import Action, Admit, Apply, Elapsed, Postpone, RequestChanges
 
@@ -12,7 +13,10 @@ SHARE = 0.04  # The default grace period, as a fraction of the round's duration.
 
 
 class RoundCalls:
-    """Shard 0's requests for local-step changes. `elapsed` is called when a request's grace period expires."""
+    """Shard 0's requests for local-step changes. `elapsed` is called when a request's grace period expires.
+
+    The thread that decides an update calls `follow`. Each request gets a thread, which sends it and calls `elapsed`.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,7 @@ class RoundCalls:
     def _call(self, call: RequestChanges) -> None:
         """Request the workers' changes, then wait until the update is applied or the grace period expires."""
         version = call.version
-        self._lines.send({"pair": 0, "version": version})
+        self._lines.send(VersionNotice(0, version))
         seconds = SHARE * (time.monotonic() - self._began) if self._grace is None else self._grace
         seconds = max(seconds, SAVES_SECONDS) if call.saves else seconds
         with self._news:

@@ -8,17 +8,18 @@ import csv
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import fields
 from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, get_args
 
+from paceline.backends.parameter_server.messages import Order
 from paceline.files import bounded_reading
 from paceline.files.patient_log import BufferingLog
 from paceline.recovery.legacy_replay import LEGACY_COLUMNS
 from paceline.terminal.text import printable
+from paceline.transport.messages import parse
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
-from paceline_core.events import Action, Apply, Elapsed, Event, Gathered, Gathers, Joined, Left, Pushed, Wanted
+from paceline_core.events import Action, Elapsed, Event, Gathered, Gathers, Joined, Left, Pushed, Wanted
 from paceline_core.launch import Launch
 from paceline_core.replay import Entry, Replay, entries
 from paceline_core.state_machine import StateMachine
@@ -26,9 +27,6 @@ from paceline_core.state_machine import StateMachine
 Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
 COLUMNS = list(Entry._fields)
 MESSAGES: Mapping[str, Any] = {kind.__name__: kind for kind in (*get_args(Event), *get_args(Action))}
-# All message fields that are not listed here are integers.
-FLAGS = ("asks", "last", "partial", "late", "is_final", "saves")
-FIELDS = {"pushes": tuple, "factor": float, "reason": str, **dict.fromkeys(FLAGS, bool)}
 MAX_DIGITS = 19  # Enough for a 64-bit number.
 
 
@@ -171,50 +169,32 @@ def machine(launch: Launch, group: int, version: int) -> Machine:
     return StateMachine(knobs, launch.world_size, version)
 
 
-def to_wire(group: int, event: Event, actions: Sequence[Action]) -> dict[str, Any]:
-    """Encode an order as JSON."""
-    return {"pair": group, "event": _pack(event), "actions": [_pack(a) for a in actions]}
+def to_wire(group: int, event: Event, actions: Sequence[Action] = ()) -> Order:
+    """Return the message for an order, or for an arrival if there are no actions."""
+    return Order(group, _pack(event), tuple(map(_pack, actions)))
 
 
-def from_wire(order: dict[str, Any]) -> tuple[int, Event, list[Action]]:
+def from_wire(payload: dict[str, Any]) -> tuple[int, Event, list[Action]]:
     """Decode an order. Raises ProtocolError."""
-    try:
-        return int(order["pair"]), _unpack(order["event"]), [_unpack(a) for a in order["actions"]]
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ProtocolError("bad_payload", f"malformed order: {error}") from error
+    order = parse(payload, Order, "order")
+    return order.group, _unpack(order.event), [_unpack(action) for action in order.actions]
 
 
-def event_to_wire(group: int, event: Event) -> dict[str, Any]:
-    """Encode an event as JSON."""
-    return {"pair": group, "event": _pack(event)}
-
-
-def event_from_wire(value: dict[str, Any]) -> tuple[int, Joined | Pushed]:
+def arrival_from_wire(payload: dict[str, Any]) -> tuple[int, Joined | Pushed]:
     """Decode a push or join event. Raises ProtocolError."""
-    try:
-        group = int(value["pair"])
-        event = _unpack(value["event"])
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ProtocolError("bad_payload", f"malformed event: {error}") from error
+    group, event, _ = from_wire(payload)
     if not isinstance(event, Joined | Pushed):
         raise ProtocolError("bad_payload", "the event is neither a push nor a join")
     return group, event
 
 
 def _pack(item: Event | Action) -> dict[str, Any]:
-    packed = {"type": type(item).__name__, **vars(item)}
-    if isinstance(item, Apply):
-        packed["pushes"] = [vars(push) for push in item.pushes]
-    return packed
+    return {"type": type(item).__name__, **vars(item)}
 
 
 def _unpack(value: dict[str, Any]) -> Any:
-    kind = MESSAGES[value.pop("type")]
-    if kind is Apply:
-        value["pushes"] = tuple(_unpack({"type": Pushed.__name__, **p}) for p in value["pushes"])
-    message = kind(**value)
-    for field in fields(kind):
-        field_value = getattr(message, field.name)
-        if type(field_value) is not FIELDS.get(field.name, int):
-            raise ValueError(f"{field.name} of {kind.__name__} is {field_value!r}")
-    return message
+    """Validate an event or action. They are the core's dataclasses, which msgspec cannot tell apart by itself."""
+    kind = MESSAGES.get(str(value.pop("type", None)))
+    if kind is None or not value.keys() <= kind.__dataclass_fields__.keys():
+        raise ProtocolError("bad_payload", "malformed order: it names an unknown event, action or field")
+    return parse(value, kind, "order")

@@ -11,7 +11,7 @@ uploaded to be averaged, and each updated bucket is copied back. The optimizer's
 import math
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -85,9 +85,13 @@ class Shard:
         self._uploaded: set[int] = set()  # The buckets in which that memory equals `parameters`.
         self.leaves = [[torch.nn.Parameter(s) for s in b.slices] for b in self._updated]
         self._make_optimizers()
-        self.without_norm = frozenset[int]()  # Parameters that gradients.maxNorm neither counts nor scales.
+        self._without_norm = frozenset[int]()  # Parameters that gradients.maxNorm neither counts nor scales.
         self._gradients: dict[int, list[Bytes]] = {}
         self._lock = threading.Lock()
+
+    def exempt_from_clipping(self, parameters: Iterable[int]) -> None:
+        """Have gradients.maxNorm neither count nor scale these parameters."""
+        self._without_norm = frozenset(parameters)
 
     def gradients(self, worker: int) -> list[Bytes]:
         """Return the worker's buffer, which holds first its incoming gradients and then its copy of the parameters."""
@@ -212,7 +216,7 @@ class Shard:
     def _normed(self, index: int) -> list[torch.Tensor]:
         """Return the gradients of one bucket that are subject to clipping."""
         groups = zip(self.buckets[index].slices, self.leaves[index], strict=True)
-        return [leaf.grad for cut, leaf in groups if leaf.grad is not None and cut.parameter not in self.without_norm]
+        return [leaf.grad for cut, leaf in groups if leaf.grad is not None and cut.parameter not in self._without_norm]
 
     def install(self, changed: frozenset[int], values: Mapping[int, Bytes]) -> None:
         """Overwrite the `changed` parameters with a script's values."""

@@ -3,9 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 
 from paceline.backends.parameter_server.server.executor import Executor
-from paceline.control.membership import Membership
-from paceline.telemetry.server.training_status import TrainingStatus
-from paceline_core.errors import NotFinite, PacelineError
+from paceline.control.plane import ControlPlane
+from paceline_core.errors import NotFinite
 from paceline_core.events import (
     Action,
     Apply,
@@ -13,27 +12,19 @@ from paceline_core.events import (
     Reject,
 )
 from paceline_core.finiteness import NONFINITE
-from paceline_core.knobs import Knobs
 
 
 class UpdateCounter:
-    """The counter of applied and rejected pushes. `refuse` quarantines a worker's incarnation with an error."""
+    """The counter of applied and rejected pushes. The thread that decides an update calls it."""
 
     def __init__(
-        self,
-        knobs: Knobs,
-        status: TrainingStatus,
-        membership: Membership,
-        *,
-        executors: Mapping[int, Executor],
-        refuse: Callable[[int, int, PacelineError], None],
-        fail: Callable[[Exception], None],
+        self, plane: ControlPlane, executors: Mapping[int, Executor], fail: Callable[[Exception], None]
     ) -> None:
-        self._knobs = knobs
-        self._status = status
-        self._membership = membership
+        self._knobs = plane.launch.spec.knobs
+        self._plane = plane
+        self._statistics = plane.statistics
+        self._membership = plane.membership
         self._executors = executors
-        self._refuse = refuse
         self._fail = fail
 
     def count(self, group: int, actions: Sequence[Action], arrivals: Mapping[int, float]) -> None:
@@ -44,7 +35,7 @@ class UpdateCounter:
             elif isinstance(action, Postpone):
                 self._count_merged(group, action.version, {action.worker: action.delay}, {action.worker: action.step})
             elif isinstance(action, Reject):
-                self._status.rejected(action.worker, action.reason, action.delay)
+                self._statistics.rejected(action.worker, action.reason, action.delay)
                 self._count_not_finite(group, {action.worker: action.step})
 
     def _count_applied(self, group: int, action: Apply, arrivals: Mapping[int, float]) -> None:
@@ -56,10 +47,10 @@ class UpdateCounter:
         self._count_not_finite(group, steps)
         if not all(self._executors[group].pushes[worker].applicable for worker in delays):
             for worker, delay in delays.items():
-                self._status.rejected(worker, NONFINITE, delay)
+                self._statistics.rejected(worker, NONFINITE, delay)
             return
         times = {worker: arrivals[worker] for worker in delays} if self._knobs.measures_lag else None
-        self._status.applied(action.version + self._versions_beside(group), delays, times)
+        self._statistics.applied(action.version + self._versions_beside(group), delays, times)
 
     def _count_merged(self, group: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:
         """Count local-step pushes one by one. A non-finite push is rejected without affecting the others."""
@@ -67,9 +58,9 @@ class UpdateCounter:
         non_finite = {worker for worker in delays if not pushes[worker].applicable}
         self._count_not_finite(group, steps)
         for worker in non_finite:
-            self._status.rejected(worker, NONFINITE, delays[worker])
+            self._statistics.rejected(worker, NONFINITE, delays[worker])
         merged = {worker: delay for worker, delay in delays.items() if worker not in non_finite}
-        self._status.applied(version + self._versions_beside(group), merged, None)
+        self._statistics.applied(version + self._versions_beside(group), merged, None)
 
     def _versions_beside(self, group: int) -> int:
         executors = dict(self._executors)  # Another thread may add one.
@@ -84,9 +75,9 @@ class UpdateCounter:
             push = executor.pushes.get(worker)
             if push is not None and push.step == step and not push.found_inf:
                 reports[worker] = step, None if push.not_finite is None else names[push.not_finite].name
-        for worker, refusal in self._status.gradients(group, reports).items():
-            self._refuse(worker, self._membership.incarnation(worker), refusal)
+        for worker, refusal in self._plane.judge_gradients(group, reports).items():
+            self._membership.refuse(worker, self._membership.incarnation(worker), refusal)
         try:
-            self._status.check_finite()
+            self._plane.check_finite()
         except NotFinite as error:
             self._fail(error)

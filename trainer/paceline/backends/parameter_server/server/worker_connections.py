@@ -12,29 +12,27 @@ import torch
 
 from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
+from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd, PushOutcome
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.backends.parameter_server.server import memory_budget, resources
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Push, Shard
-from paceline.control.membership import PRESENCE_SECONDS, Membership
+from paceline.control.membership import PRESENCE_SECONDS
+from paceline.control.plane import ControlPlane
 from paceline.model import codec, optimizer_state, optimizers
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics
-from paceline.telemetry.metrics import Instruments
-from paceline.telemetry.server.training_status import TrainingStatus
 from paceline.transport.channel import Channel
-from paceline.transport.connections import MAX_OPTIMIZER_GROUPS
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
+from paceline.transport.messages import MAX_OPTIMIZER_GROUPS, parse
 from paceline_core.buckets import Bucket
-from paceline_core.errors import PacelineError, PeerLost, ProtocolError
+from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.events import Joined, Pushed
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
-
-MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
 
 
 def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
@@ -46,85 +44,58 @@ def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
     return Shard(signature, ordinal, server.replicas, bucket_bytes, server.optimizers, device, threads)
 
 
+def own_shard(launch: Launch, signature: Signature, others: Sequence[Signature]) -> Shard:
+    """Build this server's shard of a worker's model, if it fits beside those of `others`. Raises ProtocolError."""
+    try:
+        memory_budget.check(launch, [*others, signature], resources.device(os.environ, launch.ordinal))
+        return new_shard(launch, signature, launch.ordinal)
+    except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
+        raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
+
+
 class WorkerConnections:
     """All worker connections of one shard. Each complete push goes to `ordering`.
 
-    Each optimizer group (one call of paceline.distribute) has its own connections and its own executor.
+    Each optimizer group (one call of paceline.distribute) has its own connections, and the executor that `executor_for`
+    returns. Each connection's thread runs `serve`.
     """
 
     def __init__(
-        self,
-        launch: Launch,
-        membership: Membership,
-        status: TrainingStatus,
-        instruments: Instruments,
-        *,
-        ordering: Ordering,
-        executors: dict[int, Executor],
-        new_executor: Callable[[int, Shard], Executor],
+        self, plane: ControlPlane, ordering: Ordering, executor_for: Callable[[int, Signature], Executor]
     ) -> None:
-        self.launch = launch
-        self.membership = membership
-        self.status = status
-        self.metrics = instruments
+        self.launch = plane.launch
+        self.membership = plane.membership
+        self.statistics = plane.statistics
+        self.metrics = plane.metrics
         self.ordering = ordering
-        self.executors = executors  # One is added for each optimizer group that worker 0 announces.
-        self._new_executor = new_executor
-        self.count = launch.spec.gradients.connections
-        self.initialised: set[int] = set()  # Optimizer groups whose initial parameters have arrived.
+        self._executor_for = executor_for
+        self.count = self.launch.spec.gradients.connections
         self._incoming: dict[tuple[int, int], IncomingPush] = {}
         self._open: dict[tuple[int, int, int], Channel] = {}
         self._lock = threading.Lock()
-        self._refusals: dict[int, tuple[int, PacelineError]] = {}  # By worker: the refused incarnation and its error.
 
     def serve(self, channel: Channel, hello: Header, request: dict[str, Any]) -> None:
         """Serve one connection until the worker closes it."""
-        try:
-            signature = Signature.from_json(request["signature"])
-            number = int(request["lane"])
-            group = int(request["pair"])
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"the HELLO has no valid signature or lane: {error}") from error
+        introduction = parse(request, LaneHello)
+        signature = introduction.model()
+        number = introduction.lane
+        group = introduction.group
         if not 0 <= number < self.count:
             raise ProtocolError("bad_channel", f"lane {number} is out of range: there are {self.count}")
         if not 0 <= group < MAX_OPTIMIZER_GROUPS:
             raise ProtocolError(
                 "bad_channel", f"optimizer group {group} is out of range: the limit is {MAX_OPTIMIZER_GROUPS}"
             )
-        self.check_not_refused(hello.worker, hello.incarnation)
+        self.membership.check_not_refused(hello.worker, hello.incarnation)
         self.membership.connected(hello.worker, hello.incarnation)
         try:
-            executor = self._prepare(group, self.membership.agree(hello.worker, signature, channel, group))
+            executor = self._executor_for(group, self.membership.agree(hello.worker, signature, channel, group))
             incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.set_timeout(self.launch.step_limit)
-            channel.send_json(Header(FrameKind.READY, channel.training), {"initialised": group in self.initialised})
+            channel.reply(FrameKind.READY, LaneReady(executor.has_parameters))
             WorkerConnection(self, group, executor, channel, incoming, hello.worker, number).run()
         finally:
             self.membership.disconnected(hello.worker)
-
-    def refuse(self, worker: int, incarnation: int, error: PacelineError) -> None:
-        """Answer this process's pushes with `error` instead of their outcomes, which ends its connections."""
-        self._refusals[worker] = incarnation, error
-
-    def check_not_refused(self, worker: int, incarnation: int) -> None:
-        """Raise the stored error if this process has been refused."""
-        refused = self._refusals.get(worker)
-        if refused is not None and refused[0] == incarnation:
-            raise refused[1]
-
-    def _prepare(self, group: int, signature: Signature) -> Executor:
-        with self._lock:
-            if group not in self.executors:
-                self.executors[group] = self._new_executor(group, self._new_shard(signature))
-            return self.executors[group]
-
-    def _new_shard(self, signature: Signature) -> Shard:
-        signatures = [*(executor.shard.signature for executor in self.executors.values()), signature]
-        try:
-            memory_budget.check(self.launch, signatures, resources.device(os.environ, self.launch.ordinal))
-            return new_shard(self.launch, signature, self.launch.ordinal)
-        except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
-            raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
 
     def _replace(self, group: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
         """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
@@ -173,11 +144,6 @@ class WorkerConnection:
         self._mirror = ParameterMirror(self._codecs)
         self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
 
-    @property
-    def initialised(self) -> bool:
-        """Return True if the initial parameters have arrived."""
-        return self.group in self.connections.initialised
-
     def run(self) -> None:
         """Handle frames until the worker closes the connection."""
         while True:
@@ -201,7 +167,7 @@ class WorkerConnection:
             raise ProtocolError("bad_bucket", f"bucket {header.bucket} does not belong to this lane")
         initial = header.kind is FrameKind.INITIAL
         first = header.step == 0
-        if first and (not initial or self.worker != 0 or self.initialised):
+        if first and (not initial or self.worker != 0 or self.executor.has_parameters):
             raise ProtocolError("unexpected", "only worker 0 may send the initial parameters, and only once")
         bucket = self.shard.buckets[header.bucket]
         encoding = None if initial else self._encoding
@@ -254,7 +220,7 @@ class WorkerConnection:
         tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
-                self.executor.sent_untrained[self.worker] = header.incarnation, tensors
+                self.executor.receive_untrained(self.worker, header.incarnation, tensors)
 
     def _receive_state(self, header: Header) -> None:
         if not self.carries_state:
@@ -262,7 +228,7 @@ class WorkerConnection:
         data = self._payload(header, optimizer_state.limit(self.shard.buckets))
         with self.incoming.connection_locks[self.number]:
             if self.incoming.wants((header.incarnation, header.step)):
-                self.incoming.state = bytes(data)
+                self.incoming.received_state(bytes(data))
 
     def _payload(self, header: Header, limit: int) -> bytearray:
         if header.nbytes > limit:
@@ -282,79 +248,49 @@ class WorkerConnection:
     def _join(self, header: Header) -> None:
         self.channel.json(header)
         key = (header.incarnation, header.step)
-        first = self.worker == 0 and not self.initialised
+        first = self.worker == 0 and not self.executor.has_parameters
         if self.incoming.commit(key, self.number, needs_buckets=first):
             if self.worker == 0:
-                self.connections.initialised.add(self.group)
+                self.executor.receive_parameters()
             self.connections.ordering.arrived(self.group, Joined(self.worker, header.incarnation, header.step))
         self._reply(self._outcome(key, self.connections.launch.start_limit), exact=self.buckets)
 
     def _commit(self, header: Header) -> None:
-        push, final = self._read(header)
+        end = self._checked(self.channel.message(header, PushEnd))
         key = (header.incarnation, header.step)
         if header.step == 0:
             raise ProtocolError("bad_step", "steps are counted from 1")
-        if self.incoming.commit(key, self.number, needs_buckets=not (final or push.late)):
-            push.values = self.incoming.values
-            push.state = self.incoming.state
-            if not self.shard.holds(push.changed) <= push.values.keys():
+        changed = self.shard.holds(frozenset(end.changed))
+        if self.incoming.commit(key, self.number, needs_buckets=not (end.final or end.late)):
+            if not changed <= self.incoming.values.keys():
                 raise ProtocolError("incomplete", "the push lists changed parameters but lacks their values")
-            if final:
-                self.executor.final[self.worker] = push
+            push = _push(header, end, self.incoming)
+            if end.final:
+                self.executor.receive_final(self.worker, push)
             else:
-                self.executor.pushes[self.worker] = push
+                self.executor.receive_push(self.worker, push)
                 position = header.incarnation, header.step, header.version
-                flags = push.partial, push.last, push.late
-                self.connections.ordering.arrived(self.group, Pushed(self.worker, *position, push.local, *flags))
-        if final:
-            self.channel.send_json(Header(FrameKind.READY, self.channel.training), {})
+                flags = end.partial, end.last, end.late
+                self.connections.ordering.arrived(self.group, Pushed(self.worker, *position, end.local, *flags))
+        if end.final:
+            self.channel.reply(FrameKind.READY)
             return
         # A script that clips or prunes its parameters must get back the values that it set.
-        self._reply(self._outcome(key, self.connections.launch.step_limit), exact=self.shard.holds(push.changed))
+        self._reply(self._outcome(key, self.connections.launch.step_limit), exact=changed)
 
-    def _read(self, header: Header) -> tuple[Push, bool]:
-        """Parse a COMMIT. Returns the push, and whether it holds only changes made after the script's last step."""
-        try:
-            value = self.channel.json(header)
-            push = Push(
-                absent=frozenset(int(i) for i in value["absent"]),
-                settings=[dict(s) for s in value["settings"]],
-                step=header.step,
-                incarnation=header.incarnation,
-                unscale=float(value.get("unscale", 1.0)),
-                max_norm=float(value.get("max_norm", math.inf)),
-                found_inf=bool(value.get("found_inf", False)),
-                not_finite=None if value.get("not_finite") is None else int(value["not_finite"]),
-                changed=frozenset(int(i) for i in value.get("changed", ())),
-                certain=frozenset(int(i) for i in value.get("certain", ())),
-                loaded=bool(value.get("state", False)),
-                touched=frozenset(int(i) for i in value.get("touched", ())),
-                version=header.version,
-                weight=float(value.get("weight", 1.0)),
-                local=int(value.get("local", 0)),
-                partial=bool(value.get("partial", False)),
-                last=bool(value.get("last", False)),
-                late=bool(value.get("late", False)),
-            )
-        except UNREADABLE as error:
-            raise ProtocolError("bad_payload", f"the COMMIT has no valid settings: {error}") from error
+    def _checked(self, end: PushEnd) -> PushEnd:
+        """Return a COMMIT if it fits the model and the strategy. Raises ProtocolError."""
         signature = self.shard.signature
-        if push.settings != self._settings:
-            if not optimizers.same_options(push.settings, signature.settings):
+        if end.settings != self._settings:
+            if not optimizers.same_options(end.settings, signature.settings):
                 raise ProtocolError("bad_payload", "the COMMIT's settings do not match the optimizer's")
-            self._settings = push.settings
-        if not (0 < push.unscale < math.inf):
-            raise ProtocolError("bad_payload", f"the COMMIT has an invalid scale: {push.unscale}")
-        if not push.max_norm > 0:
-            raise ProtocolError("bad_payload", f"the COMMIT has an invalid clipping limit: {push.max_norm}")
-        if not (0 < push.weight <= MAX_WEIGHT) or push.local < 0:
-            raise ProtocolError("bad_payload", f"the COMMIT has an invalid weight {push.weight} for {push.local} steps")
-        if push.late and not self.connections.launch.spec.knobs.rejects_late:
+            self._settings = end.settings
+        if end.late and not self.connections.launch.spec.knobs.rejects_late:
             raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
-        named = {push.not_finite} - {None}
-        if not push.absent | push.changed | push.certain | named <= set(range(len(signature.parameters))):
+        named = (*end.absent, *end.changed, *end.certain, *(() if end.not_finite is None else (end.not_finite,)))
+        if not all(0 <= index < len(signature.parameters) for index in named):
             raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
-        return push, bool(value.get("final", False))
+        return end
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
         """Wait for the outcome of a push or join.
@@ -378,7 +314,7 @@ class WorkerConnection:
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
             if waits and (follows or self._others_are_active(timeout)):
-                self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
+                self.channel.reply(FrameKind.WAITING)
                 limit = time.monotonic() + timeout_here
             if time.monotonic() < limit:
                 continue
@@ -386,17 +322,17 @@ class WorkerConnection:
                 raise waited_for(self.connections.ordering.waiting_for(self.group), timeout)
             needs_all = True
             limit = time.monotonic() + timeout_here
-            self.channel.send_json(Header(FrameKind.WAITING, self.channel.training), {})
+            self.channel.reply(FrameKind.WAITING)
             self.connections.ordering.skip_silent(self.group)
 
     def _others_are_active(self, timeout: float) -> bool:
         if self.connections.launch.spec.knobs.local is not None:
-            return time.monotonic() < self.connections.status.stepped + timeout
+            return time.monotonic() < self.connections.statistics.stepped + timeout
         return self.connections.membership.awaits_replacement()
 
     def _reply(self, outcome: Outcome, exact: Collection[int]) -> None:
         """Send the outcome and the parameters. The buckets in `exact` are not encoded."""
-        self.connections.check_not_refused(self.worker, outcome.incarnation)
+        self.connections.membership.check_not_refused(self.worker, outcome.incarnation)
         start = Header(
             FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
             self.channel.training,
@@ -405,16 +341,18 @@ class WorkerConnection:
             outcome.step,
             outcome.version,
         )
-        answer = {"delay": outcome.delay, "reason": outcome.reason, "lowest": outcome.lowest}
-        optional = {
-            "ignored": outcome.ignored,
-            "save": outcome.save,
-            "watched": sorted(outcome.watched),
-            "last": outcome.last,
-            "reached": outcome.reached,
-            "local": self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
-        }
-        self.channel.send_json(start, answer | {key: value for key, value in optional.items() if value})
+        answer = PushOutcome(
+            delay=outcome.delay,
+            reason=outcome.reason,
+            lowest=outcome.lowest,
+            ignored=outcome.ignored,
+            save=outcome.save,
+            last=outcome.last,
+            reached=outcome.reached,
+            local=self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
+            watched=outcome.watched,
+        )
+        self.channel.send_json(start, answer)
         if self.carries_untrained:
             untrained = untrained_codec.encode(outcome.untrained)
             self.channel.send(Header(FrameKind.STATICS, self.channel.training), untrained, more=bool(self.buckets))
@@ -431,3 +369,29 @@ class WorkerConnection:
         for direction, total, before in zip(("received", "sent"), now, self._counted, strict=True):
             self.connections.metrics.add(metrics.SERVER_BYTES, total - before, direction)
         self._counted = now
+
+
+def _push(header: Header, end: PushEnd, incoming: IncomingPush) -> Push:
+    """Combine a COMMIT with what has arrived before it."""
+    return Push(
+        absent=frozenset(end.absent),
+        settings=end.settings,
+        step=header.step,
+        incarnation=header.incarnation,
+        unscale=end.unscale,
+        max_norm=end.max_norm or math.inf,
+        found_inf=end.found_inf,
+        not_finite=end.not_finite,
+        changed=frozenset(end.changed),
+        certain=frozenset(end.certain),
+        values=incoming.values,
+        loaded=end.has_state,
+        state=incoming.state,
+        touched=frozenset(end.touched),
+        version=header.version,
+        weight=end.weight,
+        local=end.local,
+        partial=end.partial,
+        last=end.last,
+        late=end.late,
+    )

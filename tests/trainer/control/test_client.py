@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from paceline.checkpoint.storage import checkpoint_folder
-from paceline.telemetry.worker import reporter
+from paceline.control import client
 from paceline_core.timeouts import Timeouts
 from tests.support.inprocess import Served, Trainee
 from tests.support.runs import eventually
@@ -15,22 +15,23 @@ from tests.support.runs import eventually
 SAVES = {"everySteps": 3}
 
 
-@pytest.mark.parametrize("kept", [reporter.MAX_UNSENT, 4])
+@pytest.mark.parametrize("kept", [client.MAX_UNSENT, 4])
 def test_what_could_not_be_told_is_told_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kept: int
 ) -> None:
-    monkeypatch.setattr(reporter, "MAX_UNSENT", kept)
+    monkeypatch.setattr(client, "MAX_UNSENT", kept)
     served = Served(tmp_path, checkpoint=SAVES)
     trainee = Trainee(served.address, checkpoint=SAVES, timeouts=Timeouts(reconnect=0.0))
-    it = trainee.session.reporter
+    reporter = trainee.session.reporter
+    it = trainee.session.control._connection
     here, it._launch = it._launch, replace(it._launch, servers=("127.0.0.1:1",))
     assert it._channel is not None
     it._channel.end()
     trainee.steps(range(3))
-    it.send_snapshot(3, b"state")
-    eventually(lambda: "cannot reach ps-0" in caplog.text and not it._rows)
+    trainee.session.control.send_snapshot(3, b"state")
+    eventually(lambda: "cannot reach ps-0" in caplog.text and not reporter._rows)
     trainee.steps(range(3, 5))
-    eventually(lambda: not it._rows)
+    eventually(lambda: not reporter._rows)
     assert checkpoint_folder.complete(tmp_path / "checkpoints") == []
     it._launch = here
     eventually(lambda: len(checkpoint_folder.complete(tmp_path / "checkpoints")) == 1)
@@ -50,10 +51,9 @@ def test_a_script_that_counts_its_steps_anew_is_told(
 ) -> None:
     """One that stops after so many makes them all once more: nobody would see why the training is longer."""
     trainee = Trainee(Served(tmp_path).address)
-    it = trainee.session.reporter
-    it._total = 4
+    trainee.session.reporter.total_steps = 4
     if went_on:
-        it.resumed_at(went_on)
+        trainee.session.control.resumed_at(went_on)
         trainee.session.number = went_on
     told = []
     for steps in (range(went_on, 4), range(4, 6)):

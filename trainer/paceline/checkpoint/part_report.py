@@ -1,0 +1,28 @@
+"""What a process reports about its part of a checkpoint."""
+
+import re
+
+from paceline.checkpoint.manifest import StoredFile
+from paceline.transport.messages import Message
+
+SHA256 = re.compile(r"[0-9a-f]{64}")
+
+
+class PartReport(Message, frozen=True):
+    """The files of one process's part with each optimizer group's version in them, or why they were not written."""
+
+    step: int
+    versions: tuple[int, ...] | None = None
+    files: tuple[StoredFile, ...] | None = None
+    error: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.error is None and (self.versions is None or self.files is None):
+            raise ValueError("a part needs its versions and files, or an error")
+
+
+def check_file(file: StoredFile, ordinal: int) -> None:
+    """Raise ValueError if a reported file is malformed or belongs to another process's part."""
+    known = rf"ps-{ordinal}\.\d+\.(parameters|optimizer)\.safetensors" + (r"|pair-\d+\.json" if ordinal == 0 else "")
+    if not re.fullmatch(known, file.name) or file.nbytes < 0 or not SHA256.fullmatch(file.sha256):
+        raise ValueError(f"{file.name[:100]!r} is not a file of part {ordinal}")

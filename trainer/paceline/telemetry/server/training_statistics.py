@@ -1,0 +1,268 @@
+"""Combine push arrivals (on this process's clock) and worker reports into statistics that show who delays whom."""
+
+import statistics
+import threading
+import time
+from collections.abc import Mapping, Sequence, Set
+from typing import Any, Protocol
+
+from paceline.telemetry import metrics
+from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.reported_step import ReportedStep
+from paceline.telemetry.server.same_batches import SameBatches
+from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
+from paceline.telemetry.server.step_log import StepLog
+from paceline.telemetry.server.strategy_advice import StrategyAdvice
+from paceline.telemetry.server.time_accounting import TimeAccounting
+from paceline.telemetry.server.verdicts import Verdicts, of_workers, with_cause
+from paceline.telemetry.server.worker_statistics import WorkerStatistics, new_workers
+from paceline.terminal import script_warnings
+from paceline_core.attribution import Lags, Round, Tally, by_arrival, by_wait
+from paceline_core.launch import Launch
+
+ACCOUNT_SECONDS = 1.0  # The interval between updates of the verdict and goodput.
+ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
+COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
+SAME_LOSS = "all workers have reported the same loss for %d steps: do they all read the same data? see paceline.shard"
+
+
+class Roster(Protocol):
+    """What the statistics read from the control plane's worker records. No call may take a lock."""
+
+    left_out: set[int]  # The lost workers that the others train without.
+
+    def all_train(self) -> bool:
+        """Return True if every worker is training."""
+
+    def total_steps(self) -> int | None:
+        """Return the sum of the workers' declared steps, or None if one has declared none."""
+
+
+class History(Protocol):
+    """A recorder of curves, for the live page."""
+
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+        """Record a worker's steps and values."""
+
+    def updated(self, version: int, lags: Tally) -> None:
+        """Record the update count and the workers' cumulative lags."""
+
+
+class TrainingStatistics:
+    """The measurements of one training. They decide nothing.
+
+    The thread that orders an update records it, each report connection's thread records that worker's steps, and HTTP
+    threads call `to_json`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
+    """
+
+    def __init__(self, launch: Launch, instruments: Instruments, roster: Roster, history: History) -> None:
+        spec = launch.spec
+        self._in_ring = spec.ring
+        self._knobs = spec.knobs
+        self._metrics = instruments
+        self._roster = roster
+        self._history = history
+        self._lock = threading.Lock()
+        self.workers = new_workers(spec.world_size)
+        self.lags = Lags()
+        self._time = TimeAccounting(launch, instruments, self.workers.values(), self.lags, time.monotonic())
+        self._verdicts = Verdicts(self.lags)
+        self._advice = StrategyAdvice(spec.mode, self._knobs)
+        self._same_loss = SameLoss(spec.world_size)
+        self._same_batches = SameBatches(spec.world_size)
+        self.updated = 0.0  # When the last update was made (time.monotonic).
+        self.stepped = 0.0  # When a worker last reported a step.
+        self._last_round = 0.0
+        self._awaits_replacement = False  # The current round is waiting for a replacement.
+        self._waits: dict[int, dict[int, tuple[float, float]]] = {}  # In a ring: step -> worker -> (wait, wall).
+        folder = (launch.output or launch.report) if launch.ordinal == 0 else None
+        self._log = StepLog(folder, launch.in_place, spec.world_size, is_bounded=not launch.output)
+        for worker, step in self._log.reached.items():
+            self.workers[worker].resumed(step)
+        self.version = min(stats.step for stats in self.workers.values())  # The number of updates.
+
+    def absent(self, workers: Set[int]) -> None:
+        """Record the disconnected workers. One that all others wait for costs their time, and is not counted absent."""
+        with self._lock:
+            counted = workers & self._roster.left_out if self._knobs.waits_for_all else workers
+            self._time.absence.are_away(len(counted), time.monotonic())
+
+    def resumed(self) -> None:
+        """Record that the workers have been training since before this process started."""
+        with self._lock:
+            self._time.goodput.resumed()
+
+    def worker_resumed(self, worker: int, step: int) -> None:
+        """Record that a worker has resumed from a checkpoint at `step`."""
+        with self._lock:
+            self.workers[worker].resumed(step)
+
+    def worker_replaced(self) -> None:
+        """Record a replacement, so that the time spent waiting for it does not count as any worker's lag."""
+        with self._lock:
+            self._awaits_replacement = True
+
+    def applied(self, version: int, delays: Mapping[int, int], arrivals: Mapping[int, float] | None) -> None:
+        """Record an update. `arrivals` has the pushes' arrival times (time.monotonic) if all workers took part."""
+        with self._lock:
+            self.version = version
+            for worker, delay in delays.items():
+                self._count_applied(worker)
+                self._delayed(worker, delay)
+            if arrivals and len(arrivals) > 1:
+                now = max(arrivals.values())
+                before = self._last_round
+                self._last_round = now
+                if before:
+                    self._round(by_arrival(arrivals, before, now))
+            self._account(time.monotonic())
+
+    def rejected(self, worker: int, reason: str, delay: int) -> None:
+        """Record a rejected push."""
+        with self._lock:
+            self.workers[worker].rejected[reason] += 1
+            self._metrics.add(metrics.REJECTED, 1, str(worker), reason)
+            self._delayed(worker, delay)
+            self._account(time.monotonic())
+
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+        """Record a worker's steps since its last report. Raises OSError if the step log cannot be written."""
+        with self._lock:
+            self._log.write(worker, rows)
+            self.workers[worker].report(rows, reported, self._knobs.repeats)
+            self._metrics.set(metrics.LAST_SEEN, time.time(), str(worker))
+            for row in rows:
+                self._metrics.observe(metrics.TRAINING_LATENCY, row.latency)
+                if self._same_loss.add(worker, row.step, row.loss):
+                    script_warnings.warn(SAME_LOSS, STEPS)
+                self._same_batches.add(worker, row.step, row.inputs)
+            if rows:
+                self._steps_arrived(worker, rows)
+        self._history.report(worker, rows, reported)
+
+    def gathered(self) -> None:
+        """Record a completed collective call."""
+        with self._lock:
+            self._same_loss.averaged()
+
+    def end(self) -> None:
+        """Close the time accounting, when the training is over."""
+        with self._lock:
+            self._time.end(self.updated, time.monotonic())
+
+    def to_json(self, is_running: bool = True) -> dict[str, Any]:
+        """Return the measured fields of /status. Updates wait only while a few workers are copied."""
+        ranks = range(len(self.workers))
+        with self._lock:
+            version = self.version
+            recent = self._verdicts.current(time.time())
+            overall = self._verdicts.overall()
+            goodput = self._time.goodput.to_json()
+            lag = sum(self.lags.recent.lag.values())
+            copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
+        for first in ranks[COPIED_AT_ONCE::COPIED_AT_ONCE]:
+            time.sleep(0)  # Locks are not fair, so let a waiting update run.
+            with self._lock:
+                copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
+        workers = {entry["worker"]: stats for entry, stats in copies}
+        recent = with_cause(recent, workers)
+        verdicts = of_workers(workers, recent, self._knobs.waits_for_all)
+        entries = []
+        for entry, stats in copies:
+            names, cause = verdicts.get(entry["worker"], ([], None))
+            entries.append(entry | stats.to_json() | {"verdicts": names, "cause": cause})
+        return {
+            "version": version,
+            "goodput": goodput,
+            "workers": entries,
+            "verdict": recent,
+            "overall_verdict": with_cause(overall, workers),
+            "advice": self._advice.current(workers, recent is not None and is_running),
+        }
+
+    def step_seconds(self) -> list[float]:
+        """Return the typical step time of each worker that has made a step."""
+        return [seconds for stats in self.workers.values() if (seconds := self._step_seconds(stats))]
+
+    def close(self) -> None:
+        """Flush and close the step log."""
+        self._log.close()
+
+    def _step_seconds(self, stats: WorkerStatistics) -> float | None:
+        with self._lock:
+            return stats.steps.wall()
+
+    def _steps_arrived(self, worker: int, rows: Sequence[ReportedStep]) -> None:
+        latest = self.workers[worker].steps.latency_mean_and_max()
+        for stat, value in zip(("mean", "max"), latest, strict=True):
+            self._metrics.set(metrics.WORKER_LATENCY, value, str(worker), stat)
+        for row in rows if self._in_ring else ():
+            self._ring(worker, row)
+        self.stepped = time.monotonic()
+        if self._knobs.local is not None:  # With local steps, updates are rare.
+            self._account(self.stepped)
+
+    def _count_applied(self, worker: int) -> None:
+        self.workers[worker].applied += 1
+        self._metrics.add(metrics.APPLIED, 1, str(worker))
+
+    def _delayed(self, worker: int, delay: int) -> None:
+        smoothed = self.workers[worker].delayed(delay, contended=self._roster.all_train())
+        self._metrics.observe(metrics.DELAY, delay)
+        self._metrics.set(metrics.WORKER_DELAY, smoothed, str(worker))
+
+    def _round(self, round_: Round) -> None:
+        if self._awaits_replacement:
+            self._awaits_replacement = False
+            self._time.waited_for_replacement(round_.seconds)
+            return
+        self.lags.add(round_)
+        for worker, lag in round_.lags.items():
+            self._metrics.add(metrics.LAG, lag, str(worker))
+        self._metrics.add(metrics.LAST_ARRIVALS, 1, str(round_.last))
+        self._metrics.observe(metrics.ROUND, round_.seconds)
+        self._metrics.observe(metrics.SPREAD, round_.spread)
+
+    def _ring(self, worker: int, row: ReportedStep) -> None:
+        """Collect the workers' wait times for a step, which arrive separately, and combine them into a round."""
+        waits = self._waits.setdefault(row.step, {})
+        waits[worker] = (row.phases.get("wait", 0.0), row.wall)
+        if len(self._waits) > MAX_OPEN:
+            del self._waits[next(iter(self._waits))]
+        if len(waits) + len(self._roster.left_out.difference(waits)) < len(self.workers):
+            return
+        self._waits.pop(row.step, None)
+        now = time.monotonic()
+        self.version = max(self.version, row.step)
+        self._metrics.set(metrics.VERSION, self.version)
+        if len(waits) > 1:
+            seconds = statistics.median(wall for _, wall in waits.values())
+            self._round(by_wait({w: wait for w, (wait, _) in waits.items()}, seconds, now))
+        for rank in waits:
+            self._count_applied(rank)
+        self._account(now)
+
+    def _account(self, now: float) -> None:
+        """Attribute the elapsed time and identify stragglers, at most once a second."""
+        self.updated = now
+        if now - self._time.accounted < ACCOUNT_SECONDS * max(1.0, len(self.workers) / ACCOUNT_WORKERS):
+            return
+        self._time.account(now)
+        if total := self._roster.total_steps():
+            self._metrics.set(metrics.PROGRESS, min(1.0, sum(stats.step for stats in self.workers.values()) / total))
+        self._history.updated(self.version, self.lags.whole)
+        self._metrics.clear(metrics.STRAGGLER)
+        verdict = with_cause(self._verdicts.current(time.time()), self.workers)
+        if verdict:
+            self._metrics.set(metrics.STRAGGLER, verdict["cost"], str(verdict["worker"]), verdict["cause"])
+
+    def _copy(self, worker: int, lag: float) -> tuple[dict[str, Any], WorkerStatistics]:
+        """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""
+        lags = self.lags.recent
+        entry = {
+            "worker": worker,
+            "lag_seconds": lags.lag[worker] / lags.rounds if lags.rounds else None,
+            "lag_share": min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
+            "last_arrivals": lags.last[worker],
+        }
+        return entry, self.workers[worker].copy()
