@@ -53,7 +53,11 @@ def connections_since(before: set[tuple[int, str]]) -> dict[int, Ends]:
 
 
 class SocketQueues:
-    """The connections of a ring. `sending` is the share of recent waits during which they were sending."""
+    """The connections of a ring. `sending` is the share of recent waits during which they were sending.
+
+    The `socket-queues` thread samples them. The training thread changes the set, and it or the `diagnosis` thread may
+    shut them down.
+    """
 
     def __init__(self, descriptors: Iterable[int], waits: Callable[[], bool]) -> None:
         self._sockets: list[socket.socket] = []

@@ -10,10 +10,10 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_report import PartReport, check_file
-from paceline.checkpoint.pending import PendingCheckpoint
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
@@ -28,6 +28,28 @@ LAST = 0  # Used instead of a step to mark a worker's final state.
 REASON_LENGTH = 1000  # Maximum characters of the reason why a part could not be written.
 NOT_SAVED = "a checkpoint could not be saved, and the training continues: "
 log = logging.getLogger("paceline")
+
+
+@dataclass
+class PendingCheckpoint:
+    """A checkpoint in progress."""
+
+    step: int
+    began: float
+    versions: tuple[int, ...] | None = None  # By optimizer group. All parts must agree.
+    # The files of each process that has written its part.
+    parts: dict[int, list[StoredFile]] = field(default_factory=dict)
+    workers: dict[int, StoredFile] = field(default_factory=dict)  # Each worker's state file.
+    last_arrival: float = 0.0  # When the latest part or state arrived.
+
+    def takes(self, step: int) -> bool:
+        """Return True if a part or state of `step` belongs to this checkpoint.
+
+        A ring saves only once the step that it polled in is complete, so the first arrival may advance `self.step`.
+        """
+        if not (self.parts or self.workers):
+            self.step = max(self.step, step)
+        return self.step == step
 
 
 class Completion:

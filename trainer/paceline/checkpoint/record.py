@@ -18,7 +18,11 @@ NO_ROOM = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 
 
 class CheckpointRecord:
-    """The checkpoint history of one training, kept on server 0. Thread-safe."""
+    """The checkpoint history of one training, kept on server 0.
+
+    The `checkpoints` thread records saves, the thread that decides an update records that one is due, and HTTP threads
+    read.
+    """
 
     def __init__(self, instruments: Instruments) -> None:
         self._metrics = instruments

@@ -6,11 +6,12 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import __version__, manifest
-from paceline.cli import cluster_options, extras, script_options
+from paceline.cli import cluster_options, script_options
 from paceline.files import private_writing
 from paceline.manifest import scripts
 from paceline.terminal import slow_work, standard_streams
@@ -34,6 +35,9 @@ EXAMPLES = (
     "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
     "  paceline report                write an HTML report of the newest run in ./runs\n"
 )
+# The modules of each extra that a command may declare with `set_defaults(extra=...)`. These are only those without
+# which nothing trains, so that an environment assembled by hand is not refused.
+EXTRA_MODULES = {"trainer": ("torch", "numpy", "safetensors", "prometheus_client", "cryptography", "xxhash")}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -59,7 +63,7 @@ def _command(arguments: Sequence[str] | None) -> int:
     options = parser.parse_args(arguments)
     try:
         if "extra" in options:
-            extras.check_installed(options.extra)
+            _check_installed(options.extra)
         code: int = options.command(options)
     except SpecError as error:
         for problem in error.problems:
@@ -70,6 +74,14 @@ def _command(arguments: Sequence[str] | None) -> int:
     except BrokenPipeError:  # The reader, such as `head`, closed the pipe.
         return FAILED
     return code
+
+
+def _check_installed(extra: str) -> None:
+    """Raise SpecError if a module of the extra is missing. Nothing is imported, because torch takes seconds."""
+    for module in EXTRA_MODULES[extra]:
+        if find_spec(module) is None:
+            cure = f"pip install '/path/to/paceline[{extra}]'"
+            raise SpecError([f"this command needs the extra `{extra}` ({module} is not installed): {cure}"])
 
 
 def _parser() -> argparse.ArgumentParser:

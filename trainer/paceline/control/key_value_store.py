@@ -160,7 +160,10 @@ class Keys:
 
 
 class Comparisons:
-    """The first text sent under each name, against which later ones are compared without blocking."""
+    """The first text sent under each name, against which later ones are compared without blocking.
+
+    Every store connection's thread calls it.
+    """
 
     def __init__(self) -> None:
         self._texts: OrderedDict[str, tuple[int, str]] = OrderedDict()

@@ -50,6 +50,9 @@ class Replica:
     """A started process. `ended` is the time.monotonic() at which its exit was first observed.
 
     The constructor raises SpecError if the process cannot be started.
+
+    A thread of its own copies its output to the log and the display. The runner's main thread waits for it and signals
+    it.
     """
 
     def __init__(self, start: Start, show: ShowLine) -> None:

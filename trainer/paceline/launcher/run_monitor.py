@@ -48,7 +48,10 @@ EXIT_NOT_REPORTED = (
 
 
 class RunMonitor:
-    """The monitor of one attempt. It polls the status and detects failures, interrupts and exceeded limits."""
+    """The monitor of one attempt. It polls the status and detects failures, interrupts and exceeded limits.
+
+    The main thread watches the processes and decides. The `status` thread fetches /status and shows the progress.
+    """
 
     def __init__(self, history: RunHistory, processes: RunProcesses, display: Display, interrupts: Interrupts) -> None:
         self._history = history

@@ -8,7 +8,10 @@ from contextlib import contextmanager
 
 
 class BoundedConnections:
-    """A set of at most `most` connections, each kept for at least `seconds`. `ended` is called on each eviction."""
+    """A set of at most `most` connections, each kept for at least `seconds`. `ended` is called on each eviction.
+
+    The acceptor's thread and the connections' own threads add and remove them.
+    """
 
     def __init__(self, most: int, seconds: float, ended: Callable[[], None]) -> None:
         self._most = most

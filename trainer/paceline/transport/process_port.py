@@ -24,7 +24,10 @@ LAST = (1 << 31) - 1  # The highest file descriptor.
 
 
 class ProcessPort:
-    """A port that a process opens so that others can check whether it is alive. It never sends data."""
+    """A port that a process opens so that others can check whether it is alive. It never sends data.
+
+    The `process-port` thread only holds the socket, until the process exits.
+    """
 
     def __init__(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

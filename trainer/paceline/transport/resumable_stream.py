@@ -81,7 +81,10 @@ class ResumableSender:
 
 
 class ResumableReceiver:
-    """The receiving side of one stream. Each frame is handled once and in order, whichever connection carries it."""
+    """The receiving side of one stream. Each frame is handled once and in order, whichever connection carries it.
+
+    The threads of a broken connection and of its successor may both deliver frames, and take turns under `lock`.
+    """
 
     def __init__(self) -> None:
         self.received = 0  # The number of the last frame.

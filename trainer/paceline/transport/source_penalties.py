@@ -15,7 +15,10 @@ MAX_ADDRESSES = 4096  # Addresses tracked; the oldest are dropped.
 
 
 class SourcePenalties:
-    """The penalties of one listener. Each address may make `free` short-lived connections before it is delayed."""
+    """The penalties of one listener. Each address may make `free` short-lived connections before it is delayed.
+
+    The acceptor's thread asks for an address's delay, and each connection's thread records its end.
+    """
 
     def __init__(self, free: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._free = free

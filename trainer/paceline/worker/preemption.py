@@ -32,7 +32,11 @@ log = logging.getLogger("paceline")
 
 
 class Preemption:
-    """One worker's SIGTERM handling. It does nothing if the script installs its own handler, before or after."""
+    """One worker's SIGTERM handling. It does nothing if the script installs its own handler, before or after.
+
+    The `preemption` thread waits for the signal, and another polls the server until the checkpoint is saved. The
+    training thread blocks in `hold` meanwhile.
+    """
 
     def __init__(self, launch: Launch, abort: Callable[[], None]) -> None:
         self._abort = abort  # Sends the remaining step reports.

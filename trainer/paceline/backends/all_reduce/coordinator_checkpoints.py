@@ -24,7 +24,10 @@ from paceline_core.launch import Launch
 
 
 class CoordinatorCheckpoints(CheckpointController):
-    """The coordinator's checkpointing. Raises CheckpointDamaged or UsageError if the training cannot resume."""
+    """The coordinator's checkpointing. Raises CheckpointDamaged or UsageError if the training cannot resume.
+
+    Each store connection's thread asks for its worker, and the first to ask about a step decides under the lock.
+    """
 
     def __init__(
         self,

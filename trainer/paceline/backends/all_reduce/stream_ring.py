@@ -44,7 +44,10 @@ class Reduction:
 
 
 class StreamRing:
-    """One worker's part of the ring. All workers start the same reductions in the same order."""
+    """One worker's part of the ring. All workers start the same reductions in the same order.
+
+    The caller's thread queues reductions and waits for them. The ring's own thread runs them, and alone uses the links.
+    """
 
     def __init__(self, links: RingLinks, rank: int, workers: int) -> None:
         self._links = links

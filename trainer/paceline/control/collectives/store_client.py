@@ -29,7 +29,10 @@ class CallSite(NamedTuple):
 
 
 class StoreClient:
-    """A client whose requests are all safe to retry. The methods raise PeerLost or UsageError, as the store does."""
+    """A client whose requests are all safe to retry. The methods raise PeerLost or UsageError, as the store does.
+
+    The script's threads take turns, one request at a time, so a collective blocks the others.
+    """
 
     def __init__(
         self, launch: Launch, connect_timeout: float | None = None, call_site: Callable[[], CallSite] = CallSite

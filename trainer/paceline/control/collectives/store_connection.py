@@ -22,7 +22,10 @@ MARGIN_SECONDS = 15.0  # The server must time out first, because its error names
 
 
 class StoreConnection:
-    """One connection to the store on shard 0 or the coordinator. It is opened on demand, and reopened if it breaks."""
+    """One connection to the store on shard 0 or the coordinator. It is opened on demand, and reopened if it breaks.
+
+    Threads take turns, one request at a time.
+    """
 
     def __init__(self, launch: Launch, timeout: Limit, connect_timeout: float | None = None) -> None:
         self._launch = launch

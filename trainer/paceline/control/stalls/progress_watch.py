@@ -32,7 +32,11 @@ log = logging.getLogger("paceline")
 
 
 class ProgressWatch:
-    """The watch of one worker. Progress is a change of phase or a new collective, so an evaluation can count too."""
+    """The watch of one worker. Progress is a change of phase or a new collective, so an evaluation can count too.
+
+    The training thread starts and stops it, the `progress` thread samples for the watchdog, and HTTP threads call
+    `stacks`.
+    """
 
     def __init__(self, launch: Launch, clock: PhaseClock) -> None:
         self._launch = launch

@@ -56,7 +56,10 @@ class Display(Protocol):
 
 
 class TextDisplay:
-    """A human-readable display: a live table on a terminal, and plain lines otherwise."""
+    """A human-readable display: a live table on a terminal, and plain lines otherwise.
+
+    Each process's output thread writes lines, the `status` thread writes the progress, and the main thread the rest.
+    """
 
     def __init__(self) -> None:
         self._console = standard_console()
@@ -165,7 +168,10 @@ class TextDisplay:
 
 
 class JsonDisplay:
-    """A machine-readable display: one JSON object per line on standard output."""
+    """A machine-readable display: one JSON object per line on standard output.
+
+    The same threads as in `TextDisplay` write to it, one object at a time.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

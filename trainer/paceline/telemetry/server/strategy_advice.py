@@ -18,7 +18,10 @@ log = logging.getLogger("paceline")
 
 
 class StrategyAdvice:
-    """The latest strategy advice. `mode` is the training's current mode, and `knobs` its behaviour."""
+    """The latest strategy advice. `mode` is the training's current mode, and `knobs` its behaviour.
+
+    The threads that build /status call `current`, and the `advice` thread makes the estimate.
+    """
 
     def __init__(self, mode: str, knobs: Knobs) -> None:
         self._mode = mode

@@ -20,7 +20,10 @@ log = logging.getLogger("paceline")
 
 
 class ReportedValues:
-    """The names that were reported or warned about. The methods are thread-safe."""
+    """The names that were reported or warned about.
+
+    Any of the script's threads may report.
+    """
 
     def __init__(self) -> None:
         self._known: set[str] = set()

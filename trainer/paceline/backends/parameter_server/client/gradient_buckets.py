@@ -71,7 +71,11 @@ class Finished(NamedTuple):
 
 
 class GradientBuckets:
-    """This worker's gradients, divided into the plan's buckets."""
+    """This worker's gradients, divided into the plan's buckets.
+
+    Autograd's threads, one for each device, queue buckets during backward(). The training thread calls `finish`
+    afterwards.
+    """
 
     def __init__(
         self,

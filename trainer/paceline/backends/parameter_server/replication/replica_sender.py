@@ -26,7 +26,10 @@ Exchange = Callable[[Channel, Header], None]
 
 
 class ReplicaConnection:
-    """One connection to the next server, reopened when it breaks. `interrupt` ends every wait."""
+    """One connection to the next server, reopened when it breaks. `interrupt` ends every wait.
+
+    One sending thread makes the exchanges, and the server's main thread interrupts them.
+    """
 
     def __init__(self, launch: Launch) -> None:
         self._launch = launch

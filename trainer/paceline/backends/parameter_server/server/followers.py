@@ -31,7 +31,10 @@ Saved = Callable[[int, PartReport], None]  # Takes the shard and its report.
 
 
 class Follower:
-    """Shard 0's state for one follower. It survives reconnects."""
+    """Shard 0's state for one follower. It survives reconnects.
+
+    The threads of its two connections update it, and the main thread reads it.
+    """
 
     def __init__(self) -> None:
         self.arrivals = ResumableReceiver()

@@ -14,6 +14,8 @@ class IncomingPush:
 
     A complete push is never written again, however often it is resent. From then on its buffer belongs to the executor,
     which first sums it and then stores the reply in it.
+
+    The thread of each of the worker's connections adds its own buckets, and the last to commit passes the push on.
     """
 
     def __init__(self, buckets: int, connections: int) -> None:

@@ -110,7 +110,11 @@ def _entry(row: Sequence[str]) -> Entry:
 
 
 class Sequencer:
-    """The sequencer of one optimizer group: it collects arrivals, runs the state machine and issues orders."""
+    """The sequencer of one optimizer group: it collects arrivals, runs the state machine and issues orders.
+
+    It has no thread. Whichever thread brings an event runs the state machine and calls `issue`, under the lock, so
+    orders are issued one at a time.
+    """
 
     def __init__(self, machine: Machine, shards: int, issue: Callable[[Event, Sequence[Action]], None]) -> None:
         self._machine = machine

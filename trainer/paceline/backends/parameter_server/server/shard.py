@@ -61,7 +61,11 @@ class Push:
 
 
 class Shard:
-    """One parameter server's tensors for one optimizer group."""
+    """One parameter server's tensors for one optimizer group.
+
+    Connection threads fill the workers' buffers and send replies. Only the executor thread and its pool update the
+    parameters and the optimizer state.
+    """
 
     def __init__(
         self,
