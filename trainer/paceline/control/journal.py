@@ -39,6 +39,10 @@ SAVE_ANSWERS = 256  # Kept for workers that are behind, which is at most one ans
 Named = TypeVar("Named", FirstValue, CompareText)
 
 
+class WorkersMet(Message, frozen=True, tag_field="op", tag="met"):
+    """The fact that all workers have passed the first rendezvous."""
+
+
 class RingFormed(Message, frozen=True, tag_field="op", tag="regroup"):
     """The newest ring that this worker has joined, and the missing workers with the first incarnation to admit."""
 
@@ -62,11 +66,11 @@ class ValuesReported(Message, frozen=True, tag_field="op", tag="reported"):
 class WeightsReported(Message, frozen=True, tag_field="op", tag="weights"):
     """An optimizer group's newest checksums."""
 
-    checksums: Checksums
+    checksums: Checksums = msgspec.field(name="told")
 
 
 Entry = (
-    Meet
+    WorkersMet
     | RingFormed
     | SetKey
     | AddToKey
@@ -125,7 +129,7 @@ class Journal:
                 case StepEnded():
                     self._saves.append(StepAnswered(request.step, answer))
                 case Meet():
-                    self._put(request)
+                    self._put(WorkersMet())
 
     def reported(self, values: Mapping[str, Number]) -> None:
         """Record values that the script reported."""

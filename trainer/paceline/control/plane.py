@@ -39,6 +39,7 @@ class ControlPlane:
         self.statistics = TrainingStatistics(launch, instruments, self.membership, self.history)
         self.started = time.monotonic()
         self.finished = False
+        self.absent = set[int]()  # The workers that were lost or disconnected at the last poll.
         self.servers_end = False  # A server is terminating, so the whole training will restart.
         self.has_gathered = False  # Workers have made a collective call.
         self._can_replay_calls = True  # A replacement could replay those calls.
@@ -61,6 +62,11 @@ class ControlPlane:
     def can_resume(self, worker: int) -> bool:
         """Return True if a replacement could get to where this worker is."""
         return worker_loss.can_resume(self.membership.members[worker], self.situation())
+
+    def poll_absence(self) -> None:
+        """Record which workers are absent. This stops when the training fails, so the final status shows the cause."""
+        _, self.absent = self.membership.presence(0.0)
+        self.statistics.absent(self.absent)
 
     def workers_meet(self, native: bool) -> None:
         """Record that a ring's workers are meeting. `native` means that the script uses torch.distributed itself."""
@@ -101,5 +107,5 @@ class ControlPlane:
     def end(self) -> None:
         """Mark the training as over."""
         if not self.finished:
-            self.finished = True
             self.statistics.end()
+            self.finished = True

@@ -74,7 +74,7 @@ class ServerShell(ABC):
             self.membership.rest(TICK_SECONDS)
             while not self._poll():
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
-                self.statistics.absent(self.membership.presence(0.0)[1])
+                self.plane.poll_absence()
                 self.stalls.poll()
                 self.membership.rest(TICK_SECONDS)
             if self.first and self._has_trained_nothing():

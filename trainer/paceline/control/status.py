@@ -25,7 +25,7 @@ def current(plane: ControlPlane) -> dict[str, Any]:
     measured = plane.statistics.to_json(is_running=not finished)
     membership = plane.membership
     situation = plane.situation()
-    _, away = membership.presence(0.0)
+    away = plane.absent
     losses = plane.finiteness.losses
     workers = [
         entry | _record(membership.members[worker], situation, worker in away, losses.get(worker))

@@ -97,7 +97,7 @@ class FirstValue(Request[str], frozen=True, tag="first"):
 
     name: str
     value: Value
-    waits_for: str  # The call in which worker 0 sends it, for an error message.
+    waits_for: str = ""  # The call in which worker 0 sends it, for an error message.
 
 
 class CompareText(Request[int | None], frozen=True, tag="agree"):

@@ -1,6 +1,7 @@
 """Typed payloads of control frames. Each package declares its own messages as subclasses of `Message`.
 
 `frames.from_json` bounds a payload's size and elements first, and `parse` then checks it against the message's fields.
+A field's name on the wire is part of `frames.WIRE_VERSION`, so a renamed field declares its old name.
 """
 
 import sys
@@ -68,7 +69,7 @@ def _number(_: type, value: Any) -> Number:
 
 
 def _scalar(value: object) -> object:
-    """Convert a subclass of a scalar, such as a NumPy float among an optimizer's settings."""
+    """Convert a subclass of a scalar, such as a `Number`, a `Limit` or a NumPy float among an optimizer's settings."""
     for base in (float, int, str):
         if isinstance(value, base):
             return base(value)

@@ -348,8 +348,10 @@ class Training:
         resume = self.resume
         if resume.is_before_position or resume.phase is Phase.REPLAYING or self.store_client.is_alone or not self._own:
             return None
-        host = self.trainer or ResumeHost()
-        return (host.rounds.steps if host.rounds else 0) or sum(group.number for group in host.groups)
+        trainer = self.trainer
+        if trainer is None:
+            return 0
+        return (trainer.rounds.steps if trainer.rounds else 0) or sum(group.number for group in trainer.groups)
 
     def _position_reached(self) -> None:
         self.resume.position_reached()

@@ -33,7 +33,7 @@ def test_merged_buffers_are_excluded_from_clipping() -> None:
     model = torch.nn.BatchNorm1d(3)
     signature = describe(model, outer_optimizer(PLAIN, list(model.parameters()), [model.running_var]))
     shard = Shard(signature, 0, 1, 1 << 20)
-    shard.without_norm = frozenset({2})
+    shard.exempt_from_clipping({2})
     for leaf in shard.leaves[0]:
         leaf.grad = torch.ones(3)
     assert shard.squares(0) == pytest.approx(6)

@@ -156,7 +156,7 @@ class Coordinator(ServerShell):
             return lambda entries: [take(worker, entry) for worker, entry in entries]
 
         return {
-            requests.Meet: for_each(lambda *_: self._restore_started()),
+            journal.WorkersMet: for_each(lambda *_: self._restore_started()),
             journal.RingFormed: self._restore_ring,
             requests.SetKey: for_each(lambda _, entry: store.keys.set(entry.key, entry.value)),
             requests.AddToKey: for_each(lambda _, entry: store.keys.add(entry.key, entry.amount)),

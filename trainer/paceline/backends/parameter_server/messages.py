@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from paceline.checkpoint.storage import folder_probe
 from paceline.control.messages import ModelHello
 from paceline.transport.messages import Hello, Message
 
@@ -76,8 +77,9 @@ class OrdersHello(Hello, frozen=True):
 class OrdersReady(Message, frozen=True):
     """The answer to `OrdersHello`."""
 
-    start_step: int = 0  # Every shard must resume from the checkpoint of this step.
-    probe: str | None = None  # What every shard must find in the checkpoint folder.
+    # Every shard must resume from the checkpoint of this step, and find the probe in the checkpoint folder.
+    start_step: int = msgspec.field(default=0, name="begins_at")
+    probe: str | None = msgspec.field(default=None, name=folder_probe.KEY)
 
 
 class ArrivalsReady(Message, frozen=True):
@@ -86,7 +88,7 @@ class ArrivalsReady(Message, frozen=True):
     received: int
 
 
-class Order(Message, frozen=True):
+class Order(Message, frozen=True, omit_defaults=False):
     """An event of the state machine and, in an ORDER, the actions that it caused. Each has its class in `type`."""
 
     group: int = msgspec.field(name="pair")

@@ -13,7 +13,7 @@ MAX_NUMBER = 2**53
 Duration = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
-class IdleReport(Message, frozen=True):
+class IdleReport(Message, frozen=True, omit_defaults=False):
     """One worker's state, with durations on its own clock."""
 
     seconds: Duration  # Since it last changed its phase or issued a collective.

@@ -11,10 +11,9 @@ from contextlib import suppress
 from typing import Any
 
 from paceline.control.acceptor import Handler
-from paceline.control.journal import Entry, RingFormed
+from paceline.control.journal import Entry, RingFormed, WorkersMet
 from paceline.control.membership import Membership, worker_names
 from paceline.control.messages import ModelHello
-from paceline.control.store_requests import Meet
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
 from paceline.transport.messages import JournalPart, parse
@@ -92,7 +91,7 @@ class ReturningWorkers:
             if self._membership.is_newest(hello.worker, hello.incarnation):
                 self._journals[hello.worker] = entries
                 self._learn_ring(entries)
-                if any(isinstance(entry, Meet) for entry in entries):
+                if any(isinstance(entry, WorkersMet) for entry in entries):
                     self._met = self._met or time.monotonic()
                     self._learn_model(request)
         self.poll()
@@ -122,6 +121,10 @@ def _read_journal(channel: Channel) -> list[Entry]:
     more = True
     while more:
         part = parse(channel.control(FrameKind.AGAIN), JournalPart)
-        entries += parse(part.entries, list[Entry])
+        for entry in part.entries:
+            try:
+                entries += parse([entry], list[Entry], "journal entry")
+            except ProtocolError as error:  # The others may be enough.
+                log.warning("could not restore all of the previous coordinator's state: %s", error)
         more = part.more
     return entries

@@ -58,7 +58,7 @@ class ShardUpdate(Replica, frozen=True, tag="update"):
     shared: SharedState
 
 
-class WorkerSnapshot(Replica, frozen=True, tag="place"):
+class SnapshotCopy(Replica, frozen=True, tag="place"):
     """A worker's snapshot, from shard 0."""
 
     worker: int
@@ -73,7 +73,7 @@ class WorkerLeft(Replica, frozen=True, tag="left"):
     worker: int
 
 
-ANY_REPLICA: Any = WholeShard | ShardUpdate | WorkerSnapshot | WorkerLeft
+ANY_REPLICA: Any = WholeShard | ShardUpdate | SnapshotCopy | WorkerLeft
 
 
 def send_all(

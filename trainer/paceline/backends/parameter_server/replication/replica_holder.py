@@ -14,9 +14,9 @@ from paceline.backends.parameter_server.replication.replica_frames import (
     ANY_REPLICA,
     Replica,
     ShardUpdate,
+    SnapshotCopy,
     WholeShard,
     WorkerLeft,
-    WorkerSnapshot,
 )
 from paceline.backends.parameter_server.server.prepared_update import Changes, PreparedUpdate
 from paceline.backends.parameter_server.server.shard import Shard
@@ -132,7 +132,7 @@ class ReplicaHolder:
                 self._take_all(channel, message.group, message.version)
             case ShardUpdate():
                 self._take_update(channel, message)
-            case WorkerSnapshot() | WorkerLeft():
+            case SnapshotCopy() | WorkerLeft():
                 self._take_state(channel, message)
 
     def _check_open(self) -> None:
@@ -173,7 +173,7 @@ class ReplicaHolder:
             channel.reply(FrameKind.READY)
             replica.settle(version - 1)
 
-    def _take_state(self, channel: Channel, message: WorkerSnapshot | WorkerLeft) -> None:
+    def _take_state(self, channel: Channel, message: SnapshotCopy | WorkerLeft) -> None:
         worker = message.worker
         if self.of != 0:
             raise ProtocolError("unexpected", f"ps-{self.of} sent a worker's state, which only ps-0 may do")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from paceline.backends.parameter_server.replication import replica_frames
-from paceline.backends.parameter_server.replication.replica_frames import SharedState, WorkerLeft, WorkerSnapshot
+from paceline.backends.parameter_server.replication.replica_frames import SharedState, SnapshotCopy, WorkerLeft
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.gradient_norm import REPLICATED, Key
 from paceline.backends.parameter_server.server.prepared_update import Interrupted, PreparedUpdate
@@ -164,14 +164,14 @@ class SnapshotSender:
 
     def __init__(self, launch: Launch) -> None:
         self._connection = ReplicaConnection(launch)
-        self._waiting: dict[tuple[type, int], tuple[WorkerSnapshot | WorkerLeft, bytes]] = {}
+        self._waiting: dict[tuple[type, int], tuple[SnapshotCopy | WorkerLeft, bytes]] = {}
         self._news = threading.Condition()
         self._ended = False
         threading.Thread(target=self._run, name="snapshots", daemon=True).start()
 
     def store(self, header: Header, data: bytes) -> None:
         """Queue a worker's snapshot. Empty `data` means that no replacement can resume from its snapshots."""
-        self._put(WorkerSnapshot(header.worker, header.incarnation, header.step, header.bucket), data)
+        self._put(SnapshotCopy(header.worker, header.incarnation, header.step, header.bucket), data)
 
     def left(self, worker: int, data: bytes) -> None:
         """Queue the final state of a worker that has finished."""
@@ -184,7 +184,7 @@ class SnapshotSender:
             self._news.notify_all()
         self._connection.interrupt()
 
-    def _put(self, message: WorkerSnapshot | WorkerLeft, data: bytes) -> None:
+    def _put(self, message: SnapshotCopy | WorkerLeft, data: bytes) -> None:
         with self._news:
             self._waiting[type(message), message.worker] = message, data
             self._news.notify_all()
@@ -204,7 +204,7 @@ class SnapshotSender:
             log.warning("stopped replicating worker snapshots to the next server: %r", error)
 
 
-def _send(channel: Channel, head: Header, message: WorkerSnapshot | WorkerLeft, data: bytes) -> None:
-    kind = FrameKind.KEPT if isinstance(message, WorkerSnapshot) else FrameKind.SNAPSHOT
+def _send(channel: Channel, head: Header, message: SnapshotCopy | WorkerLeft, data: bytes) -> None:
+    kind = FrameKind.KEPT if isinstance(message, SnapshotCopy) else FrameKind.SNAPSHOT
     channel.send_json(head, message)
     channel.send(Header(kind, head.training, worker=head.worker), (memoryview(data),))

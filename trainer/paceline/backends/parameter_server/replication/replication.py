@@ -149,7 +149,7 @@ class Replication:
                 checkpoints.close()
                 return RescuedFiles(self._write(lost, orders.versions))
             except Exception as error:  # The leader receives the error and logs it.
-                return RescuedFiles([], f"ps-{self._launch.ordinal}: {error}")
+                return RescuedFiles(error=f"ps-{self._launch.ordinal}: {error}")
 
         result = meeting.attend(self._launch, lowest, report, write, self._timeout, self._launch.step_limit)
         if result.error:
@@ -236,4 +236,4 @@ def _checked_files(report: RescuedFiles) -> list[StoredFile]:
             check_file(file, int(file.name.partition(".")[0].removeprefix("ps-")))
     except ValueError as error:
         raise PeerLost(f"another server sent a malformed report: {error}") from error
-    return report.files
+    return list(report.files)

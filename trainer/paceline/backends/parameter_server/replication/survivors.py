@@ -6,8 +6,10 @@ the files, and is notified when the checkpoint is complete.
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
+
+import msgspec
 
 from paceline.backends.parameter_server.replication.agreement import Reached
 from paceline.checkpoint.manifest import StoredFile
@@ -39,15 +41,15 @@ class RescueOrders(Message, frozen=True):
 class RescuedFiles(Message, frozen=True):
     """The files that a survivor has written, or why it could not."""
 
-    files: list[StoredFile]
+    files: Sequence[StoredFile] = ()
     error: str | None = None
 
 
-class RescueResult(Message, frozen=True):
+class RescueResult(Message, frozen=True, omit_defaults=False):
     """The step that was saved, if any, or why the rescue failed."""
 
     step: int | None = None
-    error: str = ""
+    error: str = msgspec.field(default="", name="why")
 
 
 class RescueRendezvous:
