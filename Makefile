@@ -11,7 +11,7 @@ CONSTRAINTS := .ci/constraints.txt
 PINS = $(addprefix --constraint ,$(CONSTRAINTS))
 LOWEST_TORCH := 2.8.0
 # Tests of what that version lacks: an optimizer, devices written in Python, and a separate timeout for connecting.
-LOWEST_LACKS := Muon or simulated or on_a_device or test_on_device or test_device_ or dies_while_it_joins or another_dies_meanwhile
+LOWEST_LACKS := Muon or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
 PARALLEL := -n $(JOBS) --dist worksteal

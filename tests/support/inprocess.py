@@ -1,4 +1,4 @@
-"""A parameter server and its workers in threads of this process, and a bad connection between them."""
+"""An in-process parameter server and workers, and a relay that cuts their connections."""
 
 import random
 import secrets
@@ -58,7 +58,7 @@ def launch(
 
 
 def end_at_once(process: ParameterService | Coordinator) -> None:
-    """As two SIGTERMs do, a while after each other: the first may have it wait for a checkpoint."""
+    """Stop the process with two separate SIGTERMs, since the first may only start a checkpoint."""
     process.termination.on_signal()
     process.termination._first -= limits.SAME_ORDER_SECONDS
     process.termination.on_signal()
@@ -106,7 +106,7 @@ class Trainee:
             self.optimizer.step()
 
     def vanish(self) -> None:
-        """As a process that is killed: connections end without a word."""
+        """Close all connections without leaving, as a killed process does."""
         self.session.control._stop.set()
         self.session.control._wake.set()
         self.session.control._thread.join()  # In the middle of a turn, it would reconnect.
@@ -151,7 +151,7 @@ class Cutting:
 
     @property
     def sent(self) -> list[bytearray]:
-        """What the client sent on each connection."""
+        """Return the bytes that the client sent on each connection."""
         return [each.sent for each in self.relayed]
 
     def _accept(self) -> None:
@@ -228,7 +228,7 @@ class Relayed:
         self.end(cut)
 
     def end(self, cut: bool) -> None:
-        """End both sides, with a reset if it is `hard`; who waits in one of them comes back."""
+        """Close both sides, with a TCP reset if `hard` is set, and unblock the copying threads."""
         with self.lock:
             if self.over:
                 return

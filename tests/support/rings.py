@@ -31,14 +31,14 @@ _seeding = threading.Lock()
 
 
 def seeded(seed: int, build: Callable[[], Any]) -> Any:
-    """What `build` makes from this seed: the generator is one for all threads."""
+    """Call `build` with this seed, under a lock because all threads share the generator."""
     with _seeding:
         torch.manual_seed(seed)
         return build()
 
 
 class Worker:
-    """One of them: `distribute` as paceline.distribute() with topology AllReduce."""
+    """A ring worker whose `distribute` mirrors paceline.distribute() with topology AllReduce."""
 
     def __init__(self, rank: int, group: Any, gradients: Gradients) -> None:
         self.rank, self.group, self._gradients = rank, group, gradients
@@ -51,11 +51,11 @@ class Worker:
         names = [info.name for info in describe(model, optimizer).parameters]
         observer = Observer(model, trained_parameters(optimizer), self.clock, InjectedDelay(None), self._begins(model))
         policy = BucketPolicy.of(self._gradients, self.group.size())
-        made = make_ring_optimizer(
+        ring_optimizer = make_ring_optimizer(
             model, optimizer, names, self._known, self.group, self._gradients, policy, self, Waiting(observer)
         )
-        self.pairs.append(made)
-        return made
+        self.pairs.append(ring_optimizer)
+        return ring_optimizer
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -70,7 +70,7 @@ class Worker:
         pass
 
     def not_finite(self, pair: RingOptimizer, name: str, own: str | None) -> None:
-        """The update is left out."""
+        """Skip the update."""
 
     def after_update(self, pair: RingOptimizer, skipped: bool) -> None:
         self.updates += 1
@@ -91,7 +91,7 @@ def together(
     streams: bool = True,
     **gradients: Any,
 ) -> list[Any]:
-    """What `work` gives on each worker. Small buckets, so that there are several."""
+    """Run `work` on each worker and return the results; buckets are small so that there are several."""
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     file = str(folder / uuid.uuid4().hex)
     found: list[Any] = [None] * workers
@@ -134,9 +134,9 @@ def weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 
 def by_one(make: Callable[[], Any], step: Callable[..., None], steps: int, workers: int) -> dict[str, torch.Tensor]:
-    """The same by one process: `step(model, rank, number)` makes gradients; their mean is applied.
+    """Return reference weights from one process that averages the gradients of `step(model, rank, number)`.
 
-    Each worker's forward runs on a copy, as each has buffers of its own; worker 0's are kept.
+    Each worker's forward pass runs on its own copy of the model, and worker 0's buffers are kept.
     """
     model, optimizer = make()
     for number in range(steps):
@@ -144,8 +144,8 @@ def by_one(make: Callable[[], Any], step: Callable[..., None], steps: int, worke
         for rank, each in enumerate(copies):
             each.zero_grad()
             step(each, rank, number)
-        for place, parameter in enumerate(model.parameters()):
-            gradients = [list(c.parameters())[place].grad for c in copies]
+        for index, parameter in enumerate(model.parameters()):
+            gradients = [list(c.parameters())[index].grad for c in copies]
             known = [g for g in gradients if g is not None]
             parameter.grad = None
             if known:

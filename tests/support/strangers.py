@@ -1,4 +1,4 @@
-"""Whoever may knock at a server: with which certificate, and as whom. Each over TLS, and where that is none plain."""
+"""Peers with valid and invalid certificates and claimed roles, for authorization tests."""
 
 import ssl
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ class Stranger:
 
 
 def strangers(tls: bool) -> list[Stranger]:
-    """The roles of the matrix. A worker has number 0, a server number 1; the training has no worker or server 2."""
+    """Return the peers to test: worker 0 and server 1 are valid, and ordinal 2 does not exist."""
     if not tls:
         return [
             Stranger("worker", None, "worker", 0),
@@ -58,7 +58,7 @@ def strangers(tls: bool) -> list[Stranger]:
 
 
 def may_open(stranger: Stranger, channel: str, tls: bool) -> bool:
-    """What the table says: `CONNECTIONS` of paceline/transport/connections.py."""
+    """Return whether `CONNECTIONS` in paceline/transport/connections.py allows this peer the channel."""
     kind = CONNECTIONS.get(channel)
     known = stranger.ordinal < 2 and stranger.training == TRAINING and not stranger.asks_nobody
     own = f"{'worker' if stranger.says == 'worker' else 'ps'}-{stranger.ordinal}"
@@ -67,7 +67,7 @@ def may_open(stranger: Stranger, channel: str, tls: bool) -> bool:
 
 
 def connect(stranger: Stranger, address: str, credentials: Path) -> Channel:
-    """Raises PacelineError or OSError when the server does not even shake hands."""
+    """Connect as this peer, raising PacelineError or OSError if the handshake fails."""
     if not stranger.asks_nobody:
         folder = None if stranger.certificate is None else str(credentials / stranger.certificate)
         return endpoint.connect(address, stranger.training, "ps-0", folder, 0, 10)
@@ -90,7 +90,7 @@ def send(channel: Channel, header: Header) -> None:
 
 
 def answers(channel: Channel) -> bool:
-    """Whether a frame comes back, and not the end of the connection."""
+    """Return whether the server sends a frame instead of closing the connection."""
     try:
         channel.header()
     except (PacelineError, EOFError):

@@ -18,7 +18,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background
 
 @pytest.fixture(scope="session", autouse=True)
 def _everybody_may_knock_often() -> Iterator[None]:
-    """Tests try a thousand wrong things from one address, for which servers in their process make nobody wait."""
+    """Disable the per-address penalty of in-process servers, because tests send many bad requests from one address."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(acceptor, "FREE_SHORT", 10**9)
         yield
@@ -49,11 +49,11 @@ def run(tmp_path: Path) -> Iterator[Run]:
     """Run a script under a manifest: run(script, "--flag", strategy=..., workers=...)."""
     count = 0
 
-    def go(script: str, *arguments: str, name: str = "run", **asked: Any) -> Outcome:
+    def go(script: str, *arguments: str, name: str = "run", **options: Any) -> Outcome:
         nonlocal count
         count += 1
         folder = tmp_path / f"{name}-{count}"
-        file = write(tmp_path, script, manifest(["python", "train.py"], **asked))
+        file = write(tmp_path, script, manifest(["python", "train.py"], **options))
         done = subprocess.run(
             command(file, folder, *arguments),
             cwd=tmp_path,
@@ -72,10 +72,10 @@ def run(tmp_path: Path) -> Iterator[Run]:
 def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
     """Return the outcome of an undisturbed run, made only once: reference(manifest, script, VARIABLE="value")."""
 
-    def outcome(asked: dict[str, Any], script: str, **variables: str) -> Outcome:
+    def outcome(training: dict[str, Any], script: str, **variables: str) -> Outcome:
         def make(folder: Path) -> None:
             done = subprocess.run(
-                command(write(folder, script, asked), folder / "run"),
+                command(write(folder, script, training), folder / "run"),
                 cwd=folder,
                 env=environment() | {"SEEN": str(folder / "seen")} | variables,
                 stdout=subprocess.PIPE,
@@ -86,7 +86,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
             assert done.returncode == 0, done.stdout
             (folder / "output").write_text(done.stdout)
 
-        folder = made_once(tmp_path_factory, [asked, script, variables], make)
+        folder = made_once(tmp_path_factory, [training, script, variables], make)
         return Outcome(0, (folder / "output").read_text(), folder / "run")
 
     return outcome

@@ -1,12 +1,12 @@
-"""What a test leaves running is not heard by the next."""
+"""Threads that a test leaves running do not affect the next test."""
 
 from tests.support.inprocess import Served, Trainee, train
 from tests.support.leftover_threads import HALTED, leaving_threads
 from tests.support.runs import eventually
 
 
-def test_a_worker_that_was_left_does_not_join_the_next_server_at_its_port() -> None:
-    """Else its model would be the one with which that server compares all others."""
+def test_leftover_worker_does_not_join_the_next_server() -> None:
+    """Otherwise the server would compare all other workers' models with the leftover one."""
     with leaving_threads():
         first = Served()
         control = Trainee(first.address, width=8).session.control

@@ -1,6 +1,6 @@
-"""Every thread's end is noticed: its error reaches whoever waits, or nothing changes and a line says so.
+"""An error in any thread reaches whoever waits for it, or is logged while training continues.
 
-The table is compared with the code: a thread that is new needs a row.
+The table is compared with the source, so a new thread needs a row.
 """
 
 import os
@@ -47,7 +47,7 @@ from tests.support.runs import eventually
 from tests.support.trainer.messages import reported_step
 
 SOURCE = Path(__file__).parents[2] / "trainer/paceline"
-TOLD, GOES_ON = "the worker ends with the error's text", "the training goes on"
+RAISED, LOGGED = "the worker ends with the error's text", "the training goes on"
 NOTICED_SECONDS = 60
 Patch = pytest.MonkeyPatch
 
@@ -57,7 +57,7 @@ def raises(*_: Any, **__: Any) -> Any:
 
 
 def once(method: Callable[..., Any]) -> Callable[..., Any]:
-    """The method, which raises the first time."""
+    """Wrap the method so that its first call raises."""
     calls: list[int] = []
 
     def call(*arguments: Any) -> Any:
@@ -76,19 +76,23 @@ def execute(self: Ordering, *arguments: Any) -> None:
 ORIGINAL = Ordering.execute
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("backends/parameter_server/service.py", "self._listen"): (lambda p: p.setattr(Ordering, "execute", execute), TOLD),
-    ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), TOLD),
-    ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), GOES_ON),
-    ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), TOLD),
-    ("checkpoint/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), GOES_ON),
-    ("checkpoint/commit.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), GOES_ON),
-    ("backends/parameter_server/client/shard_connection.py", "self._run"): (
-        lambda p: p.setattr(ShardConnection, "_send_early", raises), TOLD,
+    ("backends/parameter_server/service.py", "self._listen"): (
+        lambda p: p.setattr(Ordering, "execute", execute),
+        RAISED,
     ),
-    ("control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), GOES_ON),
-    ("telemetry/http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), GOES_ON),
-}  # fmt: skip
-BY_THEMSELVES = {  # each has a test of its own below
+    ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), RAISED),
+    ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), LOGGED),
+    ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), RAISED),
+    ("checkpoint/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), LOGGED),
+    ("checkpoint/commit.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), LOGGED),
+    ("backends/parameter_server/client/shard_connection.py", "self._run"): (
+        lambda p: p.setattr(ShardConnection, "_send_early", raises),
+        RAISED,
+    ),
+    ("control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), LOGGED),
+    ("telemetry/http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), LOGGED),
+}
+TESTED_SEPARATELY = {  # each has a test of its own below
     ("_torch/gloo_sockets.py", "self._sample"),
     ("control/server_line.py", "self._listen"),
     ("backends/parameter_server/server/round_calls.py", "self._call"),
@@ -117,19 +121,19 @@ def test_every_thread_is_in_the_table() -> None:
         for path in SOURCE.rglob("*.py")
         for target in re.findall(r"\bThread\((?:target=)?([\w.]*)", path.read_text())
     }
-    assert found == IN_A_TRAINING.keys() | BY_THEMSELVES
+    assert found == IN_A_TRAINING.keys() | TESTED_SEPARATELY
 
 
 def a_training_of_two_servers(
     folder: Path, before_its_end: Callable[[], None] = lambda: None
 ) -> tuple[list[Served], Exception | None]:
-    """The servers when it is over, and what the worker's error was."""
-    asked = {"shards": 2, "checkpoint": {"everySteps": 1}}
-    first = Served(folder, **asked)
-    servers = [first, Served(folder, ordinal=1, addresses=first.address, **asked)]
+    """Run a training and return its servers and the worker's error."""
+    options = {"shards": 2, "checkpoint": {"everySteps": 1}}
+    first = Served(folder, **options)
+    servers = [first, Served(folder, ordinal=1, addresses=first.address, **options)]
     error = None
     try:
-        trainee = Trainee(",".join(s.address for s in servers), **asked)
+        trainee = Trainee(",".join(s.address for s in servers), **options)
         trainee.steps(range(3))
         before_its_end()
         trainee.session.leave()
@@ -145,7 +149,7 @@ def a_training_of_two_servers(
 
 
 @pytest.mark.parametrize("thread", IN_A_TRAINING, ids=lambda t: f"{t[0]}-{t[1]}")
-def test_an_error_in_it_is_noticed(
+def test_thread_error_is_raised_or_logged(
     thread: tuple[str, str], tmp_path: Path, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
 ) -> None:
     damage, expected = IN_A_TRAINING[thread]
@@ -155,11 +159,11 @@ def test_an_error_in_it_is_noticed(
         return any("broken on purpose" in record.getMessage() for record in list(caplog.records))
 
     def wait() -> None:
-        if expected == GOES_ON:
+        if expected == LOGGED:
             eventually(said)
 
     servers, error = a_training_of_two_servers(tmp_path, wait)
-    if expected == TOLD:
+    if expected == RAISED:
         assert "broken on purpose" in str(error)
     else:
         assert error is None
@@ -167,7 +171,7 @@ def test_an_error_in_it_is_noticed(
         assert (tmp_path / "weights-ps-1.safetensors").exists()
 
 
-def test_what_a_server_cannot_order_ends_the_training(tmp_path: Path, monkeypatch: Patch) -> None:
+def test_ordering_error_fails_the_training(tmp_path: Path, monkeypatch: Patch) -> None:
     serve = FollowerConnections.serve_arrivals
 
     def broken(self: FollowerConnections, *arguments: Any, **callbacks: Any) -> None:
@@ -178,7 +182,7 @@ def test_what_a_server_cannot_order_ends_the_training(tmp_path: Path, monkeypatc
     assert "broken on purpose" in str(error)
 
 
-def test_a_round_that_cannot_be_ended_ends_the_training(monkeypatch: Patch) -> None:
+def test_round_call_error_fails_the_training(monkeypatch: Patch) -> None:
     server = Served(strategy="LocalSteps")
     monkeypatch.setattr(Sequencer, "submit", raises)
     assert server.service.ordering.round_calls is not None
@@ -187,7 +191,7 @@ def test_a_round_that_cannot_be_ended_ends_the_training(monkeypatch: Patch) -> N
     assert "broken on purpose" in str(server.error)
 
 
-def test_a_ring_s_sockets_are_closed_all_the_same(caplog: pytest.LogCaptureFixture) -> None:
+def test_socket_sampler_error_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     a, b = socket.socketpair()
     queues = SocketQueues([a.fileno()], raises)
     eventually(lambda: bool(caplog.records))
@@ -197,7 +201,7 @@ def test_a_ring_s_sockets_are_closed_all_the_same(caplog: pytest.LogCaptureFixtu
     b.close()
 
 
-def test_a_diagnosis_that_cannot_be_answered_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_server_line_error_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     line = ServerLine.__new__(ServerLine)
     line._closed, line._launch, line._handle = False, launch(Role.WORKER), lambda _: None
     line._channel = SimpleNamespace(header=raises)  # type: ignore[assignment]
@@ -205,7 +209,7 @@ def test_a_diagnosis_that_cannot_be_answered_is_said(caplog: pytest.LogCaptureFi
     assert "broken on purpose" in caplog.text
 
 
-def test_a_place_that_cannot_be_told_is_said(monkeypatch: Patch, caplog: pytest.LogCaptureFixture) -> None:
+def test_snapshot_sender_error_is_logged(monkeypatch: Patch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(ReplicaConnection, "exchange", raises)
     sender = SnapshotSender(launch(Role.SERVER, shards=2))
     sender.left(0, b"its state")
@@ -214,39 +218,37 @@ def test_a_place_that_cannot_be_told_is_said(monkeypatch: Patch, caplog: pytest.
 
 
 def a_preemption(ending: Callable[..., Any] = raises) -> Preemption:
-    it = Preemption.__new__(Preemption)
-    it._launch, it._released, it._failure = launch(Role.WORKER), threading.Event(), None
-    it._leaving, it._is_terminating, it._held = False, False, 3
-    it._client = SimpleNamespace(ending=ending)  # type: ignore[assignment]
-    return it
+    preemption = Preemption.__new__(Preemption)
+    preemption._launch, preemption._released, preemption._failure = launch(Role.WORKER), threading.Event(), None
+    preemption._leaving, preemption._is_terminating, preemption._held = False, False, 3
+    preemption._client = SimpleNamespace(ending=ending)  # type: ignore[assignment]
+    return preemption
 
 
-def test_a_held_script_is_told_that_nobody_says_what_it_waits_for() -> None:
-    it = a_preemption()
-    it._poll_until_over()
-    assert it._released.is_set()
-    assert "broken on purpose" in str(it._failure)
+def test_preemption_poll_error_releases_the_script() -> None:
+    preemption = a_preemption()
+    preemption._poll_until_over()
+    assert preemption._released.is_set()
+    assert "broken on purpose" in str(preemption._failure)
 
 
-def test_without_the_thread_that_hears_it_sigterm_ends_a_worker_at_once(
-    monkeypatch: Patch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_sigterm_exits_at_once_if_signal_thread_died(monkeypatch: Patch, caplog: pytest.LogCaptureFixture) -> None:
     ends: list[int] = []
     monkeypatch.setattr(Preemption, "_exit", staticmethod(lambda: ends.append(1)))
     monkeypatch.setattr(Preemption, "_wait_for_signals", raises)
-    it = a_preemption()
-    it._read, it._write = os.pipe()
-    it._thread = threading.Thread(target=it._run)
-    it._thread.start()
-    it._thread.join()
+    preemption = a_preemption()
+    preemption._read, preemption._write = os.pipe()
+    preemption._thread = threading.Thread(target=preemption._run)
+    preemption._thread.start()
+    preemption._thread.join()
     assert "broken on purpose" in caplog.text
-    it._handle()
+    preemption._handle()
     assert ends
-    os.close(it._read)
-    os.close(it._write)
+    os.close(preemption._read)
+    os.close(preemption._write)
 
 
-def test_progress_that_cannot_be_shown_does_not_end_the_watch(tmp_path: Path) -> None:
+def test_display_error_does_not_stop_the_monitor(tmp_path: Path) -> None:
     notes: list[str] = []
     shown: list[int] = []
 
@@ -268,7 +270,7 @@ def test_progress_that_cannot_be_shown_does_not_end_the_watch(tmp_path: Path) ->
     assert monitor._status == a_status()
 
 
-def test_output_that_cannot_be_shown_is_read_all_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_is_drained_despite_a_display_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A process whose output nobody reads would wait for ever when the pipe is full."""
     command = [sys.executable, "-c", "for i in range(20000): print('a line', i)"]
     start = Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ())
@@ -279,14 +281,14 @@ def test_output_that_cannot_be_shown_is_read_all_the_same(tmp_path: Path, capsys
     assert capsys.readouterr().err.count("broken on purpose") == 1
 
 
-def test_advice_is_told_when_it_is_found_and_what_goes_wrong_there_is_a_line(
+def test_advice_runs_in_background_and_logs_errors(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     workers = new_workers(3)
-    for worker, it in workers.items():
+    for worker, statistics in workers.items():
         for _ in range(20):
             own = 0.5 if worker == 2 else 0.1
-            it.steps.add(reported_step(wall=0.51, phases={"forward": own, "wait": 0.51 - own}))
+            statistics.steps.add(reported_step(wall=0.51, phases={"forward": own, "wait": 0.51 - own}))
     advice = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
     assert advice.current(workers, someone_waits=True) is None, "it is looked for"
     eventually(lambda: advice.current(workers, someone_waits=True) is not None)

@@ -1,4 +1,4 @@
-"""Who reads that a wait was too long is told which field moves its limit."""
+"""A timeout error names the spec field that sets its limit."""
 
 import ast
 import socket
@@ -45,7 +45,7 @@ FIXED = {
 
 
 def with_seconds(file: Path) -> Iterator[str]:
-    """The texts of a file that tell seconds as a limit: f"{...:g} s"."""
+    """Yield the f-strings in a file that format a limit in seconds: f"{...:g} s"."""
     for node in ast.walk(ast.parse(file.read_text())):
         if isinstance(node, ast.JoinedStr):
             text = ast.unparse(node)
@@ -53,7 +53,7 @@ def with_seconds(file: Path) -> Iterator[str]:
                 yield text
 
 
-def test_every_text_about_a_limit_names_its_field_or_has_none() -> None:
+def test_only_listed_files_format_their_own_timeouts() -> None:
     files = [f for part in ("trainer", "operator") for f in (ROOT / part).rglob("*.py")]
     found = {str(f.relative_to(ROOT)) for f in files if any(with_seconds(f))}
     assert found == set(FIXED)
@@ -129,20 +129,20 @@ def waits() -> None:
         (silent_peer, STEP),
     ],
 )
-def test_a_wait_that_was_too_long_names_its_field(what: Callable[[], object], field: str) -> None:
+def test_timeout_error_names_its_spec_field(what: Callable[[], object], field: str) -> None:
     text = raised(what)
     assert f" s ({field})" in text, text
 
 
-def test_the_limits_of_a_launch_are_those_of_its_file() -> None:
-    it = launch(Role.WORKER)
-    assert (it.start_limit, it.start_limit.setting) == (600, START)
-    assert (it.step_limit, it.step_limit.setting) == (3, STEP)
-    assert words(it.step_limit.plus(15)) == f"18 s ({STEP})"
+def test_launch_limits_come_from_the_spec() -> None:
+    worker_launch = launch(Role.WORKER)
+    assert (worker_launch.start_limit, worker_launch.start_limit.setting) == (600, START)
+    assert (worker_launch.step_limit, worker_launch.step_limit.setting) == (3, STEP)
+    assert words(worker_launch.step_limit.plus(15)) == f"18 s ({STEP})"
 
 
-def test_who_runs_out_of_time_decides_the_words_whoever_reports_first() -> None:
-    """Who gives up ends its connections, and so another may say before it that the ring broke."""
+def test_timeout_diagnosis_wins_over_earlier_disconnect() -> None:
+    """A worker that times out closes its connections, so a peer may report the broken ring first."""
     diagnosis = RingDiagnosis(launch(Role.WORKER), Membership(4, START_LIMIT))
     channel: Any = SimpleNamespace(training=b"", reply=lambda *_: None)
     with ExitStack() as stack, ThreadPoolExecutor(2) as pool:
@@ -153,6 +153,6 @@ def test_who_runs_out_of_time_decides_the_words_whoever_reports_first() -> None:
         first = pool.submit(diagnosis.broken, 2, 4, False)
         eventually(lambda: 2 in diagnosis._answers)
         second = pool.submit(diagnosis.broken, 0, 4, True)
-        assert {str(it.exception()) for it in (first, second)} == {
+        assert {str(future.exception()) for future in (first, second)} == {
             f"waited {words(launch(Role.WORKER).step_limit)} for worker-1, which did not finish step 4"
         }

@@ -75,7 +75,7 @@ def newest_step(output: Path) -> int | None:
 
 
 @pytest.mark.usefixtures("short_timeout")
-def test_a_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
+def test_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
     record = new_record()
     first = Folder(tmp_path / "node-0")
     completion = Completion(launch(Role.SERVER, shards=2, checkpoint=CHECKPOINT), first, 2, 2, set, dict, record)
@@ -95,7 +95,7 @@ def test_a_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("short_timeout")
-def test_a_truncated_part_is_not_committed(tmp_path: Path) -> None:
+def test_truncated_part_is_not_committed(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     file = folder.write(PART, lambda path: path.write_bytes(b"weights"))
     (tmp_path / PART).write_bytes(b"wei")
@@ -104,7 +104,7 @@ def test_a_truncated_part_is_not_committed(tmp_path: Path) -> None:
     assert folder.manifest() is None
 
 
-def test_the_commit_waits_for_a_part_that_a_cache_hides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_waits_for_part_hidden_by_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = Folder(tmp_path / "step-000000008")
     file = folder.write(PART, lambda path: path.write_bytes(b"weights"))
     hidden = (folder.path / PART).rename(tmp_path / "hidden")
@@ -114,7 +114,7 @@ def test_the_commit_waits_for_a_part_that_a_cache_hides(tmp_path: Path, monkeypa
     assert lookup.newest(Folder(tmp_path)) == (folder, manifest_of(file), [])
 
 
-def test_the_reported_error_is_short_and_lasts_until_the_next_save() -> None:
+def test_save_error_is_short_and_cleared_by_success() -> None:
     record = new_record()
     record.failed("\N{SNOWMAN}" * 5000)
     error = record.to_json(0)["error"]
@@ -125,7 +125,7 @@ def test_the_reported_error_is_short_and_lasts_until_the_next_save() -> None:
 
 
 @pytest.mark.usefixtures("short_timeout")
-def test_servers_with_different_folders_fail_at_the_start(tmp_path: Path) -> None:
+def test_servers_with_different_folders_fail_at_startup(tmp_path: Path) -> None:
     servers: list[Served] = []
     try:
         for shard in (0, 1):
@@ -144,7 +144,7 @@ def test_servers_with_different_folders_fail_at_the_start(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_ring_workers_with_different_folders_fail_at_the_start(run: Run) -> None:
+def test_ring_with_different_folders_fails_at_startup(run: Run) -> None:
     outcome = run(RING_WITH_A_PRIVATE_FOLDER, strategy="AllReduce", checkpoint=CHECKPOINT)
     assert outcome.code == 1, outcome.output
     assert "worker-1 does not see the file that coordinator-0 wrote" in outcome.result["error"]["message"]
@@ -159,7 +159,7 @@ def test_ring_workers_with_different_folders_fail_at_the_start(run: Run) -> None
         ("unlink", errno.EPERM, "cannot remove a file from .*: Operation not permitted", "allows"),
     ],
 )
-def test_an_unusable_folder_fails_at_the_start(
+def test_unusable_folder_fails_at_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, number: int, cause: str, fix: str
 ) -> None:
     with monkeypatch.context() as patch:
@@ -177,7 +177,7 @@ def test_paceline_run_refuses_an_unusable_folder(
     assert "cannot rename a file in" in capsys.readouterr().err
 
 
-def test_a_full_volume_only_warns_at_the_start(
+def test_full_volume_only_warns_at_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     refuse_new_folders(monkeypatch, tmp_path / "checkpoints", errno.ENOSPC)
@@ -185,7 +185,7 @@ def test_a_full_volume_only_warns_at_the_start(
     assert f"ps-0 cannot write to {tmp_path}/checkpoints: No space left on device" in caplog.text
 
 
-def test_a_training_resumes_from_a_read_only_folder(
+def test_training_resumes_from_a_read_only_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     together(train, tmp_path, checkpoint=CHECKPOINT)
@@ -194,16 +194,14 @@ def test_a_training_resumes_from_a_read_only_folder(
     assert "Read-only file system" in caplog.text
 
 
-def test_no_probe_is_left_behind(tmp_path: Path) -> None:
+def test_probe_files_are_removed(tmp_path: Path) -> None:
     (tmp_path / "checkpoints/.paceline-probe-of-a-killed-run").mkdir(parents=True)
     together(train, tmp_path, shards=2, checkpoint={"everySteps": 100})
     assert list((tmp_path / "checkpoints").iterdir()) == []
 
 
 @pytest.mark.parametrize("number", [errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS])
-def test_checkpoints_and_weights_are_written_where_chmod_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
+def test_saving_works_without_chmod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     monkeypatch.setattr(os, "chmod", failing(number))
     together(train, tmp_path, shards=2, checkpoint=CHECKPOINT)
     assert newest_step(tmp_path) == 8
@@ -212,9 +210,7 @@ def test_checkpoints_and_weights_are_written_where_chmod_is_refused(
     assert cli.main(["checkpoint", "export", str(checkpoint), str(tmp_path / "exported.safetensors")]) == 0
 
 
-def test_checkpoints_are_written_where_a_folder_cannot_be_synced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_saving_works_without_directory_fsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fsync(descriptor: int, real: Any = os.fsync) -> None:
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
             failing(errno.EINVAL)()

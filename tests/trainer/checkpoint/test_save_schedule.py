@@ -1,4 +1,4 @@
-"""When a checkpoint is due, after which steps it is asked, and what becomes of the answers in a ring."""
+"""When checkpoints are due, how often workers poll, and how a ring's coordinator decides to save."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -29,8 +29,8 @@ from tests.support.trainer.checkpoint_files import saved
 from tests.support.trainer.messages import store_request
 
 
-def walked(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 0) -> tuple[list[int], int]:
-    """The steps that are saved, and how often it was asked, when each step takes this long."""
+def simulate_schedule(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 0) -> tuple[list[int], int]:
+    """Return the saved steps and the number of polls for a constant step time."""
     schedule = SaveSchedule(asked, begin, 0.0)
     saved, questions, step, ask_at = list[int](), 0, begin, begin
     while (now := (step - begin) * step_seconds) < seconds:
@@ -45,17 +45,17 @@ def walked(asked: Checkpoint, step_seconds: float, seconds: float, begin: int = 
 
 
 @pytest.mark.parametrize(("begin", "expected"), [(0, [700, 1400, 2100]), (10, [710, 1410, 2110])])
-def test_by_steps_it_is_asked_about_once_a_second(begin: int, expected: list[int]) -> None:
-    saved, questions = walked(Checkpoint(everySteps=700), 0.01, 21, begin)
+def test_step_schedule_polls_about_once_a_second(begin: int, expected: list[int]) -> None:
+    saved, questions = simulate_schedule(Checkpoint(everySteps=700), 0.01, 21, begin)
     assert saved == expected
     assert 21 / LONGEST_SECONDS <= questions <= 21 / LONGEST_SECONDS + len(expected) + 8, "they double at first"
 
 
 @pytest.mark.parametrize("step_seconds", [0.001, 0.07, 1, 45])
 @pytest.mark.parametrize("every", [6.0, 60.0])
-def test_by_time_a_checkpoint_is_at_most_a_share_late_and_seldom_asked_for(every: float, step_seconds: float) -> None:
+def test_time_schedule_bounds_delay_and_polling(every: float, step_seconds: float) -> None:
     count, every = 5, max(every, step_seconds)
-    saved, questions = walked(Checkpoint(everySeconds=every), step_seconds, 1.1 * every * count)
+    saved, questions = simulate_schedule(Checkpoint(everySeconds=every), step_seconds, 1.1 * every * count)
     times = [0.0, *(step * step_seconds for step in saved)]
     between = [after - before for before, after in itertools.pairwise(times)]
     late = min(every / POLLS_PER_INTERVAL, LONGEST_SECONDS) + step_seconds
@@ -64,7 +64,7 @@ def test_by_time_a_checkpoint_is_at_most_a_share_late_and_seldom_asked_for(every
     assert questions <= max(POLLS_PER_INTERVAL + 3, every / LONGEST_SECONDS + 3) * (count + 1) + 20
 
 
-def test_who_asks_has_one_at_once() -> None:
+def test_requested_checkpoint_is_due_immediately() -> None:
     schedule = SaveSchedule(Checkpoint(everySteps=10), 0, 0.0)
     assert schedule.due(3, 1.0, asked=True)
     assert not schedule.due(4, 1.0)
@@ -72,16 +72,16 @@ def test_who_asks_has_one_at_once() -> None:
     assert schedule.due(13, 1.0), "the next is due as long after it"
 
 
-def test_both_are_heeded() -> None:
-    saved, _ = walked(Checkpoint(everySteps=100, everySeconds=30), 1.0, 200)
+def test_step_and_time_intervals_both_apply() -> None:
+    saved, _ = simulate_schedule(Checkpoint(everySteps=100, everySeconds=30), 1.0, 200)
     assert saved == sorted(set(saved))
     assert all(25 <= b - a <= 33 for a, b in itertools.pairwise([0, *saved]))
-    saved, _ = walked(Checkpoint(everySteps=10, everySeconds=30), 1.0, 60)
+    saved, _ = simulate_schedule(Checkpoint(everySteps=10, everySeconds=30), 1.0, 60)
     assert saved == [10, 20, 30, 40, 50, 60]
 
 
-class Asked:
-    """A coordinator's part in a ring of two workers, which saves every four steps."""
+class CheckpointCoordinator:
+    """The checkpoint logic of a coordinator with two workers, which saves every four steps by default."""
 
     def __init__(self, root: Path, in_place: bool = False, every: int = 4, to: str | None = None) -> None:
         spec = {
@@ -89,9 +89,9 @@ class Asked:
             "workers": {"replicas": 2, "template": {"spec": {"containers": [{"name": "trainer", "command": ["x"]}]}}},
             "checkpoint": {"everySteps": every, "keep": 9, "to": to},
         }
-        asked = TrainingSpec.model_validate(spec)
+        training_spec = TrainingSpec.model_validate(spec)
         where = {"output": str(root), "in_place": in_place}
-        launch = Launch(Role.COORDINATOR, 0, "test", ID, asked, ("127.0.0.1:1",), **where)  # type: ignore[arg-type]
+        launch = Launch(Role.COORDINATOR, 0, "test", ID, training_spec, ("127.0.0.1:1",), **where)  # type: ignore[arg-type]
         self.membership = Membership(2, 10)
         store = KeyValueStore(self.membership, 10)
         self.record = CheckpointRecord(metrics.of_server("test", 0, Level.DETAILED))
@@ -103,19 +103,19 @@ class Asked:
         return plain(self._operations[type(request)](Requester(worker, 0, 0, None), request))
 
     def saved(self, worker: int, step: int, versions: Sequence[int] = (5,)) -> None:
-        """A worker has written an empty part, and told its state."""
+        """Report an empty checkpoint part and a state for this worker."""
         self.ask(worker, "saved", part={"step": step, "versions": list(versions), "files": []})
         self.checkpoints.add_worker_state(worker, step, b"state")
 
 
 @pytest.fixture
-def asked(tmp_path: Path) -> Iterator[Asked]:
-    it = Asked(tmp_path)
-    yield it
-    it.checkpoints.close()
+def asked(tmp_path: Path) -> Iterator[CheckpointCoordinator]:
+    coordinator = CheckpointCoordinator(tmp_path)
+    yield coordinator
+    coordinator.checkpoints.close()
 
 
-def test_all_workers_get_the_answer_that_the_first_got(asked: Asked) -> None:
+def test_all_workers_get_the_same_save_decision(asked: CheckpointCoordinator) -> None:
     for step, expected in ((1, (False, 3)), (4, (True, 8))):
         answers = [asked.ask(worker, "save", step=step) for worker in (0, 1, 0)]
         assert answers[1:] == answers[:1] * 2
@@ -125,12 +125,12 @@ def test_all_workers_get_the_answer_that_the_first_got(asked: Asked) -> None:
     assert not asked.ask(0, "save", step=9)["save"], "one is on its way"
 
 
-def test_a_late_worker_gets_earlier_answers_even_from_a_new_coordinator(asked: Asked, tmp_path: Path) -> None:
+def test_save_decisions_survive_coordinator_replacement(asked: CheckpointCoordinator, tmp_path: Path) -> None:
     journal = Journal()
     answers = {step: asked.ask(0, "save", step=step) for step in (1, 3, 4)}
     for step, answer in answers.items():
         journal.answered(StepEnded(step), AfterStep(**answer))
-    replacement = Asked(tmp_path, in_place=True)
+    replacement = CheckpointCoordinator(tmp_path, in_place=True)
     for part in journal.parts():
         for entry in part:
             replacement.checkpoints.restore(entry)
@@ -140,13 +140,15 @@ def test_a_late_worker_gets_earlier_answers_even_from_a_new_coordinator(asked: A
 
 
 @pytest.mark.parametrize("all_are_told", [False, True])
-def test_who_is_told_to_end_has_the_next_step_saved(asked: Asked, all_are_told: bool) -> None:
+def test_terminating_worker_triggers_a_checkpoint(asked: CheckpointCoordinator, all_are_told: bool) -> None:
     assert asked.ask(0, "save", step=1) == {"save": False, "ask_after": 3, "last": False, "meet": False}
     assert asked.ask(1, "ending", step=0, ends=True) == {"over": False, "saved": 0}
     if all_are_told:
         assert not asked.checkpoints.can_exit()
     answers = [asked.ask(worker, "save", step=3) for worker in (0, 1)]
-    assert [(it["save"], it["last"]) for it in answers] == [(True, all_are_told)] * 2, "one alone is replaced"
+    assert [(answer["save"], answer["last"]) for answer in answers] == [(True, all_are_told)] * 2, (
+        "one alone is replaced"
+    )
     assert not asked.ask(1, "ending", step=3, ends=True)["over"]
     assert not asked.checkpoints.idle()
     if all_are_told:
@@ -158,7 +160,7 @@ def test_who_is_told_to_end_has_the_next_step_saved(asked: Asked, all_are_told: 
     assert asked.checkpoints.can_exit()
 
 
-def test_nothing_is_waited_for_without_a_step_or_without_who_makes_the_next(asked: Asked) -> None:
+def test_coordinator_can_exit_when_no_save_is_possible(asked: CheckpointCoordinator) -> None:
     assert asked.checkpoints.can_exit(), "nothing was made"
     asked.ask(0, "save", step=1)
     assert not asked.checkpoints.can_exit()
@@ -167,7 +169,7 @@ def test_nothing_is_waited_for_without_a_step_or_without_who_makes_the_next(aske
     assert asked.checkpoints.can_exit(), "worker-1 is gone, and all make each step together"
 
 
-def test_a_last_checkpoint_that_cannot_be_saved_is_not_waited_for(asked: Asked) -> None:
+def test_failed_final_checkpoint_does_not_block_exit(asked: CheckpointCoordinator) -> None:
     asked.ask(0, "save", step=1)
     asked.ask(1, "ending", step=0, ends=True)
     asked.ask(0, "save", step=3)
@@ -177,20 +179,25 @@ def test_a_last_checkpoint_that_cannot_be_saved_is_not_waited_for(asked: Asked) 
     assert asked.checkpoints.can_exit()
 
 
-def test_a_ring_says_after_which_step_it_saved(asked: Asked, tmp_path: Path) -> None:
+def test_ring_checkpoint_records_the_saved_step(asked: CheckpointCoordinator, tmp_path: Path) -> None:
     assert asked.ask(0, "save", step=4)["save"]
     asked.saved(0, 5)
     asked.saved(1, 4)  # not of it
     asked.saved(1, 5)
     eventually(asked.checkpoints.idle)
     (found,) = checkpoint_folder.complete(tmp_path / "checkpoints")
-    made = manifest.read(found)
-    assert made is not None
-    assert (found.name, made.step, made.versions, made.shards) == ("step-000000005", 5, (5,), 2)
+    saved_manifest = manifest.read(found)
+    assert saved_manifest is not None
+    assert (found.name, saved_manifest.step, saved_manifest.versions, saved_manifest.shards) == (
+        "step-000000005",
+        5,
+        (5,),
+        2,
+    )
 
 
-def test_parts_of_other_updates_make_no_checkpoint(
-    asked: Asked, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_parts_from_different_updates_are_not_committed(
+    asked: CheckpointCoordinator, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert asked.ask(0, "save", step=4)["save"]
     asked.saved(0, 5, (3, 2))
@@ -200,8 +207,8 @@ def test_parts_of_other_updates_make_no_checkpoint(
     assert checkpoint_folder.complete(tmp_path / "checkpoints") == []
 
 
-def test_a_worker_that_leaves_without_its_part_keeps_nobody_waiting(
-    asked: Asked, caplog: pytest.LogCaptureFixture
+def test_worker_exit_without_its_part_aborts_the_save(
+    asked: CheckpointCoordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert asked.ask(0, "save", step=4)["save"]
     asked.saved(0, 4)
@@ -212,39 +219,37 @@ def test_a_worker_that_leaves_without_its_part_keeps_nobody_waiting(
     assert asked.ask(0, "save", step=5)["save"], "another is due at once"
 
 
-def test_in_a_lost_coordinators_place_the_next_question_is_soon(tmp_path: Path) -> None:
-    """And not after as many steps as were made since the newest checkpoint: who is told to end asks for one."""
-    before = Asked(tmp_path)
+def test_replacement_coordinator_is_polled_soon(tmp_path: Path) -> None:
+    """The poll interval must not grow with the steps since the last checkpoint, or a terminating worker cannot save."""
+    before = CheckpointCoordinator(tmp_path)
     assert before.ask(0, "save", step=4)["save"]
     for worker in (0, 1):
         before.saved(worker, 4, (4,))
     before.checkpoints.close()
-    after = Asked(tmp_path, in_place=True, every=5000)
+    after = CheckpointCoordinator(tmp_path, in_place=True, every=5000)
     after.checkpoints.restore(StepAnswered(1000, AfterStep(save=False, ask_after=1001, last=False, meet=False)))
     assert after.ask(0, "save", step=1001)["ask_after"] <= 1003
     after.checkpoints.close()
 
 
-def test_in_a_lost_coordinators_place_what_cannot_be_read_is_not_known(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """All workers train: neither a damaged checkpoint nor a store that is away ends that."""
-    place = Folder(tmp_path / "checkpoints")
+def test_new_coordinator_skips_unreadable_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither a damaged checkpoint nor an unreachable store stops the running workers."""
+    location = Folder(tmp_path / "checkpoints")
     for step in (4, 8):
-        saved(place, step)
-    damage(place.path / "step-000000008/checkpoint.json")
+        saved(location, step)
+    damage(location.path / "step-000000008/checkpoint.json")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     monkeypatch.setattr(object_store, "LIBRARY_SECONDS", 0.0)
     for to, newest in ((None, 4), ("s3://away", 0)):
-        it = Asked(tmp_path, in_place=True, to=to)
-        assert it.record.step == newest
-        assert not it.ask(0, "save", step=newest + 1)["save"]
-        it.checkpoints.close()
+        coordinator = CheckpointCoordinator(tmp_path, in_place=True, to=to)
+        assert coordinator.record.step == newest
+        assert not coordinator.ask(0, "save", step=newest + 1)["save"]
+        coordinator.checkpoints.close()
 
 
-def test_while_the_others_go_on_without_a_worker_a_checkpoint_stays_due(asked: Asked) -> None:
+def test_checkpoint_stays_due_while_a_worker_is_dropped(asked: CheckpointCoordinator) -> None:
     asked.membership.dropped.add(1)
     assert not asked.ask(0, "save", step=4)["save"]
     asked.membership.dropped.clear()
@@ -266,13 +271,13 @@ def test_while_the_others_go_on_without_a_worker_a_checkpoint_stays_due(asked: A
         "part",
     ],
 )
-def test_what_is_no_part_of_this_worker_is_refused(asked: Asked, part: Any) -> None:
+def test_malformed_checkpoint_part_is_refused(asked: CheckpointCoordinator, part: Any) -> None:
     with pytest.raises(ProtocolError, match=r"malformed (report of a checkpoint part|.*`\$\.part`)"):
         asked.ask(1, "saved", part=part)
 
 
-def test_a_step_ends_with_the_last_pair_that_is_trained_now() -> None:
-    """As a discriminator that is trained later than the generator, or five times as often."""
+def test_step_ends_with_the_last_active_optimizer() -> None:
+    """A discriminator may start training later than the generator, or step more often."""
     ends = StepEnds()
     assert [ends.with_update(pair, (0, 1)) for pair in (0, 0, 0, 1, 0, 1)] == [False, False, False, True, False, True]
     alone = [ends.with_update(0, (0, 1)) for _ in range(2 * REST_UPDATES)]
@@ -281,7 +286,7 @@ def test_a_step_ends_with_the_last_pair_that_is_trained_now() -> None:
 
 
 @pytest.mark.parametrize("turn", [(1, 0), (1, 1, 1, 0), (2, 0, 1), (0, 2, 1)])
-def test_a_step_ends_before_the_first_pair_s_turn_comes_again(turn: tuple[int, ...]) -> None:
-    """As of a discriminator that was distributed after the generator, and is updated before it."""
+def test_step_end_follows_the_optimizer_update_order(turn: tuple[int, ...]) -> None:
+    """A discriminator may be distributed after the generator but updated before it."""
     ends, last = StepEnds(), [False] * (len(turn) - 1) + [True]
     assert [ends.with_update(pair, set(turn)) for pair in turn * 3] == last * 3

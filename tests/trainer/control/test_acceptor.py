@@ -1,4 +1,4 @@
-"""A server when there are more connections than it can hold."""
+"""A server recovers after more connections arrive than it can hold."""
 
 import os
 import shlex
@@ -19,13 +19,13 @@ SOFT, HARD = 40, 64  # open files of the server
 
 @pytest.fixture
 def server() -> "Iterator[tuple[subprocess.Popen[bytes], int]]":
-    """A coordinator that may open few files, and its port."""
+    """Yield a coordinator process with a low open-file limit, and its port."""
     with socket.create_server(("127.0.0.1", 0), backlog=512) as listener:
-        asked = launch(Role.COORDINATOR, listen=f"fd:{listener.fileno()}").to_environment()
+        variables = launch(Role.COORDINATOR, listen=f"fd:{listener.fileno()}").to_environment()
         command = shlex.join([sys.executable, "-m", "paceline.server"])
         process = subprocess.Popen(
             ["sh", "-c", f"ulimit -Sn {SOFT} && ulimit -Hn {HARD} && exec {command}"],
-            env=os.environ | asked,
+            env=os.environ | variables,
             pass_fds=(listener.fileno(),),
         )
         port = listener.getsockname()[1]
@@ -35,7 +35,7 @@ def server() -> "Iterator[tuple[subprocess.Popen[bytes], int]]":
 
 
 def answers(port: int) -> bool:
-    """Whether the server reads what comes, and closes the connection because it makes no sense."""
+    """Return whether the server reads garbage and then closes the connection."""
     with socket.create_connection(("127.0.0.1", port), timeout=30) as connection:
         connection.sendall(b"x" * 60)
         try:
@@ -44,7 +44,7 @@ def answers(port: int) -> bool:
             return True
 
 
-def test_connections_are_accepted_again_when_there_were_too_many(server: "tuple[subprocess.Popen[bytes], int]") -> None:
+def test_server_recovers_from_file_descriptor_limit(server: "tuple[subprocess.Popen[bytes], int]") -> None:
     process, port = server
     assert answers(port)
     with ExitStack() as stack:

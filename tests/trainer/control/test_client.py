@@ -1,4 +1,4 @@
-"""What a worker tells of its steps is heard once, however long server 0 could not be reached."""
+"""Each step report is delivered once, however long server 0 was unreachable."""
 
 import csv
 from dataclasses import replace
@@ -16,24 +16,24 @@ SAVES = {"everySteps": 3}
 
 
 @pytest.mark.parametrize("kept", [client.MAX_UNSENT, 4])
-def test_what_could_not_be_told_is_told_later(
+def test_unsent_reports_are_delivered_after_reconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kept: int
 ) -> None:
     monkeypatch.setattr(client, "MAX_UNSENT", kept)
     served = Served(tmp_path, checkpoint=SAVES)
     trainee = Trainee(served.address, checkpoint=SAVES, timeouts=Timeouts(reconnect=0.0))
     reporter = trainee.session.reporter
-    it = trainee.session.control._connection
-    here, it._launch = it._launch, replace(it._launch, servers=("127.0.0.1:1",))
-    assert it._channel is not None
-    it._channel.end()
+    connection = trainee.session.control._connection
+    here, connection._launch = connection._launch, replace(connection._launch, servers=("127.0.0.1:1",))
+    assert connection._channel is not None
+    connection._channel.end()
     trainee.steps(range(3))
     trainee.session.control.send_snapshot(3, b"state")
     eventually(lambda: "cannot reach ps-0" in caplog.text and not reporter._rows)
     trainee.steps(range(3, 5))
     eventually(lambda: not reporter._rows)
     assert checkpoint_folder.complete(tmp_path / "checkpoints") == []
-    it._launch = here
+    connection._launch = here
     eventually(lambda: len(checkpoint_folder.complete(tmp_path / "checkpoints")) == 1)
     trainee.weights()
     served.thread.join(30)
@@ -46,18 +46,18 @@ def test_what_could_not_be_told_is_told_later(
 
 
 @pytest.mark.parametrize("went_on", [0, 2])
-def test_a_script_that_counts_its_steps_anew_is_told(
+def test_script_recounting_steps_after_resume_is_warned(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, went_on: int
 ) -> None:
-    """One that stops after so many makes them all once more: nobody would see why the training is longer."""
+    """Such a script repeats all its steps, which would otherwise lengthen the training unnoticed."""
     trainee = Trainee(Served(tmp_path).address)
     trainee.session.reporter.total_steps = 4
     if went_on:
         trainee.session.control.resumed_at(went_on)
         trainee.session.number = went_on
-    told = []
+    warnings = []
     for steps in (range(went_on, 4), range(4, 6)):
         trainee.steps(steps)
-        told.append(caplog.text.count("counts its own steps"))
+        warnings.append(caplog.text.count("counts its own steps"))
     trainee.weights()
-    assert told == [0, bool(went_on)]
+    assert warnings == [0, bool(went_on)]

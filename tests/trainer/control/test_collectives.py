@@ -1,4 +1,4 @@
-"""all_gather, mean, and what else the workers hold in common, in every topology."""
+"""all_gather, mean and other shared values work in every topology."""
 
 import random
 import threading
@@ -35,12 +35,12 @@ from tests.support.trainer.messages import reported_step
 WORKERS = 3
 
 
-def within(it: Launch, seconds: float) -> Launch:
-    """The same training, in which nobody is waited for longer."""
-    policy = it.spec.run_policy.model_copy(update={"start_timeout_seconds": seconds})
-    gradients = it.spec.gradients.model_copy(update={"timeout_seconds": seconds})
-    spec = it.spec.model_copy(update={"run_policy": policy, "gradients": gradients})
-    return replace(it, spec=spec, timeouts=Timeouts(refusal=2.0))
+def with_timeouts(original: Launch, seconds: float) -> Launch:
+    """Return the launch with its start and step timeouts set to `seconds`."""
+    policy = original.spec.run_policy.model_copy(update={"start_timeout_seconds": seconds})
+    gradients = original.spec.gradients.model_copy(update={"timeout_seconds": seconds})
+    spec = original.spec.model_copy(update={"run_policy": policy, "gradients": gradients})
+    return replace(original, spec=spec, timeouts=Timeouts(refusal=2.0))
 
 
 class Common:
@@ -49,9 +49,9 @@ class Common:
     def __init__(self, kind: str, seconds: float) -> None:
         self.kind, self.seconds = kind, seconds
         if kind == "AllReduce":
-            self.server: Any = Coordinator(within(self._launch(Role.COORDINATOR, 0), seconds))
+            self.server: Any = Coordinator(with_timeouts(self._launch(Role.COORDINATOR, 0), seconds))
         else:
-            self.server = inprocess.ParameterService(within(self._launch(Role.SERVER, 0), seconds))
+            self.server = inprocess.ParameterService(with_timeouts(self._launch(Role.SERVER, 0), seconds))
         self.thread = threading.Thread(target=self._run)
         self.thread.start()
         self.address = self.server.acceptor.address
@@ -65,14 +65,14 @@ class Common:
 
     def _launch(self, role: Role, ordinal: int, address: str = "127.0.0.1:1", **more: Any) -> Launch:
         if self.kind == "AllReduce":
-            it = ring.launch(role, ordinal, address, **more)
-            workers = it.spec.workers.model_copy(update={"replicas": WORKERS})
-            return replace(it, spec=it.spec.model_copy(update={"workers": workers}))
+            base = ring.launch(role, ordinal, address, **more)
+            workers = base.spec.workers.model_copy(update={"replicas": WORKERS})
+            return replace(base, spec=base.spec.model_copy(update={"workers": workers}))
         return inprocess.launch(role, address, self.kind, WORKERS, 1, ordinal, **more)
 
     def connect(self, ordinal: int, incarnation: int = 0, address: str = "") -> StoreClient:
-        it = self._launch(Role.WORKER, ordinal, address or self.address, incarnation=incarnation)
-        return StoreClient(within(it, self.seconds))
+        base = self._launch(Role.WORKER, ordinal, address or self.address, incarnation=incarnation)
+        return StoreClient(with_timeouts(base, self.seconds))
 
     def on_each(self, call: Callable[[StoreClient], Any]) -> list[Any]:
         with ThreadPoolExecutor(WORKERS) as pool:
@@ -88,21 +88,21 @@ class Common:
 
 @pytest.fixture(params=MODES)
 def common(request: pytest.FixtureRequest) -> Iterator[Common]:
-    it = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])
-    yield it
-    it.close()
+    cluster = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])
+    yield cluster
+    cluster.close()
 
 
-def of(client: StoreClient) -> dict[str, Any]:
+def value_of(client: StoreClient) -> dict[str, Any]:
     return {"rank": client.rank, "loss": 0.5 * client.rank, "names": ["a", None, True], "weights": {"w": 1}}
 
 
-def test_every_worker_gets_every_value_in_rank_order(common: Common) -> None:
-    found = common.on_each(lambda client: all_gather(of(client), client))
-    assert found == [[of(e) for e in common.clients]] * WORKERS
+def test_all_gather_returns_values_in_rank_order(common: Common) -> None:
+    found = common.on_each(lambda client: all_gather(value_of(client), client))
+    assert found == [[value_of(e) for e in common.clients]] * WORKERS
 
 
-def test_the_mean_is_that_of_all_and_has_the_inputs_type(common: Common) -> None:
+def test_mean_averages_all_workers_and_keeps_type(common: Common) -> None:
     def call(client: StoreClient) -> Any:
         number = mean(client.rank + 1, client)
         tensor = mean(torch.tensor([1.0, 3.0], dtype=torch.bfloat16) * client.rank, client)
@@ -114,7 +114,7 @@ def test_the_mean_is_that_of_all_and_has_the_inputs_type(common: Common) -> None
         assert values == {"loss": 1.0, "accuracy": 1.0}
 
 
-def test_nothing_is_kept_of_calls_that_all_have_made(common: Common) -> None:
+def test_completed_calls_leave_no_server_state(common: Common) -> None:
     def call(client: StoreClient) -> list[Any]:
         return [all_gather((client.rank, number), client) for number in range(100)]
 
@@ -126,7 +126,7 @@ def test_nothing_is_kept_of_calls_that_all_have_made(common: Common) -> None:
 
 
 @pytest.mark.parametrize(("first", "length"), [("a", 1_000_000), ("\\", 500_000)])  # which takes four bytes on the wire
-def test_values_of_more_than_one_frame(common: Common, first: str, length: int) -> None:
+def test_all_gather_spans_multiple_frames(common: Common, first: str, length: int) -> None:
     letters = [chr(ord(first) + w) for w in range(WORKERS)]
 
     def call(client: StoreClient) -> list[Any]:
@@ -137,16 +137,16 @@ def test_values_of_more_than_one_frame(common: Common, first: str, length: int) 
 
 
 def errors(common: Common, call: Callable[[StoreClient], Any]) -> list[str]:
-    def told(client: StoreClient) -> str:
+    def warnings(client: StoreClient) -> str:
         try:
             return f"no error: {call(client)}"
         except PacelineError as error:
             return f"{type(error).__name__}: {error}"
 
-    return common.on_each(told)
+    return common.on_each(warnings)
 
 
-def test_another_call_than_the_others_is_an_error_for_all(common: Common) -> None:
+def test_mismatched_calls_fail_on_all_workers(common: Common) -> None:
     found = errors(common, lambda e: mean(1, e) if e.rank == 1 else all_gather(1, e))
     assert all("every worker must make the same calls in the same order" in text for text in found), found
     assert all(text.startswith("UsageError: worker-") for text in found), found
@@ -154,7 +154,7 @@ def test_another_call_than_the_others_is_an_error_for_all(common: Common) -> Non
 
 
 @pytest.mark.seconds(0.5)
-def test_a_worker_that_never_comes_is_named(common: Common) -> None:
+def test_gather_timeout_names_the_missing_worker(common: Common) -> None:
     found = errors(common, lambda e: None if e.rank == 2 else all_gather(1, e))
     assert (
         found[:2]
@@ -167,7 +167,7 @@ def test_a_worker_that_never_comes_is_named(common: Common) -> None:
 @pytest.mark.parametrize(
     "common", [name for name, mode in MODES.items() if not mode.knobs.waits_for_all], indirect=True
 )
-def test_who_is_behind_is_waited_for_as_long_as_it_makes_steps(common: Common) -> None:
+def test_gather_waits_for_a_progressing_worker(common: Common) -> None:
     began = time.monotonic()
 
     def makes_steps() -> bool:
@@ -182,14 +182,14 @@ def test_who_is_behind_is_waited_for_as_long_as_it_makes_steps(common: Common) -
     assert common.on_each(call) == [1.0] * WORKERS
 
 
-def test_a_worker_that_has_left_is_named_at_once(common: Common) -> None:
+def test_gather_names_a_worker_that_left(common: Common) -> None:
     common.on_each(lambda e: all_gather(1, e))
     common.clients[2].close(leave=True)
     found = errors(common, lambda e: None if e.rank == 2 else mean(1, e))
     assert found[:2] == ["PeerLost: worker-2 has left: it will not call paceline.mean()"] * 2
 
 
-def test_a_worker_that_dies_is_named(common: Common) -> None:
+def test_gather_names_a_worker_that_died(common: Common) -> None:
     common.on_each(lambda e: all_gather(1, e))
     common.server.membership.grace = 0.0
     common.clients[2].close(leave=False)
@@ -197,7 +197,7 @@ def test_a_worker_that_dies_is_named(common: Common) -> None:
     assert all("worker-2 was lost" in text for text in found[:2]), found
 
 
-def test_scripts_that_never_distribute_end_well(common: Common) -> None:
+def test_server_exits_cleanly_without_distribute(common: Common) -> None:
     common.on_each(lambda e: all_gather(1, e))
     for client in common.clients:
         client.close(leave=True)
@@ -207,7 +207,7 @@ def test_scripts_that_never_distribute_end_well(common: Common) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_connections_that_break_lose_no_call(common: Common, seed: int) -> None:
+def test_cut_connections_lose_no_gather(common: Common, seed: int) -> None:
     relay = Cutting(common.address, random.Random(seed), cuts=3)
     common.clients[1] = common.connect(1, address=relay.address)
 
@@ -219,7 +219,7 @@ def test_connections_that_break_lose_no_call(common: Common, seed: int) -> None:
     relay.close()
 
 
-def test_what_worker_0_said_first_holds_for_its_successor_too(common: Common) -> None:
+def test_rank_0_value_survives_its_replacement(common: Common) -> None:
     found = common.on_each(lambda e: e.first("seed", str(100 + e.rank), "paceline.shard()"))
     assert found == ["100"] * WORKERS
     common.clients[0].close(leave=False)
@@ -228,7 +228,7 @@ def test_what_worker_0_said_first_holds_for_its_successor_too(common: Common) ->
 
 
 @pytest.mark.seconds(0.5)
-def test_worker_0_is_waited_for_by_name(common: Common) -> None:
+def test_waiting_for_rank_0_fails_with_its_name(common: Common) -> None:
     with pytest.raises(
         PeerLost, match=r"waited 0.5 s \(spec.runPolicy.startTimeoutSeconds\) for worker-0 to call paceline.shard\(\)"
     ):
@@ -239,7 +239,7 @@ def test_worker_0_is_waited_for_by_name(common: Common) -> None:
         common.clients[1].first("seed", "", "paceline.shard()")
 
 
-def test_a_replaced_worker_is_answered_as_before_and_then_joins_the_call_that_is_open() -> None:
+def test_replacement_replays_gathers_then_rejoins() -> None:
     common = Common("Asynchronous", 20.0)
     common.on_each(lambda e: [all_gather(e.rank + number, e) for number in range(3)])
     common.clients[1].close(leave=False)
@@ -249,7 +249,7 @@ def test_a_replaced_worker_is_answered_as_before_and_then_joins_the_call_that_is
     common.close()
 
 
-def test_a_store_is_for_workers_and_each_speaks_for_itself(common: Common) -> None:
+def test_store_refuses_frames_of_another_worker(common: Common) -> None:
     client = common.clients[0]
     assert client.differs_from("x", "y") is None
     channel = client._connection.channel
@@ -260,13 +260,13 @@ def test_a_store_is_for_workers_and_each_speaks_for_itself(common: Common) -> No
 
 
 @pytest.mark.parametrize("role", ["ps", "coordinator", None])
-def test_a_store_serves_no_servers(common: Common, role: str | None) -> None:
+def test_store_refuses_non_worker_roles(common: Common, role: str | None) -> None:
     channel = endpoint.connect(common.address, bytes.fromhex(inprocess.ID), "x", None, 5, 5)
     with pytest.raises(PeerLost):
         channel.introduce(Header(FrameKind.HELLO, channel.training), {"role": role, "channel": "store"})
 
 
-ASKED = [
+MALFORMED_REQUESTS = [
     {},
     {"op": "eval"},
     {"op": "set", "key": "a"},
@@ -278,8 +278,8 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize("ask", ASKED)
-def test_what_cannot_be_read_ends_its_connection_only(common: Common, ask: dict[str, Any]) -> None:
+@pytest.mark.parametrize("ask", MALFORMED_REQUESTS)
+def test_malformed_request_closes_only_its_connection(common: Common, ask: dict[str, Any]) -> None:
     stranger = common.connect(0)
     stranger.differs_from("x", "y")
     assert stranger._connection.channel is not None
@@ -290,20 +290,20 @@ def test_what_cannot_be_read_ends_its_connection_only(common: Common, ask: dict[
     assert common.on_each(lambda e: mean(e.rank, e)) == [1.0] * WORKERS
 
 
-def test_the_first_to_speak_is_the_one_that_others_differ_from() -> None:
-    it = Comparisons()
-    assert [it.differs_from(w, "order", t) for w, t in ((2, "a"), (0, "a"), (1, "b"), (0, "a"))] == [
+def test_comparisons_use_the_first_value_as_reference() -> None:
+    comparisons = Comparisons()
+    assert [comparisons.differs_from(w, "order", t) for w, t in ((2, "a"), (0, "a"), (1, "b"), (0, "a"))] == [
         None,
         None,
         2,
         None,
     ]
     for number in range(2 * COMPARISONS):
-        it.differs_from(0, str(number), "x")
-    assert len(it._texts) == COMPARISONS
+        comparisons.differs_from(0, str(number), "x")
+    assert len(comparisons._texts) == COMPARISONS
 
 
-def test_keys_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_enforces_its_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paceline.control.key_value_store.TOTAL_LIMIT", KEY_BYTES + 100)
     keys = Keys(Membership(2, 1.0))
     for _ in range(10):
@@ -333,7 +333,7 @@ JSON = st.recursive(
 
 @settings(deadline=None)
 @given(JSON)
-def test_plain_values_come_back(value: Any) -> None:
+def test_json_values_round_trip(value: Any) -> None:
     assert decode(encode(value, "f")) == value
 
 
@@ -350,14 +350,14 @@ def test_plain_values_come_back(value: Any) -> None:
     ],
 )
 @pytest.mark.parametrize("alone", [True, False])
-def test_other_values_are_refused_alone_too(value: Any, words: str, alone: bool) -> None:
+def test_unsupported_values_are_always_refused(value: Any, words: str, alone: bool) -> None:
     client = None if alone else StoreClient(inprocess.launch(Role.WORKER))
     with pytest.raises(UsageError, match=words):
         all_gather(value, client)
 
 
 @pytest.mark.parametrize("value", [torch.ones(2, dtype=torch.int64), "x", [1, 2], {"a": None}])
-def test_what_has_no_mean_is_refused(value: Any) -> None:
+def test_mean_refuses_unsupported_values(value: Any) -> None:
     with pytest.raises(UsageError, match=r"paceline.mean\(\) takes"):
         mean(value, None)
 
@@ -373,12 +373,12 @@ def test_what_has_no_mean_is_refused(value: Any) -> None:
         '{"tensor": ["uint8", [-1, -3], "AAAA"]}',
     ],
 )
-def test_a_value_that_is_none_is_a_protocol_error(text: str) -> None:
+def test_malformed_encoded_value_is_a_protocol_error(text: str) -> None:
     with pytest.raises(ProtocolError):
         decode(text)
 
 
-def test_workers_whose_values_differ_in_kind_are_named(common: Common) -> None:
+def test_mean_names_workers_with_mismatched_keys(common: Common) -> None:
     found = errors(common, lambda e: mean({"b": 1} if e.rank == 1 else {"a": 1}, e))
     assert (
         found
@@ -386,9 +386,9 @@ def test_workers_whose_values_differ_in_kind_are_named(common: Common) -> None:
     )
 
 
-def run_of(losses: Callable[[int, int], float | None], steps: int = 3 * STEPS, workers: int = 2) -> list[bool]:
-    it = SameLoss(workers)
-    return [it.add(w, s, losses(w, s)) for s in range(steps) for w in range(workers)]
+def same_loss_flags(losses: Callable[[int, int], float | None], steps: int = 3 * STEPS, workers: int = 2) -> list[bool]:
+    detector = SameLoss(workers)
+    return [detector.add(w, s, losses(w, s)) for s in range(steps) for w in range(workers)]
 
 
 @pytest.mark.parametrize(
@@ -402,32 +402,32 @@ def run_of(losses: Callable[[int, int], float | None], steps: int = 3 * STEPS, w
         (lambda w, s: float("nan"), 0),
     ],
 )
-def test_the_same_loss_on_all_workers_is_told_once(losses: Callable[[int, int], float | None], times: int) -> None:
-    assert sum(run_of(losses)) == times
+def test_identical_losses_are_reported_once(losses: Callable[[int, int], float | None], times: int) -> None:
+    assert sum(same_loss_flags(losses)) == times
 
 
-def test_a_worker_alone_has_the_same_loss_as_itself() -> None:
-    assert not any(run_of(lambda w, s: 1 / (s + 1), workers=1))
+def test_single_worker_gets_no_same_loss_warning() -> None:
+    assert not any(same_loss_flags(lambda w, s: 1 / (s + 1), workers=1))
 
 
-def test_workers_far_apart_are_compared_by_their_own_steps_in_limited_memory() -> None:
-    it = SameLoss(2)
-    assert not any(it.add(0, s, 1 / (s + 1)) for s in range(MAX_OPEN + 100))
-    assert len(it._open) == MAX_OPEN
-    assert [it.add(1, s, 1 / (s + 1)) for s in range(4000, 4000 + STEPS)][-1]
+def test_losses_are_matched_by_step_in_bounded_memory() -> None:
+    detector = SameLoss(2)
+    assert not any(detector.add(0, s, 1 / (s + 1)) for s in range(MAX_OPEN + 100))
+    assert len(detector._open) == MAX_OPEN
+    assert [detector.add(1, s, 1 / (s + 1)) for s in range(4000, 4000 + STEPS)][-1]
 
 
 @pytest.mark.parametrize(("every", "times"), [(1, 0), (50, 1)])
-def test_losses_that_the_workers_average_are_the_same_for_that_reason(every: int, times: int) -> None:
-    it, told = SameLoss(2), 0
+def test_averaged_losses_cause_no_same_loss_warning(every: int, times: int) -> None:
+    detector, warnings = SameLoss(2), 0
     for step in range(10 * STEPS):
         if step % every == 0:
-            it.averaged()
-        told += sum(it.add(w, step, 1 / (step + 1)) for w in (0, 1))
-    assert told == times
+            detector.averaged()
+        warnings += sum(detector.add(w, step, 1 / (step + 1)) for w in (0, 1))
+    assert warnings == times
 
 
-def test_it_is_told_in_one_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_same_loss_warning_is_one_log_line(caplog: pytest.LogCaptureFixture) -> None:
     served = Served(workers=2)
     for step in range(1, 4 * STEPS):
         for worker in (0, 1):

@@ -1,4 +1,4 @@
-"""Who is here, who has left, and who took whose place."""
+"""Membership tracks connected, departed, lost and replaced workers."""
 
 import shutil
 import socket
@@ -30,7 +30,7 @@ from tests.support.runs import Run, eventually
 from tests.support.trainer.failures import with_line
 
 
-def test_a_wait_ends_when_who_waits_is_gone() -> None:
+def test_wait_ends_when_the_waiter_disconnects() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         peer = socket.create_connection(listener.getsockname())
         channel = Channel(listener.accept()[0], bytes(16), "worker-1", 10)
@@ -44,15 +44,15 @@ def test_a_wait_ends_when_who_waits_is_gone() -> None:
 
 
 def membership_of(*connected: tuple[int, int]) -> Membership:
-    """The membership of two workers, of which these, each with its incarnation, have connected."""
+    """Return a two-worker membership with these (worker, incarnation) pairs connected."""
     membership = Membership(2, timeout=5, replaced=True)
     for worker, incarnation in connected:
         membership.connected(worker, incarnation)
     return membership
 
 
-def test_the_process_of_a_worker_that_says_goodbye_may_end() -> None:
-    """It may do so before the goodbye counts, which is told it first."""
+def test_exit_after_script_end_is_not_a_crash() -> None:
+    """The process may exit after reporting the end of its script but before its leave is recorded."""
     membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -65,7 +65,7 @@ def test_the_process_of_a_worker_that_says_goodbye_may_end() -> None:
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
-def test_a_process_that_has_ended_is_lost_at_once_and_one_that_was_cut_off_may_come_back(is_killed: bool) -> None:
+def test_only_a_dead_process_is_lost_immediately(is_killed: bool) -> None:
     membership = membership_of((0, 0), (1, 0))
     text = "from paceline.transport.process_port import ProcessPort\nprint(ProcessPort('127.0.0.1').number, flush=True)\ninput()"
     worker = subprocess.Popen([sys.executable, "-c", text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -82,7 +82,7 @@ def test_a_process_that_has_ended_is_lost_at_once_and_one_that_was_cut_off_may_c
         worker.kill()
 
 
-def test_a_worker_of_a_ring_that_is_killed_is_known_to_be_before_its_connections_end() -> None:
+def test_killed_worker_is_detected_before_disconnect() -> None:
     membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     text = """
 import os
@@ -107,7 +107,7 @@ input()
     assert membership.exited() == set()
 
 
-def test_a_process_is_watched_on_when_only_the_connection_to_it_has_ended() -> None:
+def test_process_watch_reconnects_after_a_cut() -> None:
     membership = Membership(2, timeout=5, replaced=True, in_ring=True)
     membership.connected(1, 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -120,7 +120,7 @@ def test_a_process_is_watched_on_when_only_the_connection_to_it_has_ended() -> N
     eventually(lambda: membership.exited() == {1})
 
 
-def test_where_no_port_could_be_reached_before_nothing_follows_from_that_later() -> None:
+def test_unreachable_process_port_implies_no_exit() -> None:
     membership = membership_of((0, 0), (1, 0))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -129,7 +129,7 @@ def test_where_no_port_could_be_reached_before_nothing_follows_from_that_later()
     assert membership.overdue(at_once={1}) == []
 
 
-def test_a_worker_that_took_the_place_of_one_that_left_is_served_to_its_end() -> None:
+def test_run_waits_for_replacement_of_departed_worker() -> None:
     membership = membership_of((0, 0), (1, 0))
     membership.leave(1, 0)
     membership.connected(1, 9)
@@ -139,14 +139,14 @@ def test_a_worker_that_took_the_place_of_one_that_left_is_served_to_its_end() ->
     assert membership.finished()
 
 
-def test_a_goodbye_that_comes_late_is_not_that_of_the_new_worker() -> None:
+def test_late_leave_does_not_apply_to_replacement() -> None:
     membership = membership_of((0, 0), (1, 0), (1, 9))
     membership.leave(0, 0)
     membership.leave(1, 0)
     assert not membership.finished()
 
 
-def test_a_goodbye_over_a_new_connection_holds() -> None:
+def test_leave_survives_a_reconnect() -> None:
     membership = membership_of((0, 0), (1, 3))
     membership.leave(1, 3)
     membership.connected(1, 3)
@@ -161,18 +161,24 @@ def timeouts() -> Timeouts:
 
 @pytest.fixture(params=[1, 2])
 def shards(request: pytest.FixtureRequest, timeouts: Timeouts) -> Iterator[list[Served]]:
-    asked = {"strategy": "Asynchronous", "replaced": True, "workers": 2, "shards": request.param, "timeouts": timeouts}
-    servers = [Served(**asked)]
+    options = {
+        "strategy": "Asynchronous",
+        "replaced": True,
+        "workers": 2,
+        "shards": request.param,
+        "timeouts": timeouts,
+    }
+    servers = [Served(**options)]
     if request.param == 2:
-        servers.append(Served(addresses=servers[0].address, ordinal=1, **asked))
+        servers.append(Served(addresses=servers[0].address, ordinal=1, **options))
     yield servers
     for server in servers:
         server.stop()
 
 
 def a_worker(shards: list[Served], ordinal: int, incarnation: int = 0) -> Trainee:
-    asked = {"strategy": "Asynchronous", "workers": 2, "shards": len(shards), "ordinal": ordinal}
-    return Trainee(",".join(s.address for s in shards), width=4, incarnation=incarnation, **asked)
+    options = {"strategy": "Asynchronous", "workers": 2, "shards": len(shards), "ordinal": ordinal}
+    return Trainee(",".join(s.address for s in shards), width=4, incarnation=incarnation, **options)
 
 
 def two_workers(shards: list[Served]) -> Iterator[Trainee]:
@@ -180,14 +186,14 @@ def two_workers(shards: list[Served]) -> Iterator[Trainee]:
         yield from pool.map(lambda ordinal: a_worker(shards, ordinal), range(2))
 
 
-def all_end_well(shards: list[Served]) -> None:
+def assert_clean_exit(shards: list[Served]) -> None:
     for shard in shards:
         shard.thread.join(20)
         assert not shard.thread.is_alive()
         assert shard.error is None
 
 
-def test_no_shard_ends_under_a_worker_that_took_the_place_of_another(shards: list[Served]) -> None:
+def test_shards_serve_replacement_until_it_finishes(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
@@ -198,12 +204,12 @@ def test_no_shard_ends_under_a_worker_that_took_the_place_of_another(shards: lis
     assert shards[0].service.membership.members[1].activity == "training"
     third.steps(range(2, 30))
     third.weights()
-    all_end_well(shards)
+    assert_clean_exit(shards)
     assert shards[0].service.statistics.version == 34
 
 
 @pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0)], ids=["no grace"])
-def test_a_worker_that_was_cut_off_for_so_long_that_it_was_lost_goes_on(shards: list[Served]) -> None:
+def test_worker_marked_lost_can_reconnect_and_continue(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
@@ -215,10 +221,10 @@ def test_a_worker_that_was_cut_off_for_so_long_that_it_was_lost_goes_on(shards: 
     assert shards[0].service.statistics.version == 7
     for each in (first, second):
         each.weights()
-    all_end_well(shards)
+    assert_clean_exit(shards)
 
 
-def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Served]) -> None:
+def test_replacement_fetches_the_newest_parameters(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     second.steps(range(4))
     second.vanish()
@@ -235,12 +241,12 @@ def test_who_goes_on_where_another_was_takes_what_is_newest_then(shards: list[Se
     assert equal(dict(third.model.named_parameters()), newest)
     for each in (first, third):
         each.weights()
-    all_end_well(shards)
+    assert_clean_exit(shards)
     assert shards[0].service.statistics.version == 11
 
 
 @pytest.mark.parametrize("timeouts", [Timeouts(worker_grace=0.0, refusal=0.0)], ids=["no grace"])
-def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_left(shards: list[Served]) -> None:
+def test_shards_wait_for_the_last_lost_worker(shards: list[Served]) -> None:
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
@@ -254,21 +260,21 @@ def test_no_shard_ends_while_a_lost_worker_may_come_back_and_all_others_have_lef
     third = a_worker(shards, 1, incarnation=9)
     third.steps(range(2))
     third.weights()
-    all_end_well(shards)
+    assert_clean_exit(shards)
     assert shards[0].service.statistics.version == 6
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.sweep_except("1-Synchronous", "1-StaleSynchronous", "1-LocalSteps", "2-BackupWorkers", "2-DelayAdaptive")
-def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(strategy: str, count: int) -> None:
+def test_connection_reset_in_long_step_loses_no_worker(strategy: str, count: int) -> None:
     grace = 2.0
-    asked = {"strategy": strategy, "workers": 2, "shards": count, "timeouts": Timeouts(worker_grace=grace)}
-    servers = [Served(**asked)]
-    servers += [Served(addresses=servers[0].address, ordinal=1, **asked) for _ in range(count - 1)]
+    options = {"strategy": strategy, "workers": 2, "shards": count, "timeouts": Timeouts(worker_grace=grace)}
+    servers = [Served(**options)]
+    servers += [Served(addresses=servers[0].address, ordinal=1, **options) for _ in range(count - 1)]
     addresses = ",".join(s.address for s in servers)
     with ThreadPoolExecutor(2) as pool:
-        workers = list(pool.map(lambda k: Trainee(addresses, width=4, ordinal=k, **asked), range(2)))
+        workers = list(pool.map(lambda k: Trainee(addresses, width=4, ordinal=k, **options), range(2)))
         list(pool.map(lambda w: w.steps(range(2)), workers))
         for server in servers:
             reset(server, "worker-1")
@@ -276,13 +282,13 @@ def test_connections_that_break_in_a_step_longer_than_the_grace_end_nothing(stra
         assert [s.service.membership.lost for s in servers] == [set()] * count
         list(pool.map(lambda w: w.steps(range(2, 4)), workers))
         list(pool.map(lambda w: w.weights(), workers))
-    all_end_well(servers)
+    assert_clean_exit(servers)
     applied = [w.applied + w.rejected.total() for w in servers[0].service.statistics.workers.values()]
     assert applied == [4, 4]
 
 
 def reset(server: Served, peer: str) -> None:
-    """A TCP reset of each connection from this peer."""
+    """Reset each TCP connection from this peer."""
     for channel in list(server.service.acceptor._channels):
         if channel is not None and channel.peer == peer:
             with suppress(OSError):  # The server may just have closed it.
@@ -290,7 +296,7 @@ def reset(server: Served, peer: str) -> None:
             channel.close()
 
 
-def test_a_lost_worker_is_waited_for_and_replaced() -> None:
+def test_lost_worker_is_awaited_and_replaced() -> None:
     server = Served(strategy="Asynchronous", replaced=True, timeouts=Timeouts(worker_grace=0.0))
     first = Trainee(server.address, width=4, strategy="Asynchronous")
     first.steps(range(3))
@@ -308,7 +314,7 @@ def test_a_lost_worker_is_waited_for_and_replaced() -> None:
     assert (server.error, server.service.statistics.version) == (None, 6)
 
 
-def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodbye() -> None:
+def test_synchronous_peers_learn_which_worker_was_lost() -> None:
     server = Served(workers=2, timeouts=Timeouts(worker_grace=0.0))
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, workers=2, ordinal=w), range(2))
@@ -319,12 +325,12 @@ def test_the_others_of_a_synchronous_training_are_told_who_went_without_a_goodby
     server.stop()
 
 
-def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(tmp_path: Path) -> None:
-    """It holds where that was last, however long nobody takes its place."""
-    told: dict[str, Any] = {"workers": 2, "strategy": "Asynchronous", "timeouts": Timeouts(short_worker_grace=0.1)}
-    server = Served(replaced=True, checkpoint={"everySteps": 3, "to": str(tmp_path)}, **told)
+def test_checkpoint_uses_last_snapshot_of_lost_worker(tmp_path: Path) -> None:
+    """The checkpoint does not wait for the lost worker's replacement."""
+    options: dict[str, Any] = {"workers": 2, "strategy": "Asynchronous", "timeouts": Timeouts(short_worker_grace=0.1)}
+    server = Served(replaced=True, checkpoint={"everySteps": 3, "to": str(tmp_path)}, **options)
     with ThreadPoolExecutor(2) as pool:
-        first, second = pool.map(lambda w: Trainee(server.address, width=4, ordinal=w, **told), range(2))
+        first, second = pool.map(lambda w: Trainee(server.address, width=4, ordinal=w, **options), range(2))
     server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), 1, 0, 1, bucket=1), b"its place")
     second.vanish()
     eventually(lambda: server.service.membership.absent() == {1})
@@ -337,43 +343,43 @@ def test_a_checkpoint_waits_for_no_lost_worker_where_the_others_go_on(tmp_path: 
     server.stop()
 
 
-def test_in_the_place_of_one_that_had_trained_nobody_goes_on_from_the_old_checkpoint(tmp_path: Path) -> None:
-    """Which may be removed by then: where no place is kept, the script begins anew."""
-    told: dict[str, Any] = {"strategy": "Asynchronous", "checkpoint": {"everySteps": 3, "to": str(tmp_path)}}
-    server = Served(**told)
-    first = Trainee(server.address, width=4, **told)
+def test_replacement_ignores_outdated_checkpoint_state(tmp_path: Path) -> None:
+    """The checkpoint may be deleted by then, so a replacement without a snapshot restarts its script."""
+    options: dict[str, Any] = {"strategy": "Asynchronous", "checkpoint": {"everySteps": 3, "to": str(tmp_path)}}
+    server = Served(**options)
+    first = Trainee(server.address, width=4, **options)
     first.steps(range(3))
     server.service.checkpoints.add_worker_state(0, 3, b"a state")
     eventually(lambda: bool(checkpoint_folder.complete(tmp_path / "test")))
     first.weights()
     server.stop()
     (saved,) = checkpoint_folder.complete(tmp_path / "test")
-    server = Served(replaced=True, resume=str(saved), **told)
-    second = Trainee(server.address, width=4, **told)
+    server = Served(replaced=True, resume=str(saved), **options)
+    second = Trainee(server.address, width=4, **options)
     assert second.session.control.fetch_snapshot() == (b"a state", False)
     second.steps(range(1))
     second.vanish()
     shutil.rmtree(saved)
-    third = Trainee(server.address, width=4, incarnation=9, **told)
+    third = Trainee(server.address, width=4, incarnation=9, **options)
     assert third.session.control.fetch_snapshot() == (b"", False)
     third.weights()
     server.stop()
 
 
-def waiting_for_each_other() -> tuple[Served, Trainee, Trainee]:
-    """A training that saves, and its two workers, whose places are kept, after two steps."""
+def synchronous_training() -> tuple[Served, Trainee, Trainee]:
+    """Return a checkpointing server and its two workers after two steps, with snapshots stored."""
     server = Served(workers=2, replaced=True, checkpoint={"everySteps": 1000, "to": "/nowhere"})
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda w: Trainee(server.address, width=4, workers=2, ordinal=w), range(2))
-        list(pool.map(lambda it: it.steps(range(2)), (first, second)))
+        list(pool.map(lambda trainee: trainee.steps(range(2)), (first, second)))
     snapshot = WorkerSnapshot(steps=[2], positions={}, random=random_states()).encode()
     for worker in range(2):
         server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), worker, 0, 1, bucket=1), snapshot)
     return server, first, second
 
 
-def test_a_successor_may_connect_anew_as_often_as_it_likes() -> None:
-    server, first, second = waiting_for_each_other()
+def test_replacement_may_reconnect_repeatedly() -> None:
+    server, first, second = synchronous_training()
     second.vanish()
     third = Trainee(server.address, width=4, workers=2, ordinal=1, incarnation=9)
     server.service.reports.store_snapshot(Header(FrameKind.KEPT, bytes(16), 1, 9, 2, bucket=1), b"its own")
@@ -381,14 +387,14 @@ def test_a_successor_may_connect_anew_as_often_as_it_likes() -> None:
         for number in range(2, 5):
             reset(server, "worker-1")
             eventually(lambda: server.service.membership.connected_workers() == 2)
-            list(pool.map(lambda it, n=number: it.steps(range(n, n + 1)), (first, third)))
-        list(pool.map(lambda it: it.weights(), (first, third)))
-    all_end_well([server])
+            list(pool.map(lambda trainee, n=number: trainee.steps(range(n, n + 1)), (first, third)))
+        list(pool.map(lambda trainee: trainee.weights(), (first, third)))
+    assert_clean_exit([server])
     assert server.service.statistics.version == 5
 
 
-def test_buffers_of_a_push_that_never_counted_are_not_those_of_its_successor() -> None:
-    server, first, second = waiting_for_each_other()
+def test_replacement_ignores_buffers_of_unapplied_push() -> None:
+    server, first, second = synchronous_training()
     executor = server.service.executors[0]
     before = executor.untrained.all()
 
@@ -436,9 +442,7 @@ except Exception as error:
 @pytest.mark.sweep_except(
     "script0-Synchronous-3-worker-1: exited with code 3", "script3-Synchronous-1-worker-1: ValueError: only me"
 )
-def test_a_script_that_ends_itself_as_failed_has_not_left(
-    run: Run, script: str, strategy: str, code: str, message: str
-) -> None:
+def test_nonzero_sys_exit_fails_the_run(run: Run, script: str, strategy: str, code: str, message: str) -> None:
     outcome = run(script.replace("CODE", code), strategy=strategy)
     assert outcome.code == 1, outcome.output
     assert message in outcome.output

@@ -1,4 +1,4 @@
-"""A loss or weights that are not finite: said at once and at the end, in every mode; with Fail the training fails."""
+"""Non-finite losses, gradients and weights are reported in every mode, and fail the training under Fail."""
 
 import json
 import math
@@ -47,9 +47,9 @@ QUIETLY = "optimizer.zero_grad(); loss.backward(); model[1].bias.grad.fill_(floa
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_it_is_said_wherever_the_training_is_shown(run: Run, strategy: str) -> None:
-    asked = {"timeoutSeconds": 30, "onNonFinite": "Report"}
-    outcome = run(SCRIPT.replace("LINE", DIVERGES), strategy=strategy, servers=2, gradients=asked)
+def test_nonfinite_loss_appears_in_log_and_result(run: Run, strategy: str) -> None:
+    gradients = {"timeoutSeconds": 30, "onNonFinite": "Report"}
+    outcome = run(SCRIPT.replace("LINE", DIVERGES), strategy=strategy, servers=2, gradients=gradients)
     assert outcome.code == 0, outcome.output
     assert "-0] worker-1: loss is inf at step 17\n" in outcome.output, outcome.output
     assert "\nworker-1: loss is inf at step 17\n" in outcome.output
@@ -65,9 +65,9 @@ def test_it_is_said_wherever_the_training_is_shown(run: Run, strategy: str) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_fail_ends_the_training_with_worker_and_step(run: Run, strategy: str) -> None:
-    asked = {"timeoutSeconds": 30, "onNonFinite": "Fail"}
-    outcome = run(SCRIPT.replace("LINE", LOSS), strategy=strategy, gradients=asked)
+def test_fail_policy_names_the_worker_and_step(run: Run, strategy: str) -> None:
+    gradients = {"timeoutSeconds": 30, "onNonFinite": "Fail"}
+    outcome = run(SCRIPT.replace("LINE", LOSS), strategy=strategy, gradients=gradients)
     assert outcome.code == 1, outcome.output
     assert outcome.result["error"]["message"] == "NotFinite: worker-1: loss is nan at step 17", outcome.output
 
@@ -75,7 +75,7 @@ def test_fail_ends_the_training_with_worker_and_step(run: Run, strategy: str) ->
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
-def test_a_gradient_alone_fails_it_too(run: Run, strategy: str) -> None:
+def test_fail_policy_catches_a_nonfinite_gradient(run: Run, strategy: str) -> None:
     script = (
         SCRIPT.replace("LINE", QUIETLY)
         .replace("paceline.rank() == 1", "True")
@@ -98,9 +98,7 @@ GRADIENT = "loss = loss * float('VALUE')"
     ("strategy", "value"), [*((mode, "nan") for mode in MODES), ("Synchronous", "1e30"), ("AllReduce", "1e30")]
 )
 @pytest.mark.sweep_except("Synchronous-nan", "LocalSteps-nan", "AllReduce-nan")
-def test_by_default_what_is_not_finite_changes_no_weight_and_its_worker_is_named(
-    run: Run, strategy: str, value: str
-) -> None:
+def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value: str) -> None:
     script = SCRIPT.replace("step >= 17", "20 > step >= 17").replace("LINE", GRADIENT.replace("VALUE", value))
     outcome = run(script, strategy=strategy, servers=2)
     assert outcome.code == 0, outcome.output
@@ -113,7 +111,7 @@ def test_by_default_what_is_not_finite_changes_no_weight_and_its_worker_is_named
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Asynchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
-def test_gradients_that_are_never_finite_again_end_the_training(run: Run, strategy: str) -> None:
+def test_persistent_nonfinite_gradients_fail_the_run(run: Run, strategy: str) -> None:
     script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", GRADIENT.replace("VALUE", "inf"))
     outcome = run(script, strategy=strategy)
     assert outcome.code == 1, outcome.output
@@ -139,7 +137,7 @@ BOTH = """
 @pytest.mark.parametrize("both", [False, True])  # else of the second alone
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce-False")
-def test_of_two_optimizers_each_that_is_never_finite_again_ends_it_too(run: Run, strategy: str, both: bool) -> None:
+def test_persistent_nonfinite_second_optimizer_fails_run(run: Run, strategy: str, both: bool) -> None:
     script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", DIVERGES if both else "pass")
     script = script.replace("for step", f"{SECOND}for step").replace("    optimizer.step()\n", BOTH)
     outcome = run(script, strategy=strategy)
@@ -153,23 +151,23 @@ def test_of_two_optimizers_each_that_is_never_finite_again_ends_it_too(run: Run,
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
 @pytest.mark.sweep_except("Synchronous")
-def test_a_worker_that_does_not_say_so_is_found_out_by_the_server(run: Run, strategy: str) -> None:
+def test_server_catches_unreported_nonfinite_gradient(run: Run, strategy: str) -> None:
     lies = (
         "from paceline.backends.parameter_server.client import gradient_buckets\n"
         "gradient_buckets.first_not_finite = lambda _: None\n"
     )
     outcome = run(lies + SCRIPT.replace("LINE", GRADIENT.replace("VALUE", "nan")), strategy=strategy, servers=2)
     assert outcome.code == 1, outcome.output
-    said = "worker-1: the gradient of [01].(weight|bias) is not finite at step 17, and the worker did not report it"
-    assert re.search(said, outcome.output), outcome.output
+    pattern = "worker-1: the gradient of [01].(weight|bias) is not finite at step 17, and the worker did not report it"
+    assert re.search(pattern, outcome.output), outcome.output
     assert outcome.result["weights_not_finite"] is None
 
 
-def test_the_place_of_the_first_gradient_that_is_not_finite() -> None:
-    good, odd = torch.ones(3), torch.tensor([1.0, math.nan])
+def test_first_not_finite_returns_the_gradient_index() -> None:
+    good, nonfinite = torch.ones(3), torch.tensor([1.0, math.nan])
     assert first_not_finite([]) is None
     assert first_not_finite([None, torch.empty(0), good, good.half() * 60000, good.double() * 1e100]) is None
-    assert first_not_finite([None, good, odd, odd]) == 2
+    assert first_not_finite([None, good, nonfinite, nonfinite]) == 2
     assert first_not_finite([good * 1e30]) == 0  # its square is not
     rows = torch.sparse_coo_tensor(torch.tensor([[1]]), torch.tensor([[math.inf, 0.0]]), (3, 2), check_invariants=True)
     assert first_not_finite([good, rows]) == 1
@@ -177,16 +175,16 @@ def test_the_place_of_the_first_gradient_that_is_not_finite() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("count", [1, PART - 1, PART, PART + 1, 4 * PART])
-def test_an_array_is_judged_as_its_tensor(dtype: torch.dtype, count: int) -> None:
-    """Its squares may overflow in their sum alone; the server looks at tensors, and they must agree."""
+def test_arrays_and_tensors_agree_on_finiteness(dtype: torch.dtype, count: int) -> None:
+    """The sum of squares may overflow, and the array check must agree with the server's tensor check."""
     most = torch.finfo(dtype).max ** 0.5
     with numpy.errstate(all="raise"):  # as a script may ask
         for scale in (0.0, 1e-30, most / count, most / count**0.5 * 0.9, most / count**0.5 * 1.1, most * 1.1):
             gradient = torch.full((count,), scale, dtype=dtype)
             assert all_finite([gradient.numpy()]) == all_finite([gradient]), scale
-        for odd in (math.inf, -math.inf, math.nan):
+        for nonfinite in (math.inf, -math.inf, math.nan):
             gradient = torch.ones(count, dtype=dtype)
-            gradient[-1] = odd
+            gradient[-1] = nonfinite
             assert not all_finite([gradient.numpy()])
 
 
@@ -198,18 +196,18 @@ def a_shard(*dtypes: str) -> Shard:
 @pytest.mark.parametrize("dtypes", [("float32", "float32"), ("float16", "float16"), ("float32", "float64")])
 @pytest.mark.parametrize("worker", range(3))
 @pytest.mark.parametrize("absent", [frozenset[int](), frozenset({0})])
-def test_a_mean_that_is_not_finite_is_the_fault_of_one_worker(
+def test_nonfinite_mean_is_attributed_to_its_worker(
     dtypes: tuple[str, ...], worker: int, absent: frozenset[int]
 ) -> None:
     shard = a_shard(*dtypes)
     pushes = {w: Push(step=7, absent=absent if w == 0 else frozenset()) for w in range(3)}
-    place = next(n for n, cut in enumerate(shard.buckets[0].slices) if cut.parameter == 1)
+    index = next(n for n, cut in enumerate(shard.buckets[0].slices) if cut.parameter == 1)
 
-    def averaged(odd: float) -> tuple[int, int] | None:
+    def averaged(nonfinite: float) -> tuple[int, int] | None:
         for w in pushes:
             for held in shard.gradients(w)[0].slices:
                 held.fill_(w + 1)
-        shard.gradients(worker)[0].slices[place][2] = odd
+        shard.gradients(worker)[0].slices[index][2] = nonfinite
         shard.average(0, pushes)
         return shard.not_finite(0, pushes)
 
@@ -217,7 +215,7 @@ def test_a_mean_that_is_not_finite_is_the_fault_of_one_worker(
     assert averaged(math.nan) == averaged(-math.inf) == (worker, 1)
 
 
-def test_a_scale_that_makes_a_gradient_infinite_is_its_workers_fault() -> None:
+def test_unscale_overflow_is_attributed_to_its_worker() -> None:
     shard = a_shard("float32")
     for w in range(2):
         shard.gradients(w)[0].slices[0].fill_(1e10)
@@ -226,7 +224,7 @@ def test_a_scale_that_makes_a_gradient_infinite_is_its_workers_fault() -> None:
     assert shard.not_finite(0, pushes) == (1, 0)
 
 
-def test_gradients_whose_norms_are_finite_make_no_fault_together() -> None:
+def test_combined_norm_overflow_blames_no_worker() -> None:
     shard = a_shard("float32", "float32")
     for held in shard.gradients(0)[0].slices:
         held.fill_(7e18)  # of each the norm's square is finite, of both together it is not
@@ -238,7 +236,7 @@ def test_gradients_whose_norms_are_finite_make_no_fault_together() -> None:
     assert shard.not_finite(0, pushes) is None
 
 
-def test_steps_in_a_row_are_counted() -> None:
+def test_only_consecutive_nonfinite_steps_fail() -> None:
     record = FinitenessRecord(fails=False)
     for step in (*range(1, MAX_CONSECUTIVE), *range(200, 200 + MAX_CONSECUTIVE - 1)):
         record.gradients.record({1: (step, "a")})
@@ -248,22 +246,22 @@ def test_steps_in_a_row_are_counted() -> None:
         record.check(())
 
 
-def test_only_the_first_loss_is_a_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_first_nonfinite_loss_is_logged_per_worker(caplog: pytest.LogCaptureFixture) -> None:
     record = FinitenessRecord(fails=False)
     for worker, step, loss in ((0, 1, 0.5), (1, 1, None), (1, 2, math.inf), (0, 2, math.nan), (1, 3, math.nan)):
         record.record_loss(worker, reported_step(step=step, loss=loss, version=10 * step + worker))
     record.record_weights("a")
     record.record_weights("b")
     record.check(())
-    said = ["worker-1: loss is inf at step 2", "worker-0: loss is nan at step 2", "the weights are not finite: a"]
-    assert [r.getMessage() for r in caplog.records] == said
-    told = {"worker": 0, "step": 2, "value": "nan"}
-    expected = {"loss_not_finite": told, "weights_not_finite": "a", "gradients_not_finite": {}, "quarantined": []}
+    lines = ["worker-1: loss is inf at step 2", "worker-0: loss is nan at step 2", "the weights are not finite: a"]
+    assert [r.getMessage() for r in caplog.records] == lines
+    first_loss = {"worker": 0, "step": 2, "value": "nan"}
+    expected = {"loss_not_finite": first_loss, "weights_not_finite": "a", "gradients_not_finite": {}, "quarantined": []}
     assert record.to_json() == expected
     assert record.losses.keys() == {0, 1}
 
 
-def test_fail_names_the_first() -> None:
+def test_fail_policy_names_the_earliest_nonfinite_value() -> None:
     record = FinitenessRecord(fails=True)
     record.check(range(4))
     record.record_loss(3, reported_step(step=9, version=30, loss=-math.inf))
@@ -283,7 +281,11 @@ def test_fail_names_the_first() -> None:
 @pytest.mark.parametrize(
     ("trained", "untrained", "named"),
     [
-        ({"a": torch.ones(2)}, {"mask": torch.full((2, 2), -math.inf), "count": torch.ones(1, dtype=torch.int64)}, None),
+        (
+            {"a": torch.ones(2)},
+            {"mask": torch.full((2, 2), -math.inf), "count": torch.ones(1, dtype=torch.int64)},
+            None,
+        ),
         ({"a": torch.ones(2), "b": torch.tensor([1.0, math.inf])}, {"c": torch.tensor(math.nan)}, "b"),
         ({"a": torch.ones(2)}, {"running_mean": torch.tensor([math.nan])}, "running_mean"),
         ({"a": torch.tensor([math.nan], dtype=torch.bfloat16)}, {}, "a"),
@@ -291,27 +293,27 @@ def test_fail_names_the_first() -> None:
         ({"a": torch.tensor([math.nan]).to(torch.float8_e5m2)}, {}, "a"),
         ({"a": torch.empty(0)}, {}, None),
     ],
-)  # fmt: skip
-def test_the_first_tensor_is_named(trained: dict, untrained: dict, named: str | None) -> None:
+)
+def test_first_nonfinite_tensor_is_named(trained: dict, untrained: dict, named: str | None) -> None:
     assert weights.first_not_finite(trained.items(), untrained.items()) == named
 
 
-def test_what_shows_a_run_says_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    odd = {"worker": 2, "step": 17, "value": "nan"}
+def test_summary_top_and_report_show_nonfinite_values(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    nonfinite = {"worker": 2, "step": 17, "value": "nan"}
     workers = [
         a_worker(0),
         a_worker(1),
         a_worker(2, loss=None, loss_not_finite={"step": 17, "value": "nan"}),
         a_worker(3),
     ]
-    found = a_status(workers, loss_not_finite=odd)
-    result = a_result(found, loss_not_finite=odd, weights_not_finite="0.weight")
+    found = a_status(workers, loss_not_finite=nonfinite)
+    result = a_result(found, loss_not_finite=nonfinite, weights_not_finite="0.weight")
     run = a_run(tmp_path / "run", result=result, status=found)
-    said = ["worker-2: loss is nan at step 17", "the weights are not finite: 0.weight"]
-    assert summary({**result, "folder": "x"})[2:4] == said
+    lines = ["worker-2: loss is nan at step 17", "the weights are not finite: 0.weight"]
+    assert summary({**result, "folder": "x"})[2:4] == lines
     top(run, Options(once=True))
     shown = capsys.readouterr().out
-    assert all(line in shown for line in [*said, "loss nan at step 17"])
+    assert all(line in shown for line in [*lines, "loss nan at step 17"])
     page, _ = report_command.page(run)
     assert all(line in page for line in ["worker-2: loss is nan at step 17.", "The weights are not finite: 0.weight."])
     assert 'class="headline warn"' in page

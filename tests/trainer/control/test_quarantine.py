@@ -1,4 +1,4 @@
-"""A worker whose gradients alone are not finite again and again: it is refused, named, and another takes its place."""
+"""A worker that alone keeps producing non-finite gradients is quarantined and replaced."""
 
 import itertools
 import re
@@ -56,7 +56,7 @@ TWO_STEPS = """
 """
 ONCE = 'os.environ["PACELINE_INCARNATION"] == "0"'
 MODES = ("Synchronous", "AllReduce", "Asynchronous")
-WORDS = (
+QUARANTINE_MESSAGE = (
     "worker-1 was quarantined: its gradients were not finite in 10 steps in a row, while the other workers' were finite; "
     r"worker-1: the gradient of [02].(weight|bias) is not finite at step 12\. If its replacement is healthy, check the "
     "machine that it ran on"
@@ -66,7 +66,7 @@ WORDS = (
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_another_takes_its_place_and_the_training_ends_well(run: Run, mode: str) -> None:
+def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) -> None:
     outcome = run(
         SCRIPT.replace("SPOILS", ONCE).replace("EPOCHS", "2"),
         strategy=mode,
@@ -77,11 +77,11 @@ def test_another_takes_its_place_and_the_training_ends_well(run: Run, mode: str)
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
-    assert re.fullmatch(WORDS, restart["message"]), restart
-    (told,) = outcome.result["quarantined"]
-    assert (told["worker"], told["message"]) == (1, restart["message"])
+    assert re.fullmatch(QUARANTINE_MESSAGE, restart["message"]), restart
+    (quarantine,) = outcome.result["quarantined"]
+    assert (quarantine["worker"], quarantine["message"]) == (1, restart["message"])
     shown = outcome.output.rpartition("Succeeded in ")[2]
-    assert told["message"] in shown, "at the end it is said once more"
+    assert quarantine["message"] in shown, "at the end it is said once more"
     assert outcome.result["weights_not_finite"] is None
     assert outcome.result["gradients_not_finite"] == {"worker-1": 10}
     assert not (outcome.folder / "attempt-1").exists()
@@ -90,18 +90,20 @@ def test_another_takes_its_place_and_the_training_ends_well(run: Run, mode: str)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep_except("AllReduce")
-def test_of_two_optimizers_one_alone_is_enough(run: Run, mode: str) -> None:
+def test_one_faulty_optimizer_triggers_quarantine(run: Run, mode: str) -> None:
     script = SCRIPT.replace("loader =", f"{SECOND}loader =").replace(STEP, TWO_STEPS.replace("SPOILS", ONCE))
     outcome = run(script.replace("EPOCHS", "2"), strategy=mode, workers=3, checkpoint={"everySteps": 1000})
     assert outcome.code == 0, outcome.output
-    (told,) = outcome.result["quarantined"]
-    assert re.fullmatch(WORDS.replace(r"[02].(weight|bias)", "(weight|bias)"), told["message"]), told
+    (quarantine,) = outcome.result["quarantined"]
+    assert re.fullmatch(QUARANTINE_MESSAGE.replace(r"[02].(weight|bias)", "(weight|bias)"), quarantine["message"]), (
+        quarantine
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep_except("Synchronous")
-def test_where_the_one_in_its_place_is_not_well_either_the_training_ends(run: Run, mode: str) -> None:
+def test_faulty_replacement_fails_the_run(run: Run, mode: str) -> None:
     outcome = run(
         SCRIPT.replace("SPOILS", "True").replace("EPOCHS", "4"),
         strategy=mode,
@@ -114,21 +116,21 @@ def test_where_the_one_in_its_place_is_not_well_either_the_training_ends(run: Ru
         "NotFinite: worker-1: gradients were not finite in 100 steps in a row, the first 10 from a quarantined "
         "process and the rest from its replacement: check the data and the script; "
     ), outcome.output
-    assert [it["replica"] for it in outcome.result["restarts"]] == ["worker-1"]
+    assert [restart["replica"] for restart in outcome.result["restarts"]] == ["worker-1"]
 
 
-def heard(
+def record_rounds(
     record: GradientRecord,
-    odd: Iterable[int],
+    faulty: Iterable[int],
     steps: Iterable[int],
     workers: int = 3,
     pairs: int = 1,
     odd_pairs: Iterable[int] = (0,),
 ) -> list[tuple[int, int]]:
-    """Rounds of all workers, of which some have gradients that are not finite; gives (worker, step) of quarantines."""
+    """Record rounds in which the `faulty` workers have non-finite gradients; return each quarantine's (worker, step)."""
     out = []
     for step, pair in itertools.product(steps, range(pairs)):
-        record.record({w: (step, "a" if w in odd and pair in odd_pairs else None) for w in range(workers)}, pair)
+        record.record({w: (step, "a" if w in faulty and pair in odd_pairs else None) for w in range(workers)}, pair)
         for worker in range(workers):
             if record.alone_at_fault(worker):
                 record.quarantined(worker)
@@ -137,7 +139,7 @@ def heard(
     return out
 
 
-ROW = range(1, QUARANTINE_THRESHOLD + 1)
+STREAK = range(1, QUARANTINE_THRESHOLD + 1)
 
 
 @pytest.mark.parametrize(
@@ -151,23 +153,23 @@ ROW = range(1, QUARANTINE_THRESHOLD + 1)
         ((), 3, []),
     ],
 )
-def test_one_alone_is_put_in_quarantine(odd: set[int], workers: int, found: list[tuple[int, int]]) -> None:
-    assert heard(GradientRecord(fails=False), odd, ROW, workers) == found
+def test_only_a_sole_faulty_worker_is_quarantined(odd: set[int], workers: int, found: list[tuple[int, int]]) -> None:
+    assert record_rounds(GradientRecord(fails=False), odd, STREAK, workers) == found
 
 
-def test_another_that_had_one_in_the_same_steps_makes_it_nobodys_fault() -> None:
+def test_shared_nonfinite_step_prevents_quarantine() -> None:
     record = GradientRecord(fails=False)
-    assert heard(record, {1}, range(1, 5)) == []
-    assert heard(record, {1, 2}, range(5, 6)) == []
-    assert heard(record, {1}, range(6, 40)) == []
-    assert heard(record, (), range(40, 41)) == []
-    assert heard(record, {1}, range(41, 51)) == [(1, 50)], "in another row it is"
+    assert record_rounds(record, {1}, range(1, 5)) == []
+    assert record_rounds(record, {1, 2}, range(5, 6)) == []
+    assert record_rounds(record, {1}, range(6, 40)) == []
+    assert record_rounds(record, (), range(40, 41)) == []
+    assert record_rounds(record, {1}, range(41, 51)) == [(1, 50)], "in another row it is"
 
 
-def test_without_rounds_the_others_must_have_sent_something_since() -> None:
+def test_asynchronous_quarantine_needs_peer_progress() -> None:
     record = GradientRecord(fails=False)
     record.record({0: (1, None)})
-    for step in ROW:
+    for step in STREAK:
         record.record({1: (step, "a")})
     assert record.alone_at_fault(1) is None, "nobody else has"
     record.record({0: (2, None)})
@@ -175,18 +177,18 @@ def test_without_rounds_the_others_must_have_sent_something_since() -> None:
     assert record.alone_at_fault(1) is not None
 
 
-def test_the_one_in_its_place_ends_the_training_if_it_comes_no_further() -> None:
+def test_streak_continued_by_replacement_fails() -> None:
     record = GradientRecord(fails=False)
-    assert heard(record, {1}, ROW) == [(1, 10)]
+    assert record_rounds(record, {1}, STREAK) == [(1, 10)]
     with pytest.raises(
         NotFinite, match="worker-1: gradients were not finite in 100 steps in a row, the first 10 from a"
     ):
-        heard(record, {1}, range(11, MAX_CONSECUTIVE + 1))
+        record_rounds(record, {1}, range(11, MAX_CONSECUTIVE + 1))
 
 
-def test_a_script_that_begins_anew_comes_no_further_either() -> None:
+def test_restarted_script_failing_at_same_step_fails() -> None:
     record = GradientRecord(fails=False)
-    heard(record, {1}, range(20, 30))
+    record_rounds(record, {1}, range(20, 30))
     for step in range(1, 20):
         record.record({0: (30 + step, None)})
         record.record({1: (step, None)})
@@ -199,53 +201,55 @@ def test_a_script_that_begins_anew_comes_no_further_either() -> None:
         record.check()
 
 
-def test_once_that_is_well_it_may_happen_again() -> None:
+def test_recovered_worker_can_be_quarantined_again() -> None:
     record = GradientRecord(fails=False)
-    assert heard(record, {1}, ROW) == [(1, 10)]
-    assert heard(record, (), [11, 12]) == []
-    assert heard(record, {1}, range(13, 22)) == []
-    assert heard(record, {1}, range(22, 25)) == [(1, 22)]
+    assert record_rounds(record, {1}, STREAK) == [(1, 10)]
+    assert record_rounds(record, (), [11, 12]) == []
+    assert record_rounds(record, {1}, range(13, 22)) == []
+    assert record_rounds(record, {1}, range(22, 25)) == [(1, 22)]
 
 
-def test_single_steps_of_the_one_in_its_place_are_no_row() -> None:
-    """Where nobody waits for others it begins its script anew, and comes past the other's last step late."""
+def test_isolated_nonfinite_steps_are_not_a_streak() -> None:
+    """An asynchronous replacement restarts its script, and passes its predecessor's last step much later."""
     record = GradientRecord(fails=False)
-    assert heard(record, {1}, range(5000, 5010)) == [(1, 5009)]
+    assert record_rounds(record, {1}, range(5000, 5010)) == [(1, 5009)]
     for step in range(1, 5000):
-        assert heard(record, {1} if step % 20 == 0 else (), [step]) == []
+        assert record_rounds(record, {1} if step % 20 == 0 else (), [step]) == []
     assert record.non_finite[1, 0].steps == 10 + 4999 // 20
     with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
-        heard(record, {1}, range(5000, 5090))
+        record_rounds(record, {1}, range(5000, 5090))
 
 
 @pytest.mark.parametrize("odd_pairs", [{0}, {1}, {0, 1}])
-def test_of_several_optimizers_each_has_its_own_row(odd_pairs: set[int]) -> None:
-    assert heard(GradientRecord(fails=False), {1}, ROW, pairs=2, odd_pairs=odd_pairs) == [(1, 10)]
+def test_each_optimizer_has_its_own_streak(odd_pairs: set[int]) -> None:
+    assert record_rounds(GradientRecord(fails=False), {1}, STREAK, pairs=2, odd_pairs=odd_pairs) == [(1, 10)]
     record = GradientRecord(fails=False)
-    words = "gradients were not finite in 100 steps in a row; worker-1: the gradient of a is not finite at step 1$"
-    assert heard(record, {1, 2}, range(1, MAX_CONSECUTIVE), pairs=2, odd_pairs=odd_pairs) == []
-    with pytest.raises(NotFinite, match=f"worker-1: {words}"):
-        heard(record, {1, 2}, [MAX_CONSECUTIVE], pairs=2, odd_pairs=odd_pairs)
+    message = "gradients were not finite in 100 steps in a row; worker-1: the gradient of a is not finite at step 1$"
+    assert record_rounds(record, {1, 2}, range(1, MAX_CONSECUTIVE), pairs=2, odd_pairs=odd_pairs) == []
+    with pytest.raises(NotFinite, match=f"worker-1: {message}"):
+        record_rounds(record, {1, 2}, [MAX_CONSECUTIVE], pairs=2, odd_pairs=odd_pairs)
 
 
-def test_one_process_is_put_in_quarantine_once_whatever_optimizer_it_was_for() -> None:
+def test_process_is_quarantined_once_across_optimizers() -> None:
     record = GradientRecord(fails=False)
-    assert heard(record, {1}, [1], pairs=2, odd_pairs={0}) == []
-    assert heard(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
+    assert record_rounds(record, {1}, [1], pairs=2, odd_pairs={0}) == []
+    assert record_rounds(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
     with pytest.raises(NotFinite, match="in 100 steps in a row, the first 10 from a quarantined process"):
-        heard(record, {1}, range(11, MAX_CONSECUTIVE + 1), pairs=2, odd_pairs={0, 1})
+        record_rounds(record, {1}, range(11, MAX_CONSECUTIVE + 1), pairs=2, odd_pairs={0, 1})
 
 
-def test_a_row_of_another_optimizer_begins_anew_with_the_process() -> None:
+def test_other_optimizers_streak_resets_on_replacement() -> None:
     record = GradientRecord(fails=False)
-    heard(record, {1}, [1], pairs=2, odd_pairs={0})
-    assert heard(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
-    assert heard(record, {1}, range(11, 19), pairs=2, odd_pairs={1}) == []
-    assert heard(record, {1}, range(19, 22), pairs=2, odd_pairs={1}) == [(1, 19)], "step 10 was the first after it"
+    record_rounds(record, {1}, [1], pairs=2, odd_pairs={0})
+    assert record_rounds(record, {1}, range(2, 11), pairs=2, odd_pairs={0, 1}) == [(1, 10)]
+    assert record_rounds(record, {1}, range(11, 19), pairs=2, odd_pairs={1}) == []
+    assert record_rounds(record, {1}, range(19, 22), pairs=2, odd_pairs={1}) == [(1, 19)], (
+        "step 10 was the first after it"
+    )
 
 
 class Ring:
-    """A coordinator's part in steps that are not finite, asked by workers in threads."""
+    """The coordinator's handling of non-finite steps, called by workers in threads."""
 
     def __init__(self, workers: int, connection: socket.socket) -> None:
         self.membership = Membership(workers, timeout=60)
@@ -256,8 +260,8 @@ class Ring:
         self.gradients = RingGradients(self.membership, 60, self.decide)
         self.channel, self.pool = Channel(connection, bytes(16), "a peer", 60), ThreadPoolExecutor(workers)
 
-    def decide(self, pair: int, told: GradientReports) -> dict[int, WorkerQuarantined]:
-        self.heard.append({worker: name for worker, (_, name) in told.items()})
+    def decide(self, pair: int, reports: GradientReports) -> dict[int, WorkerQuarantined]:
+        self.heard.append({worker: name for worker, (_, name) in reports.items()})
         if len(self.heard) > 2:
             raise NotFinite("it is enough")
         return self.refused
@@ -265,9 +269,9 @@ class Ring:
     def ask(
         self, worker: int, step: int, name: str | None = None, incarnation: int = 0, pair: int = 0
     ) -> "Future[None]":
-        asker = Requester(worker, incarnation, 1, self.channel)
+        requester = Requester(worker, incarnation, 1, self.channel)
         return self.pool.submit(
-            self.gradients.report, asker, store_request("gradients", pair=pair, step=step, name=name)
+            self.gradients.report, requester, store_request("gradients", pair=pair, step=step, name=name)
         )
 
 
@@ -278,56 +282,56 @@ def ring() -> Iterator[Ring]:
         socket.create_connection(listener.getsockname()) as ours,
         listener.accept()[0],
     ):
-        made = Ring(3, ours)
-        yield made
-        made.membership.fail(NotFinite("the test is over"))
-        made.pool.shutdown()
-        made.channel.close()
+        harness = Ring(3, ours)
+        yield harness
+        harness.membership.fail(NotFinite("the test is over"))
+        harness.pool.shutdown()
+        harness.channel.close()
 
 
-def test_workers_of_a_ring_are_answered_together(ring: Ring) -> None:
-    asked = [ring.ask(0, 5), ring.ask(1, 5, "a")]
-    assert not any(it.done() for it in asked)
-    asked.append(ring.ask(2, 5))
-    assert [it.result(10) for it in asked] == [None] * 3
+def test_ring_gradient_reports_are_answered_together(ring: Ring) -> None:
+    futures = [ring.ask(0, 5), ring.ask(1, 5, "a")]
+    assert not any(future.done() for future in futures)
+    futures.append(ring.ask(2, 5))
+    assert [future.result(10) for future in futures] == [None] * 3
     assert ring.heard == [{0: None, 1: "a", 2: None}]
     assert ring.ask(1, 5, "a").result(10) is None, "a step that is made again is not counted again"
     assert len(ring.heard) == 1
 
 
-def test_of_several_optimizers_each_counts_its_own_steps(ring: Ring) -> None:
+def test_ring_counts_steps_per_optimizer(ring: Ring) -> None:
     for pair in (0, 1):
-        asked = [ring.ask(worker, 5, "a" if worker == pair else None, pair=pair) for worker in range(3)]
-        assert [it.result(10) for it in asked] == [None] * 3
+        futures = [ring.ask(worker, 5, "a" if worker == pair else None, pair=pair) for worker in range(3)]
+        assert [future.result(10) for future in futures] == [None] * 3
     assert ring.heard == [{0: "a", 1: None, 2: None}, {0: None, 1: "a", 2: None}]
     with pytest.raises(ProtocolError, match=r"< 64|<= 63"):
         ring.ask(0, 6, pair=64).result(10)
 
 
-def test_the_one_at_fault_is_told_so_and_nobody_else(ring: Ring) -> None:
+def test_only_the_faulty_worker_gets_quarantine_error(ring: Ring) -> None:
     ring.refused = {1: WorkerQuarantined("worker-1 was quarantined")}
-    asked = [ring.ask(worker, 6, "a" if worker == 1 else None) for worker in range(3)]
-    assert asked[0].result(10) is asked[2].result(10) is None
+    futures = [ring.ask(worker, 6, "a" if worker == 1 else None) for worker in range(3)]
+    assert futures[0].result(10) is futures[2].result(10) is None
     with pytest.raises(WorkerQuarantined):
-        asked[1].result(10)
+        futures[1].result(10)
     ring.refused = {}
     ring.membership.connected(1, 1)
     again = [ring.ask(worker, 7, incarnation=int(worker == 1)) for worker in range(3)]
-    assert [it.result(10) for it in again] == [None] * 3, "another process is another"
+    assert [future.result(10) for future in again] == [None] * 3, "another process is another"
 
 
-def test_nobody_waits_for_a_worker_that_is_gone(ring: Ring) -> None:
-    asked = [ring.ask(0, 5), ring.ask(1, 5, "a")]
+def test_gradient_reports_do_not_await_a_lost_worker(ring: Ring) -> None:
+    futures = [ring.ask(0, 5), ring.ask(1, 5, "a")]
     ring.membership.disconnected(2)
-    eventually(lambda: all(it.done() for it in asked))
-    assert [it.result() for it in asked] == [None] * 2
+    eventually(lambda: all(future.done() for future in futures))
+    assert [future.result() for future in futures] == [None] * 2
     assert ring.heard == []
 
 
-def test_the_end_of_the_training_is_told_to_all(ring: Ring) -> None:
+def test_not_finite_error_reaches_all_workers(ring: Ring) -> None:
     for step in (1, 2, 3):
-        asked = [ring.ask(worker, step, "a") for worker in range(3)]
-        eventually(lambda: all(it.done() for it in asked))  # noqa: B023
-    for each in asked:
+        futures = [ring.ask(worker, step, "a") for worker in range(3)]
+        eventually(lambda: all(future.done() for future in futures))  # noqa: B023
+    for each in futures:
         with pytest.raises(NotFinite, match="it is enough"):
             each.result()

@@ -34,7 +34,7 @@ def replaced(steps: int, total: int | None = None) -> Share:
         (LOCAL, [replaced(16, 30), original(30, 30)]),
     ],
 )
-def test_a_replacement_that_ends_early_fails(knobs: Knobs, shares: list[Share]) -> None:
+def test_replacement_that_ends_early_fails(knobs: Knobs, shares: list[Share]) -> None:
     with pytest.raises(UsageError, match=r"worker-0 did not do its share.* 16 of 30 steps"):
         check_shares(dict(enumerate(shares)), knobs)
 
@@ -57,7 +57,7 @@ def test_a_replacement_that_ends_early_fails(knobs: Knobs, shares: list[Share]) 
         ),
     ],
 )
-def test_other_endings_succeed(
+def test_acceptable_step_counts_pass_or_warn(
     knobs: Knobs, shares: list[Share], warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     check_shares(dict(enumerate(shares)), knobs)
@@ -86,7 +86,7 @@ for x in paceline.shard(torch.utils.data.DataLoader(rows)):
 @pytest.mark.parametrize("quits", [True, False], ids=["quits", "continues"])
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.sweep_except("Synchronous-quits")
-def test_a_run_fails_only_if_its_replacement_quits(run: Run, strategy: str, quits: bool) -> None:
+def test_run_fails_only_if_replacement_quits(run: Run, strategy: str, quits: bool) -> None:
     script = SCRIPT.replace("TOTAL", "None" if strategy == "Synchronous" else "30").replace("QUITS", str(quits))
     outcome = run(script, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == int(quits), outcome.output

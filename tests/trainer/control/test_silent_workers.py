@@ -1,4 +1,4 @@
-"""A worker whose machine vanished is lost, whatever its connections seem to be; one that is only quiet is not."""
+"""A worker on a vanished machine is lost even if its connections look open; a quiet worker is not."""
 
 import socket
 import subprocess
@@ -31,8 +31,8 @@ def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-def begun(incarnation: int = 1) -> Membership:
-    """A worker that has connections for gradients and for reports."""
+def connected_membership(incarnation: int = 1) -> Membership:
+    """Return a membership whose worker 0 has gradient and report connections."""
     membership = Membership(2, 600, replaced=True)
     for _ in range(2):
         membership.connected(0, incarnation)
@@ -40,8 +40,8 @@ def begun(incarnation: int = 1) -> Membership:
     return membership
 
 
-def test_who_reports_no_more_is_lost_though_another_connection_seems_open(now: list[float]) -> None:
-    membership = begun()
+def test_worker_without_report_connection_is_lost(now: list[float]) -> None:
+    membership = connected_membership()
     membership.reports_closed(0, 1, has_vanished=False)
     membership.disconnected(0)
     now[0] += GRACE_SECONDS - 1
@@ -55,8 +55,8 @@ def test_who_reports_no_more_is_lost_though_another_connection_seems_open(now: l
     assert membership.overdue() == [], "it is named once"
 
 
-def test_a_machine_that_has_vanished_has_had_its_time(now: list[float]) -> None:
-    membership = begun()
+def test_vanished_machine_gets_no_grace_period(now: list[float]) -> None:
+    membership = connected_membership()
     membership.disconnected(0)
     membership.reports_closed(0, 1, has_vanished=True)
     assert membership.overdue() == [0]
@@ -64,8 +64,8 @@ def test_a_machine_that_has_vanished_has_had_its_time(now: list[float]) -> None:
     assert membership.absent() == set(), "it was only cut off"
 
 
-def test_who_reports_again_is_there(now: list[float]) -> None:
-    membership = begun()
+def test_reopened_report_connection_keeps_worker_alive(now: list[float]) -> None:
+    membership = connected_membership()
     membership.reports_closed(0, 1, has_vanished=False)
     now[0] += GRACE_SECONDS - 1
     membership.reports_opened(0, 1)
@@ -73,8 +73,8 @@ def test_who_reports_again_is_there(now: list[float]) -> None:
     assert membership.overdue() == []
 
 
-def test_an_old_connection_says_nothing_of_another_process(now: list[float]) -> None:
-    membership = begun()
+def test_old_connection_does_not_affect_replacement(now: list[float]) -> None:
+    membership = connected_membership()
     membership.connected(0, 2)
     membership.reports_opened(0, 2)
     membership.reports_closed(0, 1, has_vanished=False)
@@ -98,7 +98,7 @@ def test_an_old_connection_says_nothing_of_another_process(now: list[float]) -> 
         (range(WORKERS), False, 0, GRACE_SECONDS),  # they have ended
     ],
 )
-def test_a_ring_whose_coordinator_is_cut_off_goes_on(
+def test_coordinator_waits_longer_when_partitioned(
     now: list[float], away: Sequence[int], vanish: bool, trains_until: int, lost_after: float
 ) -> None:
     coordinator = Coordinator(launch(Role.COORDINATOR))
@@ -122,7 +122,7 @@ def test_a_ring_whose_coordinator_is_cut_off_goes_on(
     coordinator.acceptor.close()
 
 
-def test_a_channel_for_reports_breaks_within_some_seconds() -> None:
+def test_report_channel_has_a_short_keepalive() -> None:
     ours, theirs = socket.create_server(("127.0.0.1", 0)), socket.socket()
     theirs.connect(ours.getsockname())
     channel = Channel(ours.accept()[0], bytes(16), "worker-0", 10)
@@ -156,13 +156,13 @@ except PeerLost: print(time.monotonic() - began, channel.has_vanished)
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_a_machine_that_answers_no_more_is_noticed_after_some_seconds(tmp_path: Path) -> None:
+def test_unresponsive_machine_is_detected_in_seconds(tmp_path: Path) -> None:
     if "cut" not in kinds():
         pytest.skip("this user has no namespaces")
     credential_files.write(tmp_path / "tls", "test", ["ps-0"], 1)
     with machine(tmp_path, None) as here:
-        words = here.inside(sys.executable, "-c", WAITS, str(tmp_path / "tls"))
-        with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as process:
+        command = here.inside(sys.executable, "-c", WAITS, str(tmp_path / "tls"))
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
             here.do("iptables", "--append", "INPUT", "--protocol", "tcp", "--jump", "DROP")

@@ -1,4 +1,4 @@
-"""Where workers are, as shard 0 keeps it for those that go on in their place."""
+"""Shard 0 stores worker snapshots from which replacements resume."""
 
 from dataclasses import replace
 from typing import Any
@@ -15,60 +15,67 @@ from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import SUPERSEDES, FrameKind, Header
 
 
-def told(step: int, incarnation: int = 0, worker: int = 1, optimizers: int = 1) -> Header:
+def snapshot_header(step: int, incarnation: int = 0, worker: int = 1, optimizers: int = 1) -> Header:
     return Header(FrameKind.KEPT, b"0" * 16, worker, incarnation, step, bucket=optimizers)
 
 
-def test_who_goes_on_repeats_a_step_at_least() -> None:
-    places = SnapshotStore()
+def test_chosen_snapshot_prefers_replaying_a_step() -> None:
+    store = SnapshotStore()
     for step in (0, 4, 7):
-        places.record(told(step), b"%d" % step)
-    assert [places.of(1, 1, made) for made in (9, 8, 7, 4)] == [b"7", b"7", b"4", b"7"]
-    assert places.at(1, 7) == b"7"
-    assert places.at(1, 0) is None, "two are kept"
+        store.record(snapshot_header(step), b"%d" % step)
+    assert [store.of(1, 1, completed) for completed in (9, 8, 7, 4)] == [b"7", b"7", b"4", b"7"]
+    assert store.at(1, 7) == b"7"
+    assert store.at(1, 0) is None, "two are kept"
 
 
-def test_every_optimizer_repeats_one() -> None:
-    places = SnapshotStore()
+def test_chosen_snapshot_replays_every_optimizer() -> None:
+    store = SnapshotStore()
     for step in (4, 6):
-        places.record(told(step, optimizers=2), b"%d" % step)
-    assert [places.of(1, 1, made) for made in (6, 7, 8)] == [b"4", b"4", b"6"]
+        store.record(snapshot_header(step, optimizers=2), b"%d" % step)
+    assert [store.of(1, 1, completed) for completed in (6, 7, 8)] == [b"4", b"4", b"6"]
 
 
-def test_before_the_first_update_the_beginning_is_the_place() -> None:
-    places = SnapshotStore()
-    places.record(told(0), b"begin")
-    assert places.of(1, 1, 0) == b"begin"
+def test_initial_snapshot_is_used_before_first_update() -> None:
+    store = SnapshotStore()
+    store.record(snapshot_header(0), b"begin")
+    assert store.of(1, 1, 0) == b"begin"
 
 
-def test_a_process_goes_on_in_the_place_of_an_earlier_one_alone() -> None:
-    places = SnapshotStore()
-    places.record(told(3, incarnation=5), b"3")
-    assert places.of(1, 5, 4) == b""
-    assert places.of(2, 6, 4) == b""
-    places.record(told(9, incarnation=4), b"late, of one whose place was taken")
-    assert places.of(1, 6, 10) == b"3"
+def test_snapshot_is_served_only_to_later_incarnations() -> None:
+    store = SnapshotStore()
+    store.record(snapshot_header(3, incarnation=5), b"3")
+    assert store.of(1, 5, 4) == b""
+    assert store.of(2, 6, 4) == b""
+    store.record(snapshot_header(9, incarnation=4), b"late, of one whose place was taken")
+    assert store.of(1, 6, 10) == b"3"
 
 
-def test_it_takes_the_place_once_however_often_it_connects() -> None:
-    places = SnapshotStore()
-    assert [places.begins(1, its) for its in (2, 2, 5, 5, 5, 7)] == [False, False, True, False, False, True]
+def test_each_replacement_is_detected_once() -> None:
+    store = SnapshotStore()
+    assert [store.begins(1, incarnation) for incarnation in (2, 2, 5, 5, 5, 7)] == [
+        False,
+        False,
+        True,
+        False,
+        False,
+        True,
+    ]
 
 
-def test_a_place_that_has_grown_too_large_is_forgotten() -> None:
-    places = SnapshotStore()
-    places.record(told(3), b"3")
-    places.record(told(5), b"")
-    assert places.of(1, 1, 6) == b""
+def test_oversized_snapshot_clears_earlier_ones() -> None:
+    store = SnapshotStore()
+    store.record(snapshot_header(3), b"3")
+    store.record(snapshot_header(5), b"")
+    assert store.of(1, 1, 6) == b""
 
 
-def test_from_a_place_that_stands_alone_one_goes_on_though_it_repeats_no_step() -> None:
-    places = SnapshotStore()
-    places.record(told(3), b"3")
-    places.record(replace(told(5), flags=SUPERSEDES), b"5")
-    assert places.of(1, 1, 5) == b"5"
-    places.record(told(7), b"7")
-    assert [places.of(1, 1, made) for made in (6, 7, 8)] == [b"5", b"5", b"7"]
+def test_superseding_snapshot_is_used_without_replay() -> None:
+    store = SnapshotStore()
+    store.record(snapshot_header(3), b"3")
+    store.record(replace(snapshot_header(5), flags=SUPERSEDES), b"5")
+    assert store.of(1, 1, 5) == b"5"
+    store.record(snapshot_header(7), b"7")
+    assert [store.of(1, 1, completed) for completed in (6, 7, 8)] == [b"5", b"5", b"7"]
 
 
 SEQUENCES: dict[
@@ -87,7 +94,7 @@ SEQUENCES: dict[
 
 
 @pytest.mark.parametrize("name", SEQUENCES)
-def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshots_are_taken_at_step_boundaries(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from paceline.data.policy import DataPolicy
     from paceline.data.position import Iteration
     from paceline.data.remainder import Division
@@ -103,7 +110,7 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
             return True
 
         def record_gradient(self, at: float | None) -> None:
-            """Nobody looks at it here."""
+            """Ignore the gradient."""
 
         def positions(self) -> dict[int, Any]:
             return {}
@@ -132,12 +139,12 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
             kept.append(step if state else -step)
 
     state = Resume(ScriptState(LoopTracker(Sets(), PhaseClock())), Host(), lambda *_: None)
-    it = Iteration(0, steps=1)
+    iteration = Iteration(0, steps=1)
     for event in sequence:
         if event == "mean":
             state.collective_called()
         elif event == "ask":
-            state.batch_requested(0, it)
+            state.batch_requested(0, iteration)
         else:
             state.step_started(event)
             trained[event].number += 1
@@ -146,6 +153,6 @@ def test_places_are_kept_where_a_step_has_just_ended(name: str, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(("took", "pause"), [(0.001, 1.0), (0.08, 20.0), (0.3, 30.0)])
-def test_a_place_that_took_long_once_is_not_the_last_for_minutes(took: float, pause: float) -> None:
-    """Another process takes a lost worker's place where at most 60 s are to be repeated."""
+def test_snapshot_interval_is_capped(took: float, pause: float) -> None:
+    """One slow snapshot must not delay the next for minutes, because a replacement replays at most 60 s."""
     assert snapshot_schedule.interval_after(took) == pytest.approx(pause)

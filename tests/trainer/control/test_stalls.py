@@ -38,7 +38,7 @@ WAITS = IdleReport(1000, 1000, ((("/app/train.py", 30, "step"),),), waiting=True
 UNKNOWN = replace(BUSY, waiting=None)
 
 
-def test_the_limit_is_the_alerts() -> None:
+def test_stall_limit_matches_the_alert_rule() -> None:
     rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
     expression = next(r["expr"] for r in rules if r.get("record") == "training:paceline_stall_limit_seconds:median1h")
     match = re.fullmatch(r"clamp_min\(\s*(\d+) \* .*,\s*(\d+)\s*\)\s*", expression, re.DOTALL)
@@ -64,7 +64,7 @@ VERDICTS = {  # The reports, the number of workers, and the hung ones: () if tha
 
 
 @pytest.mark.parametrize("case", VERDICTS)
-def test_only_a_worker_that_stands_out_is_named(case: str) -> None:
+def test_stall_names_only_workers_that_stand_out(case: str) -> None:
     reports, present, hung = VERDICTS[case]
     stall = verdict.find(dict(enumerate(reports)), present, 300, awaits_replacement=False)
     assert (stall and stall.hung) == hung
@@ -75,7 +75,7 @@ def test_waiting_for_a_replacement_is_no_stall() -> None:
     assert verdict.find({0: WAITS}, 1, 300, awaits_replacement=True) is None
 
 
-def test_texts_are_bounded_and_printable() -> None:
+def test_stall_messages_are_bounded_and_printable() -> None:
     def report(worker: int) -> IdleReport:
         frames = [["\x1b[2J\n" * 100, worker, "\u202e" * 200]] * 70
         return replace(BUSY, stacks=stacks.read([frames]), waiting=worker % 2 == 0)
@@ -105,7 +105,7 @@ TIMEOUTS = {  # The reports of a torch.distributed script's three workers, and w
 
 
 @pytest.mark.parametrize("case", TIMEOUTS)
-def test_a_native_script_ends_only_if_a_worker_waits(case: str) -> None:
+def test_native_script_fails_only_if_a_worker_waits(case: str) -> None:
     reports, ends = TIMEOUTS[case]
     membership = Membership(3, 60)
     status: Any = SimpleNamespace(step_seconds=list)
@@ -119,7 +119,7 @@ def test_a_native_script_ends_only_if_a_worker_waits(case: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_longer_timeout_of_the_script_takes_precedence(run: Run) -> None:
+def test_longer_script_timeout_takes_precedence(run: Run) -> None:
     script = """
         import datetime, time, torch.distributed as dist
         dist.init_process_group("gloo", timeout=datetime.timedelta(hours=2))
@@ -131,7 +131,7 @@ def test_a_longer_timeout_of_the_script_takes_precedence(run: Run) -> None:
     assert outcome.code == 0, outcome.output
 
 
-def test_an_error_in_the_watch_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_progress_watch_error_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(ProgressWatch, "_samples", lambda _: 1 / 0)
     watch = ProgressWatch(launch(Role.WORKER), PhaseClock())
     watch.start(native=False)
@@ -139,7 +139,7 @@ def test_an_error_in_the_watch_is_logged(monkeypatch: pytest.MonkeyPatch, caplog
     assert "a hang of worker-0 will not be reported: ZeroDivisionError" in caplog.text
 
 
-def test_stacks_include_the_scripts_threads_and_no_values() -> None:
+def test_stacks_include_script_threads_but_no_values() -> None:
     def prefetch(secret: str) -> None:
         started.set()
         done.wait()
@@ -156,12 +156,14 @@ def test_stacks_include_the_scripts_threads_and_no_values() -> None:
     assert "hunter2" not in text
 
 
-def test_stacks_of_a_training_in_a_cluster(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    asked = manifest(["python"], "AllReduce", workers=2, processes=2)
-    asked["spec"]["workers"]["template"]["spec"]["containers"][0]["image"] = "image"
+def test_stacks_command_collects_from_cluster_pods(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    training = manifest(["python"], "AllReduce", workers=2, processes=2)
+    training["spec"]["workers"]["template"]["spec"]["containers"][0]["image"] = "image"
     pods = "/api/v1/namespaces/team/pods"
     pages = {
-        "/apis/paceline.dev/v1alpha1/namespaces/team/distributedtrainings/test": asked,
+        "/apis/paceline.dev/v1alpha1/namespaces/team/distributedtrainings/test": training,
         f"{pods}/test-coordinator-0:9090/proxy/stacks": {"workers": {"1": BUSY.stacks}},
         f"{pods}/test-worker-0:9090/proxy/stacks": {"workers": {"0": WAITS.stacks, "1": WAITS.stacks}},
         f"{pods}/test-worker-1:9091/proxy/stacks": {"workers": {"3": WAITS.stacks}},
@@ -228,8 +230,8 @@ dist.barrier()
 
 
 @contextmanager
-def running(tmp_path: Path, script: str, **asked: Any) -> Iterator["subprocess.Popen[bytes]"]:
-    file = write(tmp_path, script, manifest(["python", "train.py"], **asked))
+def running(tmp_path: Path, script: str, **options: Any) -> Iterator["subprocess.Popen[bytes]"]:
+    file = write(tmp_path, script, manifest(["python", "train.py"], **options))
     with (tmp_path / "output").open("w") as output:
         process = subprocess.Popen(
             command(file, tmp_path / "run"), cwd=tmp_path, env=environment(), stdout=output, stderr=output
@@ -251,7 +253,7 @@ def running(tmp_path: Path, script: str, **asked: Any) -> Iterator["subprocess.P
         pytest.param("AllReduce", FSDP, id="FSDP2", marks=pytest.mark.sweep),
     ],
 )
-def test_a_worker_that_holds_the_gil_is_named_until_it_continues(
+def test_worker_holding_the_gil_is_reported_as_hung(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], strategy: str, setup: str
 ) -> None:
     def stall() -> Any:
@@ -287,7 +289,7 @@ def test_a_worker_that_holds_the_gil_is_named_until_it_continues(
         ),
     ],
 )
-def test_the_training_recovers_at_the_timeout(run: Run, strategy: str, setup: str) -> None:
+def test_hung_worker_is_restarted_at_the_timeout(run: Run, strategy: str, setup: str) -> None:
     policy = {"backoffLimit": 1, "activeDeadlineSeconds": 120}
     outcome = run(SCRIPT.format(setup=setup), strategy=strategy, gradients={"timeoutSeconds": 4}, runPolicy=policy)
     assert outcome.code == 0, outcome.output
@@ -298,7 +300,7 @@ def test_the_training_recovers_at_the_timeout(run: Run, strategy: str, setup: st
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_script_without_an_optimizer_ends_only_once_a_worker_waits(run: Run) -> None:
+def test_optimizerless_script_fails_once_a_worker_waits(run: Run) -> None:
     outcome = run(NO_OPTIMIZER, strategy="AllReduce", gradients={"timeoutSeconds": 4})
     assert "cannot tell whether one hangs" in outcome.output
     assert outcome.output.count("the pause is over") == 2

@@ -71,12 +71,12 @@ for limit, expected in [(1.0, [-0.6, -0.8]), (None, [-3.6, -4.8]), (float("inf")
 """
 
 
-def test_each_collective_has_torchs_result_and_misuse_is_refused(run):
+def test_collectives_match_torch_and_refuse_misuse(run):
     outcome = run(START + COLLECTIVES, workers=3)
     assert outcome.output.count("CHECKED") == 3, outcome.output
 
 
-def test_the_servers_clip_the_mean_gradient_of_one_step(run):
+def test_servers_clip_the_mean_gradient_per_step(run):
     outcome = run(START + CLIPPING, servers=2)
     assert outcome.code == 0, outcome.output
     assert "clips its own" not in outcome.output

@@ -1,4 +1,4 @@
-"""`workers.minReplicas`: rounds go on without a lost worker until another is in its place, and each step counts once."""
+"""With `workers.minReplicas`, rounds continue without a lost worker, and each step counts once."""
 
 import os
 import signal
@@ -38,7 +38,7 @@ def kill(folder: Path, runner: "subprocess.Popen[str]", worker: int, step: int) 
 @pytest.mark.parametrize(
     "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
 )
-def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: Path, victims: tuple[int, ...]) -> None:
+def test_rounds_continue_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
     epochs = 2 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
     runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
@@ -47,7 +47,7 @@ def test_rounds_go_on_without_a_lost_worker_and_each_step_counts_once(tmp_path: 
     (tmp_path / "seen-enough").touch()
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
         (f"worker-{v}", True) for v in victims
     ]
     counted = applied(tmp_path / "run")
@@ -65,21 +65,21 @@ GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_who_waits_for_the_values_of_one_that_is_behind_lets_it_step_alone(tmp_path: Path) -> None:
+def test_lagging_replacement_catches_up_during_mean(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(), GATHERS, LATE="1")
     kill(tmp_path, runner, 1, 4)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     counted = applied(tmp_path / "run")
     every_sample_once(tmp_path, counted)
-    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    assert [restart["alone"] for restart in outcome.result["restarts"]] == [True]
     in_each = [sum(e.version == version for e in counted) for version in range(1, counted[-1].version + 1)]
     assert in_each[-BATCHES:] == [WORKERS] * BATCHES, "after the first values all are together again"
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp_path: Path) -> None:
+def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(everySteps=5), SCRIPT, LATE="60")
     try:
         kill(tmp_path, runner, 1, 8)
@@ -116,7 +116,7 @@ def test_so_it_is_in_a_run_that_goes_on_from_a_checkpoint_without_the_worker(tmp
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
+def test_workers_wait_below_min_replicas(tmp_path: Path) -> None:
     def weights(folder: Path, kills: bool) -> Outcome:
         folder.mkdir()
         runner = started(folder, asked(least=3), SCRIPT, LATE="1", EPOCHS="3")
@@ -132,7 +132,7 @@ def test_with_fewer_than_the_minimum_the_others_wait(tmp_path: Path) -> None:
     assert outcome.result["version"] == 3 * BATCHES
 
 
-def test_who_is_gone_without(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_workers_are_dropped_down_to_min_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr("paceline.control.membership.time.monotonic", lambda: now[0])
     membership = Membership(4, 600, replaced=True, grace=2.0)

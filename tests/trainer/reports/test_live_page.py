@@ -1,4 +1,4 @@
-"""What the page of a training that goes on says of odd ones: nothing that is not known."""
+"""The live page states only what is known about a training in an unusual state."""
 
 from collections import Counter
 from collections.abc import ValuesView
@@ -18,12 +18,12 @@ from tests.support.trainer.messages import control_plane
 from tests.support.trainer.report import Reader
 
 
-def words(found: dict[str, Any]) -> str:
-    """Of the page, without its style and its script."""
+def visible_text(found: dict[str, Any]) -> str:
+    """Return the page's text without its style and script."""
     status = status_answer.read(found, "x")
-    asked = manifest(["python", "train.py"], found["strategy"], workers=len(status.workers))
+    training = manifest(["python", "train.py"], found["strategy"], workers=len(status.workers))
     with StepHistory(len(status.workers)).drawn() as drawn:
-        page = live.page(DistributedTraining.model_validate(asked).spec, status, drawn, ())
+        page = live.page(DistributedTraining.model_validate(training).spec, status, drawn, ())
     return Reader(page[page.index("<main>") : page.index("</main>")]).words
 
 
@@ -39,30 +39,44 @@ ODD = {"worker": 0, "step": 1, "value": "nan"}
 @pytest.mark.parametrize(
     ("found", "there", "gone"),
     [
-        (a_status(workers(4, last_arrivals=4)), ["Running. At least 20 updates are needed to identify a straggler"], ["Nobody"]),
+        (
+            a_status(workers(4, last_arrivals=4)),
+            ["Running. At least 20 updates are needed to identify a straggler"],
+            ["Nobody"],
+        ),
         (a_status(workers(4, last_arrivals=5)), ["Running. Nobody makes the others wait."], []),
         (a_status(workers(1)), ["Running. A single worker never waits for others."], ["Stragglers"]),
-        (a_status(workers(2, **STEPS_TO_COME), version=0, goodput=NOTHING),
-         ["Running. No update yet.", "Available after the first update."], ["Not measured"]),
+        (
+            a_status(workers(2, **STEPS_TO_COME), version=0, goodput=NOTHING),
+            ["Running. No update yet.", "Available after the first update."],
+            ["Not measured"],
+        ),
         (a_status(updates_a_second=0.0), ["No update for", "updates per second 0"], ["Nobody", "left"]),
         (a_status(workers(3), strategy="StaleSynchronous"), ["are not identified in StaleSynchronous"], ["Nobody"]),
         (a_status(workers(3), strategy="LocalSteps"), ["are not identified in LocalSteps"], ["Nobody"]),
         (a_status(workers(3), strategy="Asynchronous"), ["Nobody makes the others wait (asynchronous"], []),
-        (a_status(workers(2, loss=None, loss_not_finite=ODD), loss_not_finite=ODD),
-         ["The script reported no finite loss."], ["reported no loss"]),
-        (a_status(workers(2, lag_seconds=None, last_arrivals=0, applied=7), strategy="Asynchronous"), ["330 0.5000 7 0"], []),
+        (
+            a_status(workers(2, loss=None, loss_not_finite=ODD), loss_not_finite=ODD),
+            ["The script reported no finite loss."],
+            ["reported no loss"],
+        ),
+        (
+            a_status(workers(2, lag_seconds=None, last_arrivals=0, applied=7), strategy="Asynchronous"),
+            ["330 0.5000 7 0"],
+            [],
+        ),
         (a_status([*workers(2), a_worker(2, away=True)]), ["workers 2 of 3", "Not connected: worker-2."], []),
         (a_status(workers(2, state="finished"), finished=True), ["Finishing.", "workers 2 of 2"], []),
     ],
-    ids=lambda it: it[0] if isinstance(it, list) and it else "",
-)  # fmt: skip
-def test_the_page_says_what_is_known(found: dict[str, Any], there: list[str], gone: list[str]) -> None:
-    said = words({"goodput": GOODPUT} | found)
-    assert [text for text in there if text not in said] == [], said
-    assert [text for text in gone if text in said] == [], said
+    ids=lambda value: value[0] if isinstance(value, list) and value else "",
+)
+def test_live_page_states_only_known_facts(found: dict[str, Any], there: list[str], gone: list[str]) -> None:
+    page_text = visible_text({"goodput": GOODPUT} | found)
+    assert [text for text in there if text not in page_text] == [], page_text
+    assert [text for text in gone if text in page_text] == [], page_text
 
 
-def test_a_training_that_stops_after_its_first_update_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_rate_is_zero_after_an_early_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr("paceline.reports.step_history.time.monotonic", lambda: now[0])
     history = StepHistory(2)
@@ -73,7 +87,7 @@ def test_a_training_that_stops_after_its_first_update_stands_still(monkeypatch: 
 
 
 class Summed(Counter[int]):
-    """Counts how often all of it is looked at."""
+    """A counter that records how often its values are read."""
 
     times = 0
 
@@ -82,8 +96,8 @@ class Summed(Counter[int]):
         return super().values()
 
 
-def test_who_asks_does_not_hold_up_a_training_of_very_many_workers() -> None:
-    """What is the same for all workers is not summed anew for each: of 10,000 that took a second."""
+def test_status_does_not_sum_lags_per_worker() -> None:
+    """Summing the lags again for each worker takes a second with 10,000 workers."""
     spec = DistributedTraining.model_validate(manifest(["python", "train.py"], workers=100)).spec
     launch = Launch(Role.SERVER, 0, "t", "0" * 32, spec, ())
     plane = control_plane(launch)

@@ -1,4 +1,4 @@
-"""The page on which people watch a training, in a real browser, and what it shows to whom."""
+"""The watch page's content and access control, and its rendering in a real browser."""
 
 import itertools
 import json
@@ -51,7 +51,7 @@ def plane(tmp_path):
 
 @pytest.fixture
 def watched(tmp_path: Path, plane) -> WatchPage:
-    """Of a run whose folder has logs."""
+    """Return the watch page of a run whose folder has logs."""
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/worker-1.log").write_text("a line\nand \x1b[31manother\n")
     (tmp_path / "endpoints.json").write_text(json.dumps({"watch": f"http://127.0.0.1:1/{KEY}/"}))
@@ -75,7 +75,7 @@ def ask(watched: WatchPage) -> Iterator[Callable[..., tuple[int, str]]]:
     web.server_close()
 
 
-def test_logs_are_for_who_knows_the_path(ask: Callable[..., tuple[int, str]]) -> None:
+def test_logs_require_the_secret_path(ask: Callable[..., tuple[int, str]]) -> None:
     code, answer = ask("/")
     assert code == 200
     assert "log/worker-1" not in answer
@@ -95,32 +95,41 @@ def test_logs_are_for_who_knows_the_path(ask: Callable[..., tuple[int, str]]) ->
 
 @pytest.mark.parametrize(
     ("host", "code"),
-    [("127.0.0.1:80", 200), ("localhost:1", 200), ("[::1]:1", 200), ("digits-ps-0", 200), ("10.1.2.3", 200),
-     ("example.org", 403), ("127.0.0.1.example.org:80", 403), ("localhost.example.org", 403), ("[", 403)],
-)  # fmt: skip
-def test_a_page_from_elsewhere_reads_nothing(ask: Callable[..., tuple[int, str]], host: str, code: int) -> None:
-    """Whatever name it has had made to lead here."""
+    [
+        ("127.0.0.1:80", 200),
+        ("localhost:1", 200),
+        ("[::1]:1", 200),
+        ("digits-ps-0", 200),
+        ("10.1.2.3", 200),
+        ("example.org", 403),
+        ("127.0.0.1.example.org:80", 403),
+        ("localhost.example.org", 403),
+        ("[", 403),
+    ],
+)
+def test_foreign_host_header_is_refused(ask: Callable[..., tuple[int, str]], host: str, code: int) -> None:
+    """Checking the Host header prevents DNS rebinding."""
     answers = [ask(path, host) for path in ("/", f"/{KEY}/", f"/{KEY}/log/worker-1")]
     assert [found for found, _ in answers] == [code] * 3
     assert all(("as localhost" in text) is (code == 403) for _, text in answers), "what to do"
 
 
-def test_it_runs_no_script_but_its_own(ask: Callable[..., tuple[int, str]]) -> None:
+def test_page_has_a_strict_content_security_policy(ask: Callable[..., tuple[int, str]]) -> None:
     answer = ask("/")[1]
     assert "default-src 'none'; style-src 'sha256-" in answer
     assert "unsafe" not in answer
     assert not re.search(r'(src|href)="(http|//)', answer)
 
 
-def test_a_run_without_a_path_of_its_own_shows_no_logs(tmp_path: Path, watched: WatchPage) -> None:
-    for told in ({}, {"watch": None}, {"watch": "http://127.0.0.1:1/"}, {"watch": "http://127.0.0.1:1//"}, []):
-        (tmp_path / "endpoints.json").write_text(json.dumps(told))
+def test_run_without_a_secret_path_serves_no_logs(tmp_path: Path, watched: WatchPage) -> None:
+    for endpoints in ({}, {"watch": None}, {"watch": "http://127.0.0.1:1/"}, {"watch": "http://127.0.0.1:1//"}, []):
+        (tmp_path / "endpoints.json").write_text(json.dumps(endpoints))
         again = WatchPage(launched(tmp_path), watched._status, watched._history)
         assert list(again.pages) == ["/"]
         assert again.log("/log/worker-1") is None
 
 
-def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
+def test_step_reports_never_block_on_rendering() -> None:
     history, row = StepHistory(2), reported_step(loss=1.0)
     with history.drawn():
         telling = threading.Thread(
@@ -133,7 +142,7 @@ def test_who_tells_of_steps_never_waits_for_who_draws() -> None:
         assert drawn.curves.loss.points("loss")
 
 
-def test_what_is_kept_does_not_grow() -> None:
+def test_step_history_is_bounded() -> None:
     history, row = StepHistory(1), reported_step(loss=1.0)
     for number in range(3 * step_history.MAX_PENDING):
         history.report(0, [row], {f"value-{number}": 1.0})
@@ -144,7 +153,7 @@ def test_what_is_kept_does_not_grow() -> None:
     assert history.updates_a_second
 
 
-def test_values_that_no_axis_can_hold_are_left_out(watched: WatchPage, plane) -> None:
+def test_page_renders_extreme_values(watched: WatchPage, plane) -> None:
     for value in (1.0, 1.7e308, 5e-324, float("inf"), float("nan"), 0.0, -3.0):
         row = reported_step(phases={"forward": 0.1}, loss=value)
         plane.statistics.report(0, [row], {"best": value, "worst": -value})
@@ -153,7 +162,7 @@ def test_values_that_no_axis_can_hold_are_left_out(watched: WatchPage, plane) ->
     assert "best" in page.text
 
 
-def test_a_training_that_stands_still_is_not_called_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_rate_drops_to_zero_when_stalled(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr(step_history.time, "monotonic", lambda: now[0])
     history = StepHistory(2)
@@ -168,7 +177,7 @@ def test_a_training_that_stands_still_is_not_called_well(monkeypatch: pytest.Mon
     assert history.quiet_seconds == 609
 
 
-def test_the_end_of_a_progress_bar_is_shown(tmp_path: Path, watched: WatchPage) -> None:
+def test_log_shows_only_the_last_progress_bar_state(tmp_path: Path, watched: WatchPage) -> None:
     (tmp_path / "logs/worker-0.log").write_text("epoch 1: 0%\repoch 1: 50%\repoch 1: 99%\r\nnext\n")
     assert watched.log(f"/{KEY}/log/worker-0") == b"epoch 1: 99%\nnext"
 
@@ -196,19 +205,19 @@ for epoch in range(1000):
 
 @contextmanager
 def a_run(where: Path, mode: str, *arguments: str) -> Iterator[str]:
-    """One that goes on until it is left; gives the address that it prints."""
-    asked = manifest(["python", "train.py"], mode, workers=3, checkpoint={"everySeconds": 5})
-    whole = command(write(where, SCRIPT, asked), where / "run", *arguments)
+    """Run a training until the context exits, and yield its watch address."""
+    training = manifest(["python", "train.py"], mode, workers=3, checkpoint={"everySeconds": 5})
+    whole = command(write(where, SCRIPT, training), where / "run", *arguments)
     with (where / "out").open("w+") as out:
         running = subprocess.Popen(whole, cwd=where, env=environment(), stdout=out, stderr=subprocess.STDOUT)
         try:
-            yield _said(where / "out", r"^watch +(\S+)$")
+            yield _wait_for_match(where / "out", r"^watch +(\S+)$")
         finally:
             running.terminate()
             running.wait(60)
 
 
-def _said(file: Path, pattern: str) -> str:
+def _wait_for_match(file: Path, pattern: str) -> str:
     until = time.monotonic() + 60
     while time.monotonic() < until:
         if found := re.search(pattern, file.read_text(), re.M):
@@ -222,36 +231,36 @@ def _said(file: Path, pattern: str) -> str:
 @browser.NEEDED
 @pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.sweep
-def test_a_browser_shows_who_is_slow_and_who_is_gone(tmp_path: Path, mode: str) -> None:
+def test_browser_shows_slow_and_lost_workers(tmp_path: Path, mode: str) -> None:
     from playwright.sync_api import expect, sync_playwright
 
     with a_run(tmp_path, mode, "--kill", "worker-1@3s+2s") as address, sync_playwright() as playwright:
         chromium = playwright.chromium.launch(executable_path=browser.BROWSER)
-        page, said = chromium.new_page(viewport={"width": 1440, "height": 900}), list[str]()
-        page.on("console", lambda message: said.append(message.text))
-        _said(tmp_path / "out", r"(step \d+)")
+        page, console_messages = chromium.new_page(viewport={"width": 1440, "height": 900}), list[str]()
+        page.on("console", lambda message: console_messages.append(message.text))
+        _wait_for_match(tmp_path / "out", r"(step \d+)")
         page.goto(address)
         worker = page.locator("tr", has_text="worker-1")
         expect(worker).to_have_class("bad", timeout=30_000)
         expect(worker).to_have_class("good", timeout=60_000)
         before = page.locator("dl.tiles").inner_text()
         slow = tmp_path / "run/logs/worker-2.log"
-        _said(slow, "(from now on it is slow)")
+        _wait_for_match(slow, "(from now on it is slow)")
         expect(page.locator(".headline")).to_contain_text(
             re.compile("worker-2 (makes the others wait|is slow)"), timeout=20_000
         )
         assert page.locator("dl.tiles").inner_text() != before, "updates and the loss move"
         page.click("#log-worker-2")
         expect(page.locator("pre#log")).to_contain_text("from now on it is slow")
-        assert said == [], "the browser complains of nothing"
-        looked_at(chromium, address, tmp_path / f"page-{mode}")
+        assert console_messages == [], "the browser complains of nothing"
+        check_rendering(chromium, address, tmp_path / f"page-{mode}")
         assert cli.main(["report", str(tmp_path / "run")]) == 0
-        looked_at(chromium, (tmp_path / "run/report.html").as_uri(), tmp_path / f"report-{mode}")
+        check_rendering(chromium, (tmp_path / "run/report.html").as_uri(), tmp_path / f"report-{mode}")
         chromium.close()
 
 
-def looked_at(chromium: Any, address: str, pictures: Path) -> None:
-    """On a phone and a desk, light and dark, everything can be read, and Axe finds no serious fault."""
+def check_rendering(chromium: Any, address: str, pictures: Path) -> None:
+    """Check legibility and Axe's accessibility rules at phone and desktop widths, in light and dark mode."""
     from axe_playwright_python.sync_playwright import Axe
 
     for width, scheme in itertools.product((390, 1440), ("light", "dark")):
@@ -263,9 +272,13 @@ def looked_at(chromium: Any, address: str, pictures: Path) -> None:
         assert page.evaluate(SMALLEST_TEXT) > 9
         assert page.evaluate(CUT_OFF) == [], "each chart is seen whole"
         found = Axe().run(page).response["violations"]
-        assert [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")] == []
+        assert [
+            (violation["id"], violation["nodes"][0]["html"])
+            for violation in found
+            if violation["impact"] in ("serious", "critical")
+        ] == []
         context.close()
 
 
-def test_without_scripts_it_loads_itself_again(ask: Callable[..., tuple[int, str]]) -> None:
+def test_page_refreshes_without_javascript(ask: Callable[..., tuple[int, str]]) -> None:
     assert '<noscript><meta http-equiv="refresh"' in ask("/")[1]

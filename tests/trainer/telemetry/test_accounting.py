@@ -1,4 +1,4 @@
-"""What is told of steps, of updates and of the time that was spent, where workers do not all wait for each other."""
+"""Accounting of steps, updates and time when workers do not all wait for each other."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,27 +16,27 @@ from tests.support.inprocess import launch
 from tests.support.trainer.messages import control_plane, reported_step
 
 
-def test_an_update_merges_no_more_workers_than_there_are() -> None:
-    told: list[int] = []
-    calls = RoundCalls(WorkerLines(), 0.0, lambda _: None, told.append)
+def test_update_counts_each_worker_at_most_once() -> None:
+    merged: list[int] = []
+    calls = RoundCalls(WorkerLines(), 0.0, lambda _: None, merged.append)
     calls.follow([Postpone(2, 0, 1, 1, 1)])  # worker 2 was late, and brings a step more when it is called
     calls.follow([Apply(2, tuple(Pushed(worker, 0, 2, 1, 1) for worker in range(3)), 1.0)])
-    assert told == [3]
+    assert merged == [3]
 
 
-def test_a_step_that_was_not_finite_is_a_step() -> None:
-    """Its batch does not come again as that of one that was too stale."""
+def test_nonfinite_step_counts_as_a_step() -> None:
+    """Unlike a stale step, its batch is not repeated."""
     worker = new_workers(1)[0]
-    odd = [reported_step(step=n, accepted=n > 3, reason="" if n > 3 else "nonfinite") for n in range(1, 101)]
-    worker.report(odd, {}, repeats=True)
+    rows = [reported_step(step=n, accepted=n > 3, reason="" if n > 3 else "nonfinite") for n in range(1, 101)]
+    worker.report(rows, {}, repeats=True)
     assert worker.step == 100
 
 
 @pytest.mark.parametrize("strategy", ["StaleSynchronous", "LocalSteps"])
-def test_time_in_which_all_wait_for_a_slow_worker_is_not_productive(strategy: str) -> None:
-    """By default both have the typical worker wait for the slowest."""
-    asked = launch(Role.SERVER, strategy=strategy, workers=4)
-    status = control_plane(asked).statistics
+def test_waiting_for_a_straggler_is_not_productive(strategy: str) -> None:
+    """With default settings, both strategies make the typical worker wait for the slowest."""
+    server_launch = launch(Role.SERVER, strategy=strategy, workers=4)
+    status = control_plane(server_launch).statistics
     for worker in range(4):
         waits = 0.0 if worker == 3 else 0.9  # of a step of a second
         times = {"phases": {"forward": 1 - waits, "wait": waits}, "wall": 1.0, "latency": waits}
@@ -44,7 +44,7 @@ def test_time_in_which_all_wait_for_a_slow_worker_is_not_productive(strategy: st
     assert status._time.shares(10.0, absent=0.0).get(Loss.STRAGGLER, 0.0) > 0.8
 
 
-def test_an_update_is_recorded_while_the_status_is_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_computing_status_does_not_block_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     workers = 2 * COPIED_AT_ONCE + 1
     status = control_plane(launch(Role.SERVER, workers=workers), Level.STANDARD).statistics
     recorded = []

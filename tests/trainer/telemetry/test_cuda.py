@@ -1,4 +1,4 @@
-"""What is another matter on a GPU: times, which the device tells without being waited for, random states, devices."""
+"""GPU-specific behavior: non-blocking timing, random states and device assignment."""
 
 import time
 from collections import OrderedDict
@@ -21,7 +21,7 @@ needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: n
 
 
 @needs_gpu
-def test_events_tell_the_devices_time_and_nobody_waits() -> None:
+def test_cuda_events_time_a_step_without_blocking() -> None:
     device = torch.device("cuda", 0)
     clock = PhaseClock()
     a = torch.randn(4096, 4096, device=device, requires_grad=True)
@@ -46,9 +46,7 @@ def test_events_tell_the_devices_time_and_nobody_waits() -> None:
 
 
 @pytest.mark.parametrize("then", [1, 8])
-def test_another_number_of_gpus_goes_on_from_the_random_states_of_those_before(
-    monkeypatch: pytest.MonkeyPatch, then: int
-) -> None:
+def test_rng_states_restore_with_another_gpu_count(monkeypatch: pytest.MonkeyPatch, then: int) -> None:
     here = [torch.Generator() for _ in range(2)]
 
     def set_all(states: list[torch.Tensor]) -> None:
@@ -63,14 +61,14 @@ def test_another_number_of_gpus_goes_on_from_the_random_states_of_those_before(
     assert here[0].initial_seed() == 0
 
 
-def test_on_a_cpu_nothing_is_recorded() -> None:
+def test_cpu_steps_record_no_gpu_data() -> None:
     step = PhaseClock().end_step()
     assert step.device is None
     assert step.as_run() is step
     assert not devices.memory_use(torch.device("cpu"))
 
 
-def test_the_machines_gpus_are_divided_among_the_workers(tmp_path: Path) -> None:
+def test_gpus_are_divided_among_workers(tmp_path: Path) -> None:
     for name in ("nvidia0", "nvidia3", "nvidiactl", "null"):
         (tmp_path / name).touch()
     assert gpus({}, tmp_path) == ["0", "1"], "CUDA counts those that there are"
@@ -80,7 +78,7 @@ def test_the_machines_gpus_are_divided_among_the_workers(tmp_path: Path) -> None
     assert gpus_of(0, 1, []) == ()
 
 
-def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
+def test_models_unsupported_by_nccl_are_refused() -> None:
     sparse = torch.nn.Embedding(3, 2, sparse=True)
     with pytest.raises(UsageError, match=r"sparse=True; remove that option, or set allReduce\.backend to Gloo"):
         _check_reducible(sparse, [*sparse.parameters()], "nccl")
@@ -91,7 +89,7 @@ def test_what_nccl_does_not_reduce_is_refused_in_words() -> None:
 
 
 @pytest.mark.parametrize("kind", [dict, OrderedDict])  # the latter: a model's state dict, as of an average
-def test_what_the_script_gave_comes_back_on_its_device(kind: type[dict[str, Any]]) -> None:
+def test_restored_state_keeps_its_tensor_devices(kind: type[dict[str, Any]]) -> None:
     held = kind(mean=torch.ones(2), all=[torch.ones(1), 3], new=torch.ones(1))
     now = {"mean": torch.ones(2, device="meta"), "all": [torch.ones(1, device="meta"), 2]}
     found = script_state._on_devices_of(held, now)

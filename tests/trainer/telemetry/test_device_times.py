@@ -116,7 +116,7 @@ def truth(kind, worker, wait, apply, has_loader=True):
         pytest.param(DDP, ["plain", "accumulation", "compiled"], id="ddp-compiled", marks=pytest.mark.sweep),
     ],
 )
-def test_a_ring_reports_the_devices_times_and_names_the_slow_one(run, setup, kinds):
+def test_ring_reports_accelerator_times_and_straggler(run, setup, kinds):
     outcome = run(script(setup, kinds), strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     for index, kind in enumerate(kinds):
@@ -126,7 +126,7 @@ def test_a_ring_reports_the_devices_times_and_names_the_slow_one(run, setup, kin
     assert (outcome.result["verdict"]["worker"], outcome.result["verdict"]["cause"]) == (1, "compute")
 
 
-def test_a_worker_of_parameter_servers_reports_the_devices_times(run):
+def test_server_mode_worker_reports_accelerator_times(run):
     kinds = ["plain", "unmarked", "accumulation"]
     outcome = run(script(SERVERS, kinds), workers=1)
     assert outcome.code == 0, outcome.output
@@ -169,7 +169,7 @@ for step in range(5):
 """
 
 
-def test_a_hang_names_the_worker_whose_device_is_not_waiting(run):
+def test_hang_names_the_worker_that_is_not_waiting(run):
     policy = {"startTimeoutSeconds": 60, "backoffLimit": 0}
     outcome = run(HANGS, strategy="AllReduce", gradients={"timeoutSeconds": 10}, runPolicy=policy)
     assert outcome.code != 0

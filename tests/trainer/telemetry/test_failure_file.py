@@ -1,4 +1,4 @@
-"""The failure file: whatever happened, it fits into what Kubernetes keeps, and still says whose fault it was."""
+"""The failure file fits into a Kubernetes termination message and still names the cause."""
 
 import json
 import signal
@@ -18,7 +18,7 @@ KEPT_BYTES = 4096  # of a termination message, by the kubelet
 GLOO = "[../third_party/gloo/gloo/transport/tcp"
 
 
-def told(path: Path) -> dict[str, Any]:
+def read_message(path: Path) -> dict[str, Any]:
     data = path.read_bytes()
     assert len(data) <= KEPT_BYTES
     found: dict[str, Any] = json.loads(data)
@@ -55,10 +55,10 @@ def deep(error: Exception, depth: int) -> Exception:
     ],
 )
 @pytest.mark.parametrize("kind", [ValueError, PeerLost])
-def test_it_is_kept_whole(tmp_path: Path, kind: type[Exception], message: str, depth: int) -> None:
+def test_failure_fits_the_termination_message(tmp_path: Path, kind: type[Exception], message: str, depth: int) -> None:
     error = deep(kind(message), depth)
     failure.write(error, str(tmp_path / "log"))
-    found = told(tmp_path / "log")
+    found = read_message(tmp_path / "log")
     assert (found["kind"], found["victim"]) == (kind.__name__, kind is PeerLost)
     assert message.startswith(found["message"])
     if len(message) < 1000:
@@ -68,20 +68,20 @@ def test_it_is_kept_whole(tmp_path: Path, kind: type[Exception], message: str, d
         assert KEPT_BYTES - (tmp_path / "log").stat().st_size < 12, "no more is cut than must be"
 
 
-def test_the_traceback_goes_before_the_message(tmp_path: Path) -> None:
+def test_traceback_is_truncated_before_the_message(tmp_path: Path) -> None:
     message = "x" * 2900
     failure.write(deep(ValueError(message), 300), str(tmp_path / "log"))
-    found = told(tmp_path / "log")
+    found = read_message(tmp_path / "log")
     assert found["message"] == message
     assert 900 < len(found["traceback"]) < 1200
 
 
-def test_a_victim_does_not_write_over_the_reason_of_another_process_of_its_pod(tmp_path: Path) -> None:
+def test_victim_does_not_overwrite_the_root_cause(tmp_path: Path) -> None:
     log = str(tmp_path / "log")
     failure.write(PeerLost("worker-1 was lost"), log)
     failure.write(UsageError("the reason"), log)
     failure.write(PeerLost("worker-1 was lost"), log)
-    assert told(tmp_path / "log")["message"] == "the reason"
+    assert read_message(tmp_path / "log")["message"] == "the reason"
 
 
 @pytest.mark.parametrize(
@@ -101,16 +101,16 @@ def test_a_victim_does_not_write_over_the_reason_of_another_process_of_its_pod(t
         ("NCCL error: invalid usage", False),
     ],
 )
-def test_who_could_not_reduce_because_of_another_is_a_victim(text: str, victim: bool) -> None:
+def test_peer_caused_collective_errors_mark_a_victim(text: str, victim: bool) -> None:
     assert failure.describe(RuntimeError(text))["victim"] is victim
 
 
 @pytest.mark.parametrize("length", [10, 150, 5000])
-def test_a_summary_is_kept_whole(tmp_path: Path, length: int) -> None:
+def test_summary_fits_the_termination_message(tmp_path: Path, length: int) -> None:
     reported = {f"{i} {'ä' * length}": 1.25 for i in range(20)}
     summary = {"step": 7, "version": 7, "loss": 0.5, "reported": reported, "verdict": None}
     failure.write_summary(summary, str(tmp_path / "log"))
-    found = told(tmp_path / "log")["summary"]
+    found = read_message(tmp_path / "log")["summary"]
     assert {**found, "reported": {}} == {**summary, "reported": {}}
     kept = len(found["reported"])
     assert found["reported"] == dict(list(reported.items())[:kept])
@@ -118,8 +118,8 @@ def test_a_summary_is_kept_whole(tmp_path: Path, length: int) -> None:
 
 
 @pytest.mark.parametrize("left", ['{"summary": {"step": 7}}', "[1]", '{"message": 3}', '"lost"', "{", "", None])
-def test_who_is_killed_beside_a_file_that_tells_no_failure_was_killed(tmp_path: Path, left: str | None) -> None:
-    """A coordinator that had written its summary, say."""
+def test_sigkill_is_reported_despite_unrelated_file(tmp_path: Path, left: str | None) -> None:
+    """For example, a coordinator is killed after writing its summary."""
     if left is not None:
         (tmp_path / "failure").write_text(left)
     kills_itself = [sys.executable, "-c", "import os; os.kill(os.getpid(), 9)"]
@@ -131,7 +131,7 @@ def test_who_is_killed_beside_a_file_that_tells_no_failure_was_killed(tmp_path: 
     assert not replica.failure()["victim"]
 
 
-def test_what_an_attempt_wrote_is_set_aside_and_its_checkpoints_stay_wherever_they_are(tmp_path: Path) -> None:
+def test_archiving_an_attempt_leaves_checkpoints(tmp_path: Path) -> None:
     for name in ("manifest.yaml", "status.json", "kept/here/digits/x", "logs/worker-0.log"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
@@ -141,8 +141,8 @@ def test_what_an_attempt_wrote_is_set_aside_and_its_checkpoints_stay_wherever_th
     assert found == {"manifest.yaml", "kept/here/digits/x"} | moved
 
 
-def test_who_aborts_is_taken_for_anothers_victim(tmp_path: Path) -> None:
-    """As NCCL ends a worker when another was lost: that one's own reason is then the run's."""
+def test_aborted_process_counts_as_a_victim(tmp_path: Path) -> None:
+    """NCCL aborts a worker when a peer is lost, so the run reports the peer's failure."""
     aborts = [sys.executable, "-c", "import os; os.abort()"]
     replica = Replica(Start("worker-0", aborts, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)
     replica.process.wait(60)
@@ -151,7 +151,7 @@ def test_who_aborts_is_taken_for_anothers_victim(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGRTMIN"), reason="this system has no real-time signals")
-def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path: Path) -> None:
+def test_unnamed_signal_is_reported_by_number(tmp_path: Path) -> None:
     number = signal.SIGRTMIN + 1
     command = ["/bin/sh", "-c", f"kill -{number} $$"]
     replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)

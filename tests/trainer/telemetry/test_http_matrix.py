@@ -1,4 +1,4 @@
-"""Every HTTP request against every process: what `PATHS` lists is answered, and all else is refused and counted."""
+"""Requests for `PATHS` are served, and all other HTTP requests are refused and counted."""
 
 import os
 import socket
@@ -45,7 +45,7 @@ def web(running: Server) -> Server:
 
 
 def ask(web: Server | tuple[str, int], request: bytes) -> int:
-    """The status of the answer; 0 when the connection is ended without one."""
+    """Return the response's status code, or 0 if the connection closes without one."""
     address = web if isinstance(web, tuple) else web.server_address[:2]
     with socket.create_connection(address, timeout=10) as connection:
         answer = b""
@@ -63,7 +63,7 @@ def refused(web: Server) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_only_what_is_in_the_table_is_answered(web: Server, method: str) -> None:
+def test_only_listed_methods_and_paths_are_served(web: Server, method: str) -> None:
     expected: dict[str, float] = {}
     for path in (*PATHS, *UNKNOWN):
         code = 405 if method != METHOD else 200 if path in PATHS else 404
@@ -76,8 +76,8 @@ def test_only_what_is_in_the_table_is_answered(web: Server, method: str) -> None
 
 
 @pytest.mark.parametrize("host", HOSTS)
-def test_the_host_is_not_looked_at(web: Server, host: str) -> None:
-    """Nothing that is served is secret, and nothing can be changed: Prometheus, kubectl and names of Services all come."""
+def test_status_page_accepts_any_host_header(web: Server, host: str) -> None:
+    """These pages are public and read-only, and Prometheus, kubectl and Services use different host names."""
     assert ask(web, b"GET /status HTTP/1.1\r\nHost: " + host.encode("latin-1") + b"\r\n\r\n") == 200
     assert refused(web) == {}
 
@@ -97,14 +97,14 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_is_no_request_is_refused(web: Server, name: str) -> None:
+def test_malformed_http_request_is_refused(web: Server, name: str) -> None:
     request, code = REFUSED[name]
     assert ask(web, request) in (code, 0)  # an answer is lost where the client still sends
     eventually(lambda: refused(web) == {f"http_{code}": 1})
     assert ask(web, b"GET /status HTTP/1.1\r\n\r\n") == 200
 
 
-def test_a_slow_request_ends(web: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_http_request_times_out(web: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_pages.PageRequest, "timeout", 0.1)
     assert ask(web, b"GET /status HTTP/1.1\r\nA:") == 0
     assert ask(web, b"") == 0
@@ -120,25 +120,25 @@ def test_idle_connections_give_way_to_a_request(web: Server, monkeypatch: pytest
         each.close()
 
 
-def test_an_expensive_page_is_made_for_a_tenth_of_the_time() -> None:
-    made = []
+def test_expensive_page_is_rate_limited() -> None:
+    renders = []
 
     def page() -> dict[str, object]:
-        made.append(until := time.thread_time() + 0.02)
+        renders.append(until := time.thread_time() + 0.02)
         while time.thread_time() < until:
             pass
         return {}
 
     web = serve("127.0.0.1:0", metrics.of_server("t", 0, Level.DETAILED), {"/trace": page})
     began = time.monotonic()
-    while len(made) < 4:  # the first is not counted
+    while len(renders) < 4:  # the first is not counted
         assert ask(web, b"GET /trace HTTP/1.1\r\n\r\n") == 200
     assert time.monotonic() - began > 2 * 10 * 0.02
     web.shutdown()
     web.server_close()
 
 
-def test_a_training_goes_on() -> None:
+def test_bad_http_requests_do_not_disturb_training() -> None:
     plain = Served()
     expected = train(plain.address, 6)
     plain.stop()

@@ -1,4 +1,4 @@
-"""No NaN in any JSON that leaves Paceline: most readers of JSON refuse the whole of it."""
+"""Paceline's JSON output contains no NaN, which most parsers reject."""
 
 import math
 import re
@@ -20,9 +20,13 @@ from tests.support.trainer.json_text import strictly
 
 SOURCE = Path(__file__).parents[3] / "trainer/paceline"
 BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN has to arrive as NaN
-    "telemetry/json_text.py", "transport/frames.py", "model/optimizer_state.py", "control/collectives/json_values.py", "backends/all_reduce/backend.py",
+    "telemetry/json_text.py",
+    "transport/frames.py",
+    "model/optimizer_state.py",
+    "control/collectives/json_values.py",
+    "backends/all_reduce/backend.py",
     "backends/local_steps/learner.py",
-}  # fmt: skip
+}
 REFUSES_NAN = {
     "checkpoint/manifest.py",
     "model/state_values.py",
@@ -32,12 +36,12 @@ NOT_FINITE = [math.nan, math.inf, -math.inf]
 
 
 @pytest.mark.parametrize("value", NOT_FINITE)
-def test_what_is_not_finite_is_null(value: float) -> None:
+def test_nonfinite_numbers_become_null(value: float) -> None:
     found = json_text.dumps({"a": value, "b": [1, (value, 2.5)], "c": {"d": value}, "e": "nan", "f": True, "g": None})
     assert strictly(found) == {"a": None, "b": [1, [None, 2.5]], "c": {"d": None}, "e": "nan", "f": True, "g": None}
 
 
-def test_json_is_written_in_one_place() -> None:
+def test_only_listed_modules_write_json() -> None:
     found = {
         str(path.relative_to(SOURCE))
         for path in SOURCE.rglob("*.py")
@@ -57,7 +61,9 @@ def with_losses(value: float | None) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("value", NOT_FINITE)
-def test_a_page_a_trace_a_summary_and_a_line(value: float, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_json_outputs_replace_nonfinite_numbers(
+    value: float, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     status = with_losses(value)
     web = http_pages.serve("127.0.0.1:0", metrics.of_server("test", 0, metrics.DETAILED), {"/status": lambda: status})
     with urllib.request.urlopen(f"http://127.0.0.1:{web.server_address[1]}/status", timeout=10) as answer:
@@ -78,7 +84,9 @@ def test_a_page_a_trace_a_summary_and_a_line(value: float, tmp_path: Path, capsy
 
 
 @pytest.mark.parametrize("value", [None, *NOT_FINITE])
-def test_what_shows_a_run_takes_null(value: float | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_displays_accept_null_and_nonfinite_values(
+    value: float | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     status = with_losses(value) | {"version": 100}
     run = a_run(tmp_path / "run", result=a_result(status, reported={"accuracy": value}), status=status)
     top(run, Options(once=True))
@@ -92,7 +100,7 @@ def test_what_shows_a_run_takes_null(value: float | None, tmp_path: Path, capsys
     assert "accuracy not finite" in capsys.readouterr().out
 
 
-def test_a_server_that_was_told_nan_writes_none(tmp_path: Path) -> None:
+def test_status_file_stores_reported_nan_as_null(tmp_path: Path) -> None:
     served = Served(tmp_path)
     trainee = Trainee(served.address)
     trainee.steps(range(1))

@@ -1,4 +1,4 @@
-"""What a script reports is checked where it is reported: training goes on, whatever it is."""
+"""Reported values are validated in the worker, and invalid ones never stop training."""
 
 import logging
 import math
@@ -26,14 +26,26 @@ class Refuses:
 @pytest.mark.parametrize(
     ("value", "number"),
     [
-        (1, 1.0), (0.5, 0.5), (True, 1.0), (math.inf, math.inf), (Fraction(1, 2), 0.5), (Decimal("0.5"), 0.5),
-        (np.float32(0.5), 0.5), (np.array(0.5), 0.5), (np.array([[0.5]]), 0.5), (np.int64(3), 3.0), (np.True_, 1.0),
-        (torch.tensor(0.5), 0.5), (torch.tensor([[0.5]], requires_grad=True), 0.5), (torch.tensor(3), 3.0),
-        (torch.tensor(True), 1.0), (torch.tensor(0.5, dtype=torch.bfloat16), 0.5),
+        (1, 1.0),
+        (0.5, 0.5),
+        (True, 1.0),
+        (math.inf, math.inf),
+        (Fraction(1, 2), 0.5),
+        (Decimal("0.5"), 0.5),
+        (np.float32(0.5), 0.5),
+        (np.array(0.5), 0.5),
+        (np.array([[0.5]]), 0.5),
+        (np.int64(3), 3.0),
+        (np.True_, 1.0),
+        (torch.tensor(0.5), 0.5),
+        (torch.tensor([[0.5]], requires_grad=True), 0.5),
+        (torch.tensor(3), 3.0),
+        (torch.tensor(True), 1.0),
+        (torch.tensor(0.5, dtype=torch.bfloat16), 0.5),
         (torch.nn.Parameter(torch.ones(1)), 1.0),
     ],
-)  # fmt: skip
-def test_a_number_is_passed_on(value: Any, number: float, caplog: pytest.LogCaptureFixture) -> None:
+)
+def test_scalars_are_converted_to_float(value: Any, number: float, caplog: pytest.LogCaptureFixture) -> None:
     assert ReportedValues().checked({"loss": value}) == {"loss": number}
     assert not caplog.records
 
@@ -59,23 +71,23 @@ WRONG = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_what_is_no_number_is_left_out_with_one_warning(case: str, caplog: pytest.LogCaptureFixture) -> None:
-    value, said = WRONG[case]
+def test_non_numeric_value_is_dropped_with_one_warning(case: str, caplog: pytest.LogCaptureFixture) -> None:
+    value, reason = WRONG[case]
     values = ReportedValues()
     for _ in range(3):
         assert values.checked({"loss": 0.5, "other": value}) == {"loss": 0.5}
     [line] = [r.getMessage() for r in caplog.records]
-    assert f"ignored: 'other' {said}" in line or ("ignored: 'other' is" in line and said in line)
+    assert f"ignored: 'other' {reason}" in line or ("ignored: 'other' is" in line and reason in line)
 
 
 @pytest.mark.parametrize("name", ["", "a\nb", "\x1b[31m", "\udcff", "x" * 1000])
-def test_a_name_that_cannot_be_shown(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unprintable_name_is_dropped_with_a_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert ReportedValues().checked({name: 1.0, "val/accuracy, %": 1.0}) == {"val/accuracy, %": 1.0}
     assert len(caplog.records) == 1
     assert len(caplog.records[0].getMessage()) < 1000
 
 
-def test_a_huge_dict_is_cut(caplog: pytest.LogCaptureFixture) -> None:
+def test_number_of_reported_names_is_capped(caplog: pytest.LogCaptureFixture) -> None:
     values = ReportedValues()
     for _ in range(2):
         found = values.checked({f"weight {i}": float(i) for i in range(100_000)})
@@ -83,14 +95,14 @@ def test_a_huge_dict_is_cut(caplog: pytest.LogCaptureFixture) -> None:
     assert [len(r.getMessage()) < 1000 for r in caplog.records] == [True]
 
 
-def test_warnings_end_some_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_number_of_warnings_is_capped(caplog: pytest.LogCaptureFixture) -> None:
     values = ReportedValues()
     for i in range(1000):
         values.checked({f"at step {i}": "text"})
     assert len(caplog.records) <= 10
 
 
-def test_a_tensor_is_shown_as_it_was_when_it_was_reported() -> None:
+def test_tensor_is_copied_when_reported() -> None:
     total = torch.ones(1)
     found = ReportedValues().checked({"loss": total})
     total += 1
@@ -99,12 +111,12 @@ def test_a_tensor_is_shown_as_it_was_when_it_was_reported() -> None:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[Served]:
-    made = Served(tmp_path)
-    yield made
-    made.stop()
+    server = Served(tmp_path)
+    yield server
+    server.stop()
 
 
-def test_the_reporting_goes_on(served: Served, caplog: pytest.LogCaptureFixture) -> None:
+def test_reporting_continues_after_invalid_values(served: Served, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     trainee = Trainee(served.address)
     for number in range(3):
@@ -116,8 +128,8 @@ def test_the_reporting_goes_on(served: Served, caplog: pytest.LogCaptureFixture)
     assert (worker["step"], worker["loss"], worker["reported"]) == (3, 0.5, {"good": 2.0, "loss": 0.5})
 
 
-def test_a_state_is_fetched_while_clocks_are_compared(served: Served) -> None:
-    """As of a worker that waits for the others of its ring, for longer than it takes until its first report."""
+def test_snapshot_fetch_works_during_clock_sync(served: Served) -> None:
+    """This happens when a worker waits for its ring until after its first report is due."""
     trainee = Trainee(served.address)
     control = trainee.session.control
     trainee.session.reporter.period = 0.0
@@ -145,7 +157,7 @@ for number in range(10):
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
-def test_a_training_goes_on(run: Run, strategy: str) -> None:
+def test_training_continues_after_invalid_values(run: Run, strategy: str) -> None:
     outcome = run(SCRIPT, strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("ignored: 'name' is a str, 'outputs' is a tensor of 7 elements, 'nothing' is None") == 2

@@ -65,7 +65,7 @@ def test_only_identical_batches_cause_a_warning(
     assert caplog.text.count(WARNING) == warnings
 
 
-def test_a_copy_of_the_model_has_no_trace_of_the_hook() -> None:
+def test_copied_model_has_no_input_hook() -> None:
     copied = copy.deepcopy(observed()[0])
     assert not copied._forward_pre_hooks
     assert not copied._forward_pre_hooks_with_kwargs
@@ -89,7 +89,7 @@ DDP = "torch.distributed.init_process_group('gloo'); model = torch.nn.parallel.D
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous", "LocalSteps", "AllReduce", "DDP"])
 @pytest.mark.sweep_except("DDP")
-def test_a_run_warns_once(run: Run, mode: str) -> None:
+def test_run_warns_once_about_identical_batches(run: Run, mode: str) -> None:
     script = SCRIPT.replace("JOIN", DDP if mode == "DDP" else DISTRIBUTE)
     outcome = run(script, strategy="AllReduce" if mode == "DDP" else mode)
     assert outcome.code == 0, outcome.output

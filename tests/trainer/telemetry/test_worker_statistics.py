@@ -1,4 +1,4 @@
-"""What a server counts of a worker."""
+"""A server's per-worker statistics."""
 
 import pytest
 
@@ -11,19 +11,19 @@ def row(step, accepted, loss=1.0):
 
 
 @pytest.mark.parametrize(("repeats", "expected"), [(True, 3), (False, 5)])
-def test_a_step_that_is_repeated_counts_once(repeats: bool, expected: int) -> None:
+def test_repeated_step_counts_once(repeats: bool, expected: int) -> None:
     worker = new_workers(1)[0]
     worker.report([row(1, True), row(2, False), row(3, True), row(4, False), row(5, True)], {}, repeats)
     assert worker.step == expected
 
 
-def test_a_loss_that_is_told_now_and_then_stays() -> None:
+def test_last_reported_loss_is_kept() -> None:
     worker = new_workers(1)[0]
     worker.report([row(1, True), row(2, True, loss=None)], {}, repeats=False)
     assert worker.loss == 1.0
 
 
-def test_another_process_begins_to_count_anew() -> None:
+def test_step_count_restarts_with_a_new_process() -> None:
     worker = new_workers(1)[0]
     worker.report([row(step, step % 2 == 0) for step in range(1, 41)], {}, repeats=True)
     assert worker.step == 20

@@ -1,4 +1,4 @@
-"""What an attacker can make a server's process hold, at its peak: less than 64 MiB, whatever it is that is refused."""
+"""Refused requests raise a server's peak memory by less than 64 MiB."""
 
 import os
 import socket
@@ -29,15 +29,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 
 @pytest.fixture(scope="module", params=[pytest.param("plain", marks=pytest.mark.sweep), "TLS"])
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Target]]:
-    """The process of a parameter server, and what an attacker knows of it."""
+    """Yield a parameter server's process id and the attacker's view of it."""
     folder = tmp_path_factory.mktemp("credentials")
     credential_files.write(folder, "test", ["ps-0"], 2)
     tls = {"tls": str(folder / "ps-0")} if request.param == "TLS" else {}
     with socket.create_server(("127.0.0.1", 0), backlog=512) as wire, socket.create_server(("127.0.0.1", 0)) as web:
-        asked = launch(Role.SERVER, listen=f"fd:{wire.fileno()}", metrics=f"fd:{web.fileno()}", workers=2, **tls)
+        server_launch = launch(
+            Role.SERVER, listen=f"fd:{wire.fileno()}", metrics=f"fd:{web.fileno()}", workers=2, **tls
+        )
         process = subprocess.Popen(
             [sys.executable, "-c", SERVER],
-            env=os.environ | {"OMP_NUM_THREADS": "1"} | asked.to_environment(),
+            env=os.environ | {"OMP_NUM_THREADS": "1"} | server_launch.to_environment(),
             pass_fds=(wire.fileno(), web.fileno()),
         )
         address, metrics = (f"127.0.0.1:{s.getsockname()[1]}" for s in (wire, web))
@@ -58,7 +60,7 @@ def mib(pid: int, field: str) -> float:
 
 
 def attempts(name: str) -> int:
-    """Twice as many as may be open at once, or more; in `make sweep` three times that, and 10,000 idle connections."""
+    """Return how often to repeat an attack: at least twice the connection limit, and more in `make sweep`."""
     many = 50 if name in LARGE else 500 if name == "HTTP idle" else 1500
     if "PACELINE_SWEEP" not in os.environ:
         return many // 3
@@ -77,7 +79,7 @@ def attempts(name: str) -> int:
     "TLS-HTTP /trace",
     "TLS-HTTP idle",
 )
-def test_a_server_grows_by_less_than_64_mib(server: tuple[int, Target], name: str) -> None:
+def test_attack_grows_server_by_under_64_mib(server: tuple[int, Target], name: str) -> None:
     pid, target = server
     Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak is counted from now on
     before = mib(pid, "VmRSS")

@@ -1,4 +1,4 @@
-"""Certificates that are replaced while processes train: who connects anew has the new one, and nobody has to end."""
+"""Certificates rotate during training: new connections use them, and no process restarts."""
 
 import random
 import socket
@@ -27,8 +27,8 @@ TRAINING = bytes(16)
 STEPS, READINGS = 30, 100
 
 
-class Replacing:
-    """The certificates of one server and of some workers, replaced as the operator and the runner do it."""
+class Rotation:
+    """The certificates of one server and its workers, rotated as the operator and the runner do."""
 
     def __init__(self, folder: Path, workers: int = 2, seconds: float = 1000.0) -> None:
         self.folder, self.workers, self.seconds = folder, workers, seconds
@@ -59,7 +59,7 @@ class Replacing:
 
 
 def copied(folder: Path, to: Path) -> str:
-    """The files as they are now, as plain files."""
+    """Copy the current credentials as plain files and return the new folder."""
     to.mkdir()
     for name in files.FILES:
         (to / name).write_bytes((folder / name).read_bytes())
@@ -67,14 +67,14 @@ def copied(folder: Path, to: Path) -> str:
 
 
 class Listener:
-    """Shakes hands with whoever comes, and tells what came of it."""
+    """A TLS listener that reports the outcome of each handshake."""
 
     def __init__(self, folder: str) -> None:
         self._socket, self._context = socket.create_server(("127.0.0.1", 0)), ServerContext(folder)
         self.address = endpoint.address_of(self._socket)
 
     def take(self) -> frozenset[str] | str:
-        """The names in the peer's certificate, or why there is no connection."""
+        """Return the names in the peer's certificate, or the handshake error."""
         with endpoint.secured(self._socket.accept()[0], self._context) as connection:
             try:
                 _, names = endpoint.shake_hands(connection, TRAINING)
@@ -84,48 +84,46 @@ class Listener:
         return names
 
     def meets(self, folder: str) -> tuple[str, str]:
-        """What both sides say of a connection: empty where it was made."""
-        said: list[str] = []
+        """Connect and return the client's and the server's errors, which are empty on success."""
+        client_errors: list[str] = []
 
         def call() -> None:
             try:
                 endpoint.connect(self.address, TRAINING, "ps-0", folder, 0, 10).close()
-                said.append("")
+                client_errors.append("")
             except Unreachable as error:
-                said.append(str(error))
+                client_errors.append(str(error))
 
         caller = threading.Thread(target=call)
         caller.start()
         found = self.take()
         caller.join(10)
-        return said[0], found if isinstance(found, str) else ""
+        return client_errors[0], found if isinstance(found, str) else ""
 
     def close(self) -> None:
         self._socket.close()
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_training_whose_certificates_are_replaced_while_connections_are_cut_has_the_same_weights(
-    tmp_path: Path, workers: int
-) -> None:
-    """At every step one of the changes, with cuts between them: new connections are made with what is there then."""
+def test_rotation_with_cut_connections_keeps_weights(tmp_path: Path, workers: int) -> None:
+    """Each step advances the rotation, and cut connections reconnect with the current certificates."""
     seed = chosen_seed()
     print(f"seed {seed}")
     plain = Served(workers=workers)
     expected = trained(plain.address, [{"ordinal": i, "workers": workers} for i in range(workers)])
     plain.stop()
-    made = Replacing(tmp_path / "tls", workers)
+    rotation = Rotation(tmp_path / "tls", workers)
     first = copied(tmp_path / "tls/worker-0", tmp_path / "first")
-    server = Served(workers=workers, tls=made.tls("ps-0"))
+    server = Served(workers=workers, tls=rotation.tls("ps-0"))
     relay = Cutting(server.address, random.Random(seed), cuts=20, most=60_000)
-    asked = [{"ordinal": i, "workers": workers, "tls": made.tls(f"worker-{i}")} for i in range(workers)]
+    worker_options = [{"ordinal": i, "workers": workers, "tls": rotation.tls(f"worker-{i}")} for i in range(workers)]
     try:
-        changes = [made.announce, made.renew, made.forget]
-        found = trained(relay.address, asked, lambda step: changes[step % 3]())
+        changes = [rotation.announce, rotation.renew, rotation.forget]
+        found = trained(relay.address, worker_options, lambda step: changes[step % 3]())
         assert relay.done > 5, "connections were made anew"
         assert equal(found, expected)
         assert server.error is None
-        listener = Listener(made.tls("ps-0"))  # the server itself may have ended by now
+        listener = Listener(rotation.tls("ps-0"))  # the server itself may have ended by now
         assert "has no certificate for ps-0 of this training" in listener.meets(first)[0]
         listener.close()
     finally:
@@ -134,7 +132,7 @@ def test_a_training_whose_certificates_are_replaced_while_connections_are_cut_ha
 
 
 def trained(
-    address: str, asked: list[dict[str, object]], change: Callable[[int], None] = lambda _: None
+    address: str, worker_options: list[dict[str, object]], change: Callable[[int], None] = lambda _: None
 ) -> dict[str, torch.Tensor]:
     """The weights after STEPS steps of all workers; `change` is called before each step of the first."""
 
@@ -146,47 +144,45 @@ def trained(
             trainee.steps(range(step, step + 1))
         return trainee.weights()
 
-    with ThreadPoolExecutor(len(asked)) as pool:
-        return next(iter(pool.map(steps, asked, timeout=120)))
+    with ThreadPoolExecutor(len(worker_options)) as pool:
+        return next(iter(pool.map(steps, worker_options, timeout=120)))
 
 
-def test_both_are_trusted_from_the_announcement_until_the_old_is_forgotten(tmp_path: Path) -> None:
-    made = Replacing(tmp_path / "tls", 1)
-    listener = Listener(made.tls("ps-0"))
+def test_both_cas_are_trusted_during_rotation(tmp_path: Path) -> None:
+    rotation = Rotation(tmp_path / "tls", 1)
+    listener = Listener(rotation.tls("ps-0"))
     try:
         old = copied(tmp_path / "tls/worker-0", tmp_path / "old")
         assert listener.meets(old) == ("", "")
-        made.announce()
+        rotation.announce()
         announced = copied(tmp_path / "tls/worker-0", tmp_path / "announced")
-        assert listener.meets(made.tls("worker-0")) == ("", "")
+        assert listener.meets(rotation.tls("worker-0")) == ("", "")
         assert listener.meets(old) == ("", ""), "who has not read the announcement yet"
-        made.renew()
-        assert listener.meets(made.tls("worker-0")) == ("", "")
+        rotation.renew()
+        assert listener.meets(rotation.tls("worker-0")) == ("", "")
         assert listener.meets(announced) == ("", ""), "who has not read the new certificate yet"
-        made.forget()
-        assert listener.meets(made.tls("worker-0")) == ("", "")
-        _, said = listener.meets(announced)
-        assert "certificate verify failed" in said, "the old one is trusted no more"
-        said, _ = listener.meets(old)
-        assert "has no certificate for ps-0 of this training" in said
+        rotation.forget()
+        assert listener.meets(rotation.tls("worker-0")) == ("", "")
+        _, error = listener.meets(announced)
+        assert "certificate verify failed" in error, "the old one is trusted no more"
+        error, _ = listener.meets(old)
+        assert "has no certificate for ps-0 of this training" in error
     finally:
         listener.close()
 
 
-def test_a_certificate_that_has_ended_is_refused(tmp_path: Path) -> None:
+def test_expired_certificate_is_refused(tmp_path: Path) -> None:
     files.write(tmp_path / "tls", "test", ["ps-0"], 1, seconds=-1)
     listener = Listener(str(tmp_path / "tls/ps-0"))
     try:
-        said, _ = listener.meets(str(tmp_path / "tls/worker-0"))
-        assert "certificate has expired" in said
+        error, _ = listener.meets(str(tmp_path / "tls/worker-0"))
+        assert "certificate has expired" in error
     finally:
         listener.close()
 
 
-def test_files_are_read_of_one_version_while_others_replace_them(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A certificate with the key of another is an error of OpenSSL's: it would end the training."""
+def test_certificate_reads_are_atomic_during_rotation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """OpenSSL rejects a certificate with another version's key, which would fail the training."""
     folder = tmp_path / "tls/ps-0"
     files.write(tmp_path / "tls", "test", ["ps-0"], 1)
 
@@ -209,9 +205,9 @@ def test_files_are_read_of_one_version_while_others_replace_them(
     assert not list((tmp_path / "tls/ps-0").glob("..data.new")), "nothing is left lying about"
 
 
-def test_what_cannot_be_read_leaves_what_was_read_before(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    made = Replacing(tmp_path / "tls", 1)
-    listening = ServerContext(made.tls("ps-0"))
+def test_unreadable_certificate_keeps_the_previous_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    rotation = Rotation(tmp_path / "tls", 1)
+    listening = ServerContext(rotation.tls("ps-0"))
     before = listening.newest()
     key = (tmp_path / "tls/ps-0/key.pem").read_text()
     files.replace(tmp_path / "tls/ps-0", {"cert.pem": b"no certificate"})
@@ -219,20 +215,20 @@ def test_what_cannot_be_read_leaves_what_was_read_before(tmp_path: Path, caplog:
     (line,) = (r.getMessage() for r in caplog.records)
     assert "the new certificates in" in line
     assert not any(part in line for part in key.splitlines()), "nothing of the key is told"
-    made.announce()
-    made.renew()
+    rotation.announce()
+    rotation.renew()
     assert listening.newest() is not before
 
 
-def test_a_plain_folder_is_read_anew_too(tmp_path: Path) -> None:
-    """As somebody else may mount it, without links."""
-    made = Replacing(tmp_path / "tls", 1)
+def test_certificates_reload_without_symlinks(tmp_path: Path) -> None:
+    """A volume may be mounted as plain files."""
+    rotation = Rotation(tmp_path / "tls", 1)
     plain = Path(copied(tmp_path / "tls/ps-0", tmp_path / "plain"))
     listening = ServerContext(str(plain))
     before = listening.newest()
     assert listening.newest() is before, "nothing has changed"
-    made.announce()
-    made.renew()
+    rotation.announce()
+    rotation.renew()
     for name in files.FILES:
         (plain / name).write_bytes((tmp_path / "tls/ps-0" / name).read_bytes())
     assert listening.newest() is not before
@@ -240,32 +236,32 @@ def test_a_plain_folder_is_read_anew_too(tmp_path: Path) -> None:
 
 
 def a_run(folder: Path, seconds: float) -> RunCertificates:
-    asked = manifest(["python", "x.py"], security={"certificateSeconds": seconds})
-    spec = DistributedTraining.model_validate(asked).spec
-    made = RunCertificates(folder, "test", ["ps-0"], spec)
-    made.write()
-    return made
+    training = manifest(["python", "x.py"], security={"certificateSeconds": seconds})
+    spec = DistributedTraining.model_validate(training).spec
+    certificates = RunCertificates(folder, "test", ["ps-0"], spec)
+    certificates.write()
+    return certificates
 
 
-def test_a_machine_that_slept_until_they_ended_renews_them_at_once(tmp_path: Path) -> None:
-    made = a_run(tmp_path, 10)
+def test_expired_certificates_are_renewed_immediately(tmp_path: Path) -> None:
+    certificates = a_run(tmp_path, 10)
     for name, ended in Authority("test", seconds=-1).issue(["ps-0"], files.ranks(2)).items():
         files.replace(tmp_path / name, ended)
     listener = Listener(str(tmp_path / "ps-0"))
     try:
-        said, _ = listener.meets(str(tmp_path / "worker-1"))
-        assert "certificate has expired" in said
-        assert made.renew() is None
+        error, _ = listener.meets(str(tmp_path / "worker-1"))
+        assert "certificate has expired" in error
+        assert certificates.renew() is None
         assert listener.meets(str(tmp_path / "worker-1")) == ("", "")
     finally:
         listener.close()
 
 
-def test_a_clock_that_was_ahead_when_they_were_made_may_be_mended(tmp_path: Path) -> None:
+def test_certificates_survive_a_clock_correction(tmp_path: Path) -> None:
     tomorrow = time.time() + 86_400
-    for name, made in Authority("test", now=tomorrow).issue(["ps-0"], files.ranks(1)).items():
+    for name, issued in Authority("test", now=tomorrow).issue(["ps-0"], files.ranks(1)).items():
         (tmp_path / name).mkdir()
-        files.replace(tmp_path / name, made)
+        files.replace(tmp_path / name, issued)
     listener = Listener(str(tmp_path / "ps-0"))
     try:
         assert listener.meets(str(tmp_path / "worker-0")) == ("", "")
@@ -275,42 +271,44 @@ def test_a_clock_that_was_ahead_when_they_were_made_may_be_mended(tmp_path: Path
 
 @pytest.mark.parametrize("fails_at", [1, 2, 3])
 @pytest.mark.parametrize("change", [1, 2])  # what is written for the first time: the announcement, the certificates
-def test_what_was_written_by_half_is_written_whole_later(
+def test_partial_renewal_is_completed_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: int, fails_at: int
 ) -> None:
-    """Otherwise some would trust, or have, what others know nothing of."""
-    made, began, replace = a_run(tmp_path, 90), time.time(), files.replace
+    """Otherwise processes would disagree on the trusted CAs."""
+    certificates, began, replace = a_run(tmp_path, 90), time.time(), files.replace
     full_at, written = 3 * (change - 1) + fails_at, 0
 
-    def on_a_full_disk(folder: Path, told: Mapping[str, bytes]) -> None:
+    def on_a_full_disk(folder: Path, contents: Mapping[str, bytes]) -> None:
         nonlocal written
         written += 1
         if written == full_at:
             raise OSError("no space left on device")
-        replace(folder, told)
+        replace(folder, contents)
 
     monkeypatch.setattr(files, "replace", on_a_full_disk)
-    said, announced = [], set()
+    errors, announced = [], set()
     for second in range(60, 89):
         monkeypatch.setattr(time, "time", lambda second=second: began + second)
-        said.append(made.renew())
+        errors.append(certificates.renew())
         trusted = {name: files.read_public(tmp_path / name)[0] for name in ("ps-0", "worker-0", "worker-1")}
         if files.read_public(tmp_path / "ps-0")[0].count(b"BEGIN") == 2:
             announced.add(len(set(trusted.values())))
-    assert [it for it in said if it] == ["could not renew the certificates; retrying: no space left on device"]
+    assert [error for error in errors if error] == [
+        "could not renew the certificates; retrying: no space left on device"
+    ]
     assert announced == {1}, "when the server trusts another, all do"
     signers = [x509.load_pem_x509_certificate(files.read_public(tmp_path / name)[1]).issuer for name in trusted]
     newest = x509.load_pem_x509_certificates(trusted["ps-0"])[-1].subject
     assert signers == [newest] * 3
 
 
-def test_what_cannot_be_renewed_is_said(tmp_path: Path) -> None:
-    made = a_run(tmp_path, 10)
+def test_renewal_failure_is_reported(tmp_path: Path) -> None:
+    certificates = a_run(tmp_path, 10)
     (tmp_path / "ps-0/cert.pem").unlink()
-    said = made.renew()
-    assert said is not None
-    assert said.startswith("could not renew the certificates; retrying: ")
-    assert made.renew() is None, "not at once"
+    error = certificates.renew()
+    assert error is not None
+    assert error.startswith("could not renew the certificates; retrying: ")
+    assert certificates.renew() is None, "not at once"
 
 
 SCRIPT = """
@@ -351,10 +349,8 @@ for step in range(1, 31):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep
-def test_a_run_outlives_its_certificates_with_the_same_weights(
-    run: Run, mode: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Twice a worker waits for new certificates and cuts all its connections: by then the first have ended."""
+def test_run_outlives_its_certificates_with_same_weights(run: Run, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each worker twice waits for new certificates and cuts its connections, by when the first have expired."""
     plain = run(SCRIPT, strategy=mode, servers=2)
     assert plain.code == 0, plain.output
     monkeypatch.setenv("WAITS", "1")

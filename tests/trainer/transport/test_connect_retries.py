@@ -11,21 +11,21 @@ from paceline_core.errors import Unreachable
 
 
 @pytest.mark.parametrize(("waited", "pause"), [(0, 0.05), (1, 0.05), (10, 0.5), (600, 2)])
-def test_the_pause_grows_with_the_wait(waited: float, pause: float) -> None:
+def test_retry_pause_grows_with_the_wait(waited: float, pause: float) -> None:
     assert endpoint.retry_pause(waited) == pytest.approx(pause)
 
 
 @pytest.mark.parametrize(("address", "attempts"), [("ps-0.invalid:7070", 2), ("127.0.0.1:7070", 1), ("[::1]:7070", 1)])
-def test_only_a_name_is_retried_after_another_pods_certificate(
+def test_wrong_certificate_is_retried_for_hostnames_only(
     address: str, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     far = socket.create_server(("127.0.0.1", 0))
     near = socket.create_connection(far.getsockname())
-    made = []
+    dialed = []
 
     def create_connection(*_: object, **__: object) -> socket.socket:
-        made.append(address)
-        if len(made) > 1:
+        dialed.append(address)
+        if len(dialed) > 1:
             return near
         error = ssl.SSLCertVerificationError()
         error.verify_message = "hostname mismatch"
@@ -35,4 +35,4 @@ def test_only_a_name_is_retried_after_another_pods_certificate(
     monkeypatch.setattr(endpoint, "MOVED_SECONDS", 0)
     with near, far, nullcontext() if attempts > 1 else pytest.raises(Unreachable, match="no certificate for ps-0"):
         endpoint.connect(address, bytes(16), "ps-0", None, 30, 10).close()
-    assert len(made) == attempts
+    assert len(dialed) == attempts

@@ -1,6 +1,6 @@
-"""Runs whose connections are cut at random places and moments, between shards too, in steps longer than every grace.
+"""Connections are cut at random, between shards too, including in steps longer than every grace period.
 
-`make sweep` makes PACELINE_CUT_RUNS=1000 of them; a sample otherwise.
+`make sweep` runs PACELINE_CUT_RUNS=1000 cases; otherwise a sample runs.
 """
 
 import csv
@@ -48,7 +48,7 @@ class Case:
     connections: int
     clipped: bool = False  # norms go between shards
 
-    def asked(self) -> dict[str, object]:
+    def options(self) -> dict[str, object]:
         gradients = {"connections": self.connections} | ({"maxNorm": 0.5} if self.clipped else {})
         return {
             "strategy": self.strategy,
@@ -63,8 +63,8 @@ class Case:
 
 
 @dataclass
-class Found:
-    """What a training came to."""
+class TrainingResult:
+    """The outcome of one training."""
 
     weights: list[dict[str, torch.Tensor]]  # of each worker
     saved: dict[str, torch.Tensor]
@@ -74,7 +74,7 @@ class Found:
 
 
 class Script:
-    """What a worker's script does, on data of its own."""
+    """A worker's training script, with its own data."""
 
     def __init__(self, rank: int) -> None:
         torch.manual_seed(1)
@@ -82,8 +82,8 @@ class Script:
         self.model = torch.nn.Sequential(torch.nn.Linear(40, 60), torch.nn.BatchNorm1d(60), torch.nn.Linear(60, 3))
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.01)
 
-    def run(self, addresses: str, asked: dict[str, object], long_steps: frozenset[int]) -> dict[str, torch.Tensor]:
-        here = launch(Role.WORKER, addresses, ordinal=self.rank, **asked)  # type: ignore[arg-type]
+    def run(self, addresses: str, options: dict[str, object], long_steps: frozenset[int]) -> dict[str, torch.Tensor]:
+        here = launch(Role.WORKER, addresses, ordinal=self.rank, **options)  # type: ignore[arg-type]
         session = new_session(here)
         session.add(self.model, self.optimizer)
         x = torch.arange(160, dtype=torch.float32).reshape(4, 40) / 50
@@ -97,29 +97,29 @@ class Script:
         return {name: tensor.clone() for name, tensor in self.model.state_dict().items()}
 
 
-def trained(case: Case, output: Path, chance: random.Random | None = None, cuts: int = 0) -> tuple[Found, int]:
-    """A training, over relays that cut; gives also how often."""
+def trained(case: Case, output: Path, rng: random.Random | None = None, cuts: int = 0) -> tuple[TrainingResult, int]:
+    """Train through relays that cut connections; return the result and the number of cuts."""
     output.mkdir()
     relays: list[Cutting] = []
-    long_steps = frozenset(chance.sample(range(1, STEPS), chance.randrange(3))) if chance else frozenset[int]()
+    long_steps = frozenset(rng.sample(range(1, STEPS), rng.randrange(3))) if rng else frozenset[int]()
     longest = LONG_STEP if long_steps else LONG_STEP / 50
 
     def address(server: Served) -> str:
-        if chance is None:
+        if rng is None:
             return server.address
-        relays.append(Cutting(server.address, random.Random(chance.random()), cuts, MAX_BYTES, longest))
+        relays.append(Cutting(server.address, random.Random(rng.random()), cuts, MAX_BYTES, longest))
         return relays[-1].address
 
-    asked = case.asked()
-    servers = [Served(output, **asked)]
+    options = case.asked()
+    servers = [Served(output, **options)]
     addresses = [address(servers[0])]
     try:
         for ordinal in range(1, case.shards):
-            servers.append(Served(output, addresses=addresses[0], ordinal=ordinal, **asked))
+            servers.append(Served(output, addresses=addresses[0], ordinal=ordinal, **options))
             addresses.append(address(servers[-1]))
         scripts = [Script(rank) for rank in range(case.workers)]
         with ThreadPoolExecutor(case.workers) as pool:
-            waits = [pool.submit(s.run, ",".join(addresses), asked, long_steps) for s in scripts]
+            waits = [pool.submit(s.run, ",".join(addresses), options, long_steps) for s in scripts]
         found = [wait.result() for wait in waits]
         for server in servers:
             server.thread.join(30)
@@ -134,7 +134,7 @@ def trained(case: Case, output: Path, chance: random.Random | None = None, cuts:
     status = servers[0].service.statistics
     accounts = [(w.applied, w.rejected.total()) for _, w in sorted(status.workers.items())]
     orders = [lines(output / arrivals_file(ordinal)) for ordinal in range(case.shards)]
-    return Found(found, merged(output), orders, accounts, lines(output / step_log.FILE)[1:]), sum(
+    return TrainingResult(found, merged(output), orders, accounts, lines(output / step_log.FILE)[1:]), sum(
         r.done for r in relays
     )
 
@@ -150,7 +150,7 @@ def merged(output: Path) -> dict[str, torch.Tensor]:
 
 
 @cache
-def undisturbed(case: Case, folder: Path) -> Found:
+def undisturbed(case: Case, folder: Path) -> TrainingResult:
     return trained(case, folder / str(abs(hash(case))))[0]
 
 
@@ -165,11 +165,14 @@ def frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setitem(PERIOD_SECONDS, level, GRACE / 10)
 
 
-def a_case(chance: random.Random) -> Case:
+def a_case(rng: random.Random) -> Case:
     return Case(
-        chance.choice(list(STRATEGIES)), chance.choice([2, 2, 3]), chance.choice([1, 2, 2, 3]), chance.choice([1, 2, 3]),
-        clipped=chance.random() < 0.3,
-    )  # fmt: skip
+        rng.choice(list(STRATEGIES)),
+        rng.choice([2, 2, 3]),
+        rng.choice([1, 2, 2, 3]),
+        rng.choice([1, 2, 3]),
+        clipped=rng.random() < 0.3,
+    )
 
 
 @pytest.mark.slow
@@ -178,27 +181,27 @@ def a_case(chance: random.Random) -> Case:
 @pytest.mark.sweep_except("0", "2", "4")
 def test_cut_connections_change_nothing(number: int, tmp_path: Path, folder: Path) -> None:
     seed = SEED + number
-    chance = random.Random(seed)
-    case = a_case(chance)
+    rng = random.Random(seed)
+    case = a_case(rng)
     print(f"seed {seed}: PACELINE_SEED={seed} PACELINE_CUT_RUNS=1 repeats {case}")
-    found, cuts = trained(case, tmp_path / "run", chance, cuts=chance.randrange(4, 12))
+    found, cuts = trained(case, tmp_path / "run", rng, cuts=rng.randrange(4, 12))
     assert cuts, "nothing was cut"
     check(case, found, folder)
 
 
-def check(case: Case, found: Found, folder: Path) -> None:
+def check(case: Case, found: TrainingResult, folder: Path) -> None:
     assert all(order == found.orders[0] for order in found.orders), "every shard follows the same order"
     handled = Counter((row[2], row[4]) for row in found.orders[0][1:] if row[0] in ("apply", "reject"))
-    made = {(str(rank), str(step)) for rank in range(case.workers) for step in range(1, STEPS + 1)}
-    assert handled == Counter(made), "each gradient is applied or rejected once"
-    assert Counter((row[0], row[1]) for row in found.told) == Counter(made), "each step is told once"
+    expected_steps = {(str(rank), str(step)) for rank in range(case.workers) for step in range(1, STEPS + 1)}
+    assert handled == Counter(expected_steps), "each gradient is applied or rejected once"
+    assert Counter((row[0], row[1]) for row in found.told) == Counter(expected_steps), "each step is told once"
     assert [sum(account) for account in found.accounts] == [STEPS] * case.workers
     if not case.knobs().order_matters:
         assert equal(found.saved, undisturbed(case, folder).saved), "bit for bit"
         assert all(map(equal, found.weights, undisturbed(case, folder).weights))
 
 
-def test_a_push_is_not_complete_while_a_connection_sends_it_again() -> None:
+def test_push_is_incomplete_while_being_resent() -> None:
     incoming, key = IncomingPush(buckets=2, connections=2), (0, 1)
     assert incoming.wants(key)
     incoming.received(0)

@@ -1,4 +1,4 @@
-"""Where processes meet: addresses of both families, and connections whose other end has vanished."""
+"""Endpoints support IPv4 and IPv6, and detect vanished peers."""
 
 import json
 import os
@@ -45,9 +45,9 @@ needs_ipv6 = pytest.mark.skipif(not has("::1"), reason="machine: no IPv6 on the 
         ("[::]:0", "127.0.0.1"),
     ],
 )
-def test_both_families_reach_the_acceptor_and_the_metrics(listen: str, connect: str) -> None:
-    made = metrics.of_server("t", 0, Level.DETAILED)
-    acceptor = Acceptor(launch(Role.SERVER, listen=listen), {"store": answer}, made)
+def test_acceptor_and_metrics_serve_ipv4_and_ipv6(listen: str, connect: str) -> None:
+    instruments = metrics.of_server("t", 0, Level.DETAILED)
+    acceptor = Acceptor(launch(Role.SERVER, listen=listen), {"store": answer}, instruments)
     acceptor.open()
     port = acceptor.address.rpartition(":")[2]
     channel = endpoint.connect(f"{connect}:{port}", TRAINING, "ps-0", None, 0, 10)
@@ -57,25 +57,25 @@ def test_both_families_reach_the_acceptor_and_the_metrics(listen: str, connect: 
     channel.close()
     acceptor.close()
 
-    web = serve(listen, made, {"/status": lambda: {"here": True}})
+    web = serve(listen, instruments, {"/status": lambda: {"here": True}})
     with urllib.request.urlopen(f"http://{connect}:{web.server_address[1]}/status", timeout=10) as page:
         assert json.load(page) == {"here": True}
     web.shutdown()
     web.server_close()
 
 
-def answer(channel: Channel, hello: Header, asked: dict[str, object]) -> None:
+def answer(channel: Channel, hello: Header, request: dict[str, object]) -> None:
     channel.send_json(Header(FrameKind.READY, channel.training), {"welcome": True})
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", pytest.param("[::1]:0", marks=needs_ipv6)])
-def test_an_acceptor_tells_an_address_that_can_be_reached(listen: str) -> None:
+def test_acceptor_reports_a_reachable_address(listen: str) -> None:
     acceptor = Acceptor(launch(Role.SERVER, listen=listen), {}, metrics.of_server("t", 0, Level.DETAILED))
     endpoint.connect(acceptor.address, TRAINING, "ps-0", None, 0, 10).close()
     acceptor.close()
 
 
-def test_all_addresses_are_those_of_ipv4_on_a_machine_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     with endpoint.listen("[::]:0") as listener:
         assert listener.family == socket.AF_INET
@@ -106,15 +106,15 @@ except PeerLost as error:
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs a network namespace, and so root")
 @pytest.mark.cluster
-def test_an_idle_wait_ends_when_the_other_machine_is_gone() -> None:
-    """A connection is made anew when it broke, but not when the peer let it wait for too long."""
+def test_idle_wait_ends_when_peer_machine_vanishes() -> None:
+    """The error must count as a broken connection, which is retried, and not as a timeout."""
     done = subprocess.run(
         ["unshare", "--net", sys.executable, "-c", VANISHED], capture_output=True, text=True, timeout=60
     )
     assert done.stdout == "the connection to worker-1 broke: [Errno 110] Connection timed out | False\n", done.stderr
 
 
-def test_a_silent_connection_is_probed_after_seconds_not_hours() -> None:
+def test_keepalive_probes_start_after_ten_seconds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         channel = Channel(socket.create_connection(listener.getsockname()), TRAINING, "ps-0", 10)
         assert channel.connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 10

@@ -1,4 +1,4 @@
-"""Frames between shards over connections that break: each is carried out once, in order; shards that go are told."""
+"""Frames between shards are delivered once and in order over broken connections, and lost shards are reported."""
 
 import random
 import socket
@@ -38,14 +38,14 @@ def a_connection(opened: ExitStack) -> tuple[Channel, Channel]:
     return ends
 
 
-class Heard:
-    """The frames that one side has carried out."""
+class FrameRecorder:
+    """A receiver that records the frames it has handled."""
 
     def __init__(self) -> None:
         self.receiver, self.values = ResumableReceiver(), list[int]()
 
     def one(self, channel: Channel) -> int:
-        """Take a frame; gives the acknowledgement in it."""
+        """Handle one frame and return its acknowledgement."""
         header = channel.header()
         value = channel.json(header)
         self.receiver.take(header, lambda: self.values.append(value["value"]))
@@ -53,47 +53,47 @@ class Heard:
 
 
 @pytest.mark.parametrize("attempt", range(20))
-def test_each_frame_is_carried_out_once_and_in_order(attempt: int, opened: ExitStack) -> None:
+def test_frames_are_delivered_once_and_in_order(attempt: int, opened: ExitStack) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance, heard, sent = random.Random(seed), Heard(), 0
+    rng, recorder, sent = random.Random(seed), FrameRecorder(), 0
     sender = ResumableSender(3, lambda: 0)
     while sent < 60:
         near, far = a_connection(opened)
-        sender.resume(near, heard.receiver.received)
-        for _ in range(chance.randrange(12)):
+        sender.resume(near, recorder.receiver.received)
+        for _ in range(rng.randrange(12)):
             sender.send(FrameKind.ARRIVED, {"value": sent})
             sent += 1
-        for _ in range(chance.randrange(sent - sender.delivered + 1)):
-            heard.one(far)
-            if chance.random() < 0.5:
-                sender.acknowledged(heard.receiver.received)
+        for _ in range(rng.randrange(sent - sender.delivered + 1)):
+            recorder.one(far)
+            if rng.random() < 0.5:
+                sender.acknowledged(recorder.receiver.received)
         near.close()
     near, far = a_connection(opened)
-    sender.resume(near, heard.receiver.received)
-    while heard.receiver.received < sent:
-        heard.one(far)
-    assert heard.values == list(range(sent))
+    sender.resume(near, recorder.receiver.received)
+    while recorder.receiver.received < sent:
+        recorder.one(far)
+    assert recorder.values == list(range(sent))
     sender.acknowledged(sent)
     assert sender.delivered == sent
 
 
-def test_a_header_tells_what_has_come_on_the_stream_the_other_way(opened: ExitStack) -> None:
+def test_header_acknowledges_the_reverse_stream(opened: ExitStack) -> None:
     near, far = a_connection(opened)
     sender = ResumableSender(3, lambda: 17)
     sender.resume(near, 0)
     sender.send(FrameKind.ORDER, {"value": 1})
-    assert Heard().one(far) == 17
+    assert FrameRecorder().one(far) == 17
 
 
-def test_a_frame_that_is_missing_is_noticed() -> None:
+def test_missing_frame_is_a_protocol_error() -> None:
     receiver = ResumableReceiver()
     receiver.take(Header(FrameKind.ORDER, TRAINING, step=1), lambda: None)
     with pytest.raises(ProtocolError, match="frame 3 came after 1"):
         receiver.take(Header(FrameKind.ORDER, TRAINING, step=3), lambda: None)
 
 
-def test_what_could_not_be_carried_out_has_not_been_received() -> None:
+def test_failed_frame_is_not_acknowledged() -> None:
     receiver = ResumableReceiver()
     with pytest.raises(ZeroDivisionError):
         receiver.take(Header(FrameKind.ORDER, TRAINING, step=1), lambda: 1 // 0)  # type: ignore[arg-type, return-value]
@@ -101,7 +101,7 @@ def test_what_could_not_be_carried_out_has_not_been_received() -> None:
 
 
 @pytest.mark.parametrize("received", [-1, 1, 4, None, "2", 2.0, True])
-def test_a_peer_that_has_received_what_cannot_be_is_refused(received: object, opened: ExitStack) -> None:
+def test_impossible_acknowledgement_is_refused(received: object, opened: ExitStack) -> None:
     near, _ = a_connection(opened)
     sender = ResumableSender(0, lambda: 0)
     for number in range(3):
@@ -121,7 +121,7 @@ def two_shards(relayed: bool = False, **more: object) -> tuple[list[Served], lis
     return [leader, Served(addresses=between, ordinal=1, shards=2, **more)], relays
 
 
-def test_a_shard_that_is_gone_for_good_is_told() -> None:
+def test_permanently_lost_shard_is_reported() -> None:
     servers, relays = two_shards(relayed=True, timeouts=Timeouts(retry=0.3, refusal=0.0))
     eventually(lambda: len(relays[0].relayed) == 2)
     relays[0].close()
@@ -132,7 +132,7 @@ def test_a_shard_that_is_gone_for_good_is_told() -> None:
 
 
 @pytest.mark.parametrize("failing", [0, 1])
-def test_a_shard_that_fails_tells_the_other_why(failing: int) -> None:
+def test_failing_shard_sends_its_error_to_peers(failing: int) -> None:
     servers, _ = two_shards()
     eventually(lambda: all(f._open.total() == 2 for f in servers[0].service.followers._followers.values()))
     servers[failing].service.fail(PacelineError("no space left on device"))
@@ -141,17 +141,17 @@ def test_a_shard_that_fails_tells_the_other_why(failing: int) -> None:
         assert str(server.error) == "no space left on device"
 
 
-def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_end_frame_is_resent_after_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     servers, relays = two_shards(relayed=True)
     worker = Trainee(",".join(s.address for s in servers), width=4, shards=2)
     worker.steps(range(2))
-    said = followers.FollowerConnections._broadcast
+    broadcast = followers.FollowerConnections._broadcast
 
     def cut_before(self: followers.FollowerConnections, kind: FrameKind, value: dict[str, object]) -> None:
         if kind is FrameKind.END:
             for each in relays[0].relayed:
                 each.end(True)
-        said(self, kind, value)
+        broadcast(self, kind, value)
 
     monkeypatch.setattr(followers.FollowerConnections, "_broadcast", cut_before)
     worker.weights()
@@ -162,7 +162,7 @@ def test_the_end_is_said_again_to_a_shard_that_did_not_hear_it(monkeypatch: pyte
     relays[0].close()
 
 
-def test_nobody_is_waited_for_that_cannot_hear_of_the_end() -> None:
-    it = followers.FollowerConnections(2, lambda _: None, None, retry_seconds=0.2)  # type: ignore[arg-type]
-    eventually(lambda: it.end(0.1))
-    assert it.lost() is None
+def test_shutdown_does_not_await_an_absent_shard() -> None:
+    connections = followers.FollowerConnections(2, lambda _: None, None, retry_seconds=0.2)  # type: ignore[arg-type]
+    eventually(lambda: connections.end(0.1))
+    assert connections.lost() is None

@@ -1,4 +1,4 @@
-"""Workers whose connections break: what they sent twice is applied once."""
+"""A push that is resent after a broken connection is applied once."""
 
 import random
 import threading
@@ -18,7 +18,7 @@ STEPS = 30
 
 
 @pytest.mark.parametrize("attempt", range(5))
-def test_a_retry_after_a_broken_connection_is_never_applied_twice(attempt: int) -> None:
+def test_retried_push_is_never_applied_twice(attempt: int) -> None:
     plain = Served()
     expected = train(plain.address, STEPS)
     plain.stop()
@@ -36,16 +36,16 @@ def test_a_retry_after_a_broken_connection_is_never_applied_twice(attempt: int) 
     assert equal(found, expected)
 
 
-class Few(random.Random):
-    """Chooses the least."""
+class MinimumRandom(random.Random):
+    """A generator whose `randrange` always returns the minimum."""
 
     def randrange(self, start: int, *_: object) -> int:
         return start
 
 
-def test_a_network_that_breaks_every_connection_for_a_while_ends_nothing() -> None:
+def test_training_survives_a_burst_of_cut_connections() -> None:
     server = Served()
-    relay = Cutting(server.address, Few(), cuts=2 * ATTEMPTS)
+    relay = Cutting(server.address, MinimumRandom(), cuts=2 * ATTEMPTS)
     try:
         train(relay.address, steps=2, width=4)
     finally:
@@ -54,10 +54,10 @@ def test_a_network_that_breaks_every_connection_for_a_while_ends_nothing() -> No
     assert (server.error, server.service.statistics.version) == (None, 2)
 
 
-def test_connections_that_break_now_and_then_while_an_answer_is_waited_for_end_nothing(
+def test_intermittent_breaks_do_not_exhaust_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As those to a coordinator that is lost again and again while the workers wait for one of them."""
+    """For example, the coordinator is lost repeatedly while the workers wait for a peer."""
     now, breaks = 0.0, 50
     monkeypatch.setattr(retries, "time", SimpleNamespace(monotonic=lambda: now, sleep=lambda _: None))
 
@@ -101,7 +101,7 @@ BROKEN, CUT = PeerLost("the connection broke"), ProtocolError("truncated", "clos
     ],
     ids=str,
 )
-def test_what_another_connection_may_mend_is_tried_again(
+def test_only_transient_errors_are_retried(
     error: PacelineError, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retries, "FIRST_PAUSE_SECONDS", 0.0)
@@ -122,14 +122,14 @@ def a_commit() -> Commit:
 
 
 @pytest.mark.parametrize("failed", [0, 1, 2])
-def test_a_connection_that_has_failed_is_told_while_others_wait(failed: int) -> None:
+def test_failed_commit_raises_while_others_are_pending(failed: int) -> None:
     commits = [a_commit() for _ in range(3)]
     commits[failed].answer.set_exception(BROKEN)
     with pytest.raises(PeerLost, match="the connection broke"):
         answers(commits)  # the other two are never answered
 
 
-def test_who_names_a_culprit_in_the_same_moment_is_heard_first() -> None:
+def test_peer_reported_cause_beats_a_connection_error() -> None:
     commits = [a_commit() for _ in range(3)]
     commits[0].answer.set_exception(BROKEN)
     threading.Timer(0.1, lambda: commits[2].answer.set_exception(from_peer())).start()

@@ -1,4 +1,4 @@
-"""Every kind of connection and frame against every role: what the table allows is taken, and all else is refused."""
+"""Each role may use only the connections and frames that `CONNECTIONS` allows."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -54,14 +54,14 @@ class Door:
 
     def __init__(self, tls: Path | None) -> None:
         self.metrics = metrics.of_server("test", 0, Level.DETAILED)
-        asked: dict[str, Any] = {"tls": str(tls)} if tls else {}
+        options: dict[str, Any] = {"tls": str(tls)} if tls else {}
         self.acceptor = Acceptor(
-            launch(Role.SERVER, workers=2, shards=2, **asked), dict.fromkeys(CONNECTIONS, self._serve), self.metrics
+            launch(Role.SERVER, workers=2, shards=2, **options), dict.fromkeys(CONNECTIONS, self._serve), self.metrics
         )
         self.taken: Counter[FrameKind] = Counter()
         self.acceptor.open()
 
-    def _serve(self, channel: Channel, hello: Header, asked: dict[str, Any]) -> None:
+    def _serve(self, channel: Channel, hello: Header, options: dict[str, Any]) -> None:
         while True:
             channel.send(Header(FrameKind.READY, channel.training))
             header = channel.header(idle=True)
@@ -82,7 +82,7 @@ def door(request: pytest.FixtureRequest, credentials: Path) -> Iterator[Door]:
 
 
 def opened(stranger: Stranger, address: str, credentials: Path, name: object, **more: Any) -> Channel | None:
-    """A connection of this kind, if the server takes it."""
+    """Return a connection of this kind, or None if the server refuses it."""
     channel = None
     try:
         channel = connect(stranger, address, credentials)
@@ -97,7 +97,7 @@ def opened(stranger: Stranger, address: str, credentials: Path, name: object, **
 
 
 def refuses_first(stranger: Stranger, address: str, credentials: Path, kind: FrameKind) -> bool:
-    """Whether a connection that begins with this frame is ended."""
+    """Return whether the server closes a connection that starts with this frame."""
     channel = None
     try:
         channel = connect(stranger, address, credentials)
@@ -110,7 +110,7 @@ def refuses_first(stranger: Stranger, address: str, credentials: Path, kind: Fra
             channel.close()
 
 
-def test_a_connection_is_opened_by_who_may(door: Any, credentials: Path) -> None:
+def test_only_authorized_peers_open_connections(door: Any, credentials: Path) -> None:
     expected = 0
     for stranger in strangers(door.tls):
         for name in NAMES:
@@ -124,7 +124,7 @@ def test_a_connection_is_opened_by_who_may(door: Any, credentials: Path) -> None
     assert door.refused == expected
 
 
-def test_a_connection_begins_with_hello_alone(door: Any, credentials: Path) -> None:
+def test_first_frame_must_be_hello(door: Any, credentials: Path) -> None:
     expected = 0
     for stranger in strangers(door.tls):
         for kind in FrameKind:
@@ -136,7 +136,7 @@ def test_a_connection_begins_with_hello_alone(door: Any, credentials: Path) -> N
     assert not door.taken
 
 
-def test_a_connection_takes_the_frames_of_its_row(door: Any, credentials: Path) -> None:
+def test_connection_accepts_only_its_listed_frames(door: Any, credentials: Path) -> None:
     expected = 0
     taken: Counter[FrameKind] = Counter()
     openers = {s.name: s for s in strangers(door.tls)}
@@ -163,8 +163,7 @@ def test_a_connection_takes_the_frames_of_its_row(door: Any, credentials: Path) 
 
 @pytest.mark.parametrize("tls", TRANSPORTS)
 @pytest.mark.sweep_except("plain")
-def test_a_training_goes_on(tls: bool, credentials: Path) -> None:
-    """Whatever is refused is refused while a worker trains: its weights are as without it."""
+def test_refused_peers_do_not_disturb_training(tls: bool, credentials: Path) -> None:
     served = Served(workers=1, **({"tls": str(credentials / "ps-0")} if tls else {}))
     honest = Trainee(served.address, **({"tls": str(credentials / "worker-0")} if tls else {}))
     signature = honest.session.exchanges[0].group.signature.to_json()

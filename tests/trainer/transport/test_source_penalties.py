@@ -1,4 +1,4 @@
-"""Who knocks again and again is served seldom; others at once, and who shares its address soon."""
+"""An address that reconnects too often is rate-limited, without locking out honest peers."""
 
 import socket
 import threading
@@ -42,7 +42,7 @@ class Clock:
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.floats(0, 0.5), st.floats(0, 2 * SOON_SECONDS)), max_size=300))
-def test_no_address_is_served_more_often_than_it_may_be(arrivals: list[tuple[str, float, float]]) -> None:
+def test_each_address_is_rate_limited(arrivals: list[tuple[str, float, float]]) -> None:
     clock = Clock()
     penalties, served = SourcePenalties(FREE, clock), {"a": 0, "b": 0}
     began = clock.now
@@ -57,7 +57,7 @@ def test_no_address_is_served_more_often_than_it_may_be(arrivals: list[tuple[str
     assert all(many <= FREE + 1 + PER_SECOND * (clock.now - began) + 1e-6 for many in served.values())
 
 
-def test_who_is_patient_is_forgiven_and_others_do_not_wait() -> None:
+def test_penalty_expires_and_spares_other_addresses() -> None:
     clock = Clock()
     penalties = SourcePenalties(FREE, clock)
     for _ in range(1000):  # at once, as with many threads
@@ -70,7 +70,7 @@ def test_who_is_patient_is_forgiven_and_others_do_not_wait() -> None:
     assert penalties.seconds("a") == 0
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_tracked_addresses_are_bounded() -> None:
     penalties = SourcePenalties(0)
     for number in range(2 * MAX_ADDRESSES):
         penalties.ended(str(number), 0.0)
@@ -78,13 +78,13 @@ def test_what_is_remembered_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("attack", ["TLS without a certificate", "STORE that waits for ever"])
-def test_an_honest_peer_gets_through_from_the_address_of_an_attacker(
+def test_honest_peer_connects_from_an_attackers_address(
     attack: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(acceptor, "FREE_SHORT", 1)
     monkeypatch.setattr(source_penalties, "LONGEST_SECONDS", 0.3)  # so that four attackers fill the bucket
     credential_files.write(tmp_path, "test", ["ps-0"], 2)
-    made = metrics.of_server("t", 0, Level.DETAILED)
+    instruments = metrics.of_server("t", 0, Level.DETAILED)
     served: list[Channel] = []
 
     def serve(channel: Channel, *_: object) -> None:
@@ -92,8 +92,8 @@ def test_an_honest_peer_gets_through_from_the_address_of_an_attacker(
         channel.send_json(Header(FrameKind.READY, bytes.fromhex(ID)), {})
         channel.header()
 
-    asked = launch(Role.SERVER, listen="127.0.0.1:0", tls=str(tmp_path / "ps-0"))
-    server = acceptor.Acceptor(asked, {"store": serve}, made)
+    server_launch = launch(Role.SERVER, listen="127.0.0.1:0", tls=str(tmp_path / "ps-0"))
+    server = acceptor.Acceptor(server_launch, {"store": serve}, instruments)
     server.open()
     over = threading.Event()
 
@@ -110,9 +110,9 @@ def test_an_honest_peer_gets_through_from_the_address_of_an_attacker(
         for thread in attackers:
             thread.start()
         until = time.monotonic() + 30
-        while "penalty" not in counted(made) and time.monotonic() < until:
+        while "penalty" not in counted(instruments) and time.monotonic() < until:
             time.sleep(0.05)
-        assert "penalty" in counted(made)
+        assert "penalty" in counted(instruments)
         before = len(served), time.monotonic()
         channel = endpoint.connect(server.address, bytes.fromhex(ID), "ps-0", str(tmp_path / "worker-0"), 60, 30)
         channel.introduce(Header(FrameKind.HELLO, bytes.fromhex(ID)), {"role": "worker", "channel": "store"})
@@ -125,7 +125,7 @@ def test_an_honest_peer_gets_through_from_the_address_of_an_attacker(
         server.close()
 
 
-def test_who_has_to_wait_takes_no_more_threads_than_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_penalized_connections_use_bounded_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "MAX_UNIDENTIFIED", 8)
     monkeypatch.setattr(acceptor, "HELLO_SECONDS", 0.01)
     monkeypatch.setattr(SourcePenalties, "seconds", lambda *_: 600.0)

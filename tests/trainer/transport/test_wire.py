@@ -1,4 +1,4 @@
-"""A server under garbage: nothing changes, nobody hangs."""
+"""Garbage sent to a server changes nothing and causes no hang."""
 
 import random
 import socket
@@ -47,14 +47,14 @@ def send(address: str, data: bytes) -> None:
 def test_random_bytes_change_nothing(served: Served) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     good = Header(FrameKind.HELLO, bytes.fromhex(ID), nbytes=10).pack()
     for number in range(GARBAGE):
-        data = chance.randbytes(chance.randrange(1, 200))
+        data = rng.randbytes(rng.randrange(1, 200))
         if number % 2:  # a header that is nearly right
             changed = bytearray(good + data)
-            for _ in range(chance.randrange(1, 4)):
-                changed[chance.randrange(HEADER_BYTES)] = chance.randrange(256)
+            for _ in range(rng.randrange(1, 4)):
+                changed[rng.randrange(HEADER_BYTES)] = rng.randrange(256)
             data = bytes(changed)
         send(served.address, data)
     assert served.service.membership.signatures == {}
@@ -74,7 +74,7 @@ def client_hello() -> bytes:
 
 
 def send_over_tls(address: str, data: bytes, credentials: Path | None) -> None:
-    """Send bytes as a client that asks nobody who they are; return when the server has closed."""
+    """Send bytes without verifying the server, and return when it has closed."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if credentials:
@@ -89,8 +89,8 @@ def send_over_tls(address: str, data: bytes, credentials: Path | None) -> None:
             pass  # it refuses, in the handshake or after it
 
 
-def test_who_reads_slowly_over_tls_has_the_time_that_it_needs(tmp_path: Path) -> None:
-    """The limit is one without progress, also for a gibibyte."""
+def test_slow_tls_reader_does_not_time_out(tmp_path: Path) -> None:
+    """The timeout limits time without progress, not the whole transfer."""
     credential_files.write(tmp_path, "test", ["ps-0"], 1)
     payload, received = bytes(12 << 20), []
     with endpoint.listen("127.0.0.1:0") as listener:
@@ -118,18 +118,18 @@ def test_garbage_at_a_tls_port_changes_nothing(tmp_path: Path) -> None:
         credential_files.write(tmp_path / name, "test", ["ps-0"], 1)
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance, hello = random.Random(seed), client_hello()
+    rng, hello = random.Random(seed), client_hello()
     conversations, _ = recorded(steps=2, width=4)
     server = Served(tls=str(tmp_path / "ours/ps-0"))
     garbage = [b"".join(frames) for frames in conversations]  # a whole training, but not over TLS
     for number in range(GARBAGE // 10):
-        data = bytearray(chance.randbytes(chance.randrange(1, 200)) if number % 2 else hello)
-        data[chance.randrange(len(data))] = chance.randrange(256)
-        garbage.append(bytes(data[: chance.randrange(1, len(data) + 1)]))
+        data = bytearray(rng.randbytes(rng.randrange(1, 200)) if number % 2 else hello)
+        data[rng.randrange(len(data))] = rng.randrange(256)
+        garbage.append(bytes(data[: rng.randrange(1, len(data) + 1)]))
     for data in garbage:
         send(server.address, data)
     for credentials in (None, tmp_path / "theirs/worker-0", tmp_path / "theirs/ps-0"):
-        for data in (conversations[0][0], chance.randbytes(100)):
+        for data in (conversations[0][0], rng.randbytes(100)):
             send_over_tls(server.address, data, credentials)
     assert server.service.membership.signatures == {}
     assert not any(member.has_connected for member in server.service.membership.members.values())
@@ -158,7 +158,7 @@ def frames(data: bytes) -> Iterator[bytes]:
         data = data[end:]
 
 
-def test_every_truncation_of_every_frame_changes_nothing() -> None:
+def test_truncated_frames_change_nothing() -> None:
     conversations, expected = recorded(steps=3, width=4)
     kinds = {Header.unpack(f[:HEADER_BYTES]).kind for frames in conversations for f in frames}
     assert kinds >= {
@@ -189,7 +189,7 @@ def test_every_truncation_of_every_frame_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10, SMALL_BYTES])
-def test_a_frame_that_goes_with_the_next_one_comes_first(size: int) -> None:
+def test_coalesced_frames_arrive_in_order(size: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         ours = socket.create_connection(listening.getsockname())
         theirs, _ = listening.accept()
@@ -209,6 +209,8 @@ def test_a_frame_that_goes_with_the_next_one_comes_first(size: int) -> None:
             receiver.bytes(headers[-1])
         sent.result(10)
     assert [(h.kind, h.step, h.nbytes) for h in headers] == [
-        (FrameKind.STATICS, 1, size), (FrameKind.PARAMETERS, 2, 5), (FrameKind.PARAMETERS, 3, 0)
-    ]  # fmt: skip
+        (FrameKind.STATICS, 1, size),
+        (FrameKind.PARAMETERS, 2, 5),
+        (FrameKind.PARAMETERS, 3, 0),
+    ]
     assert sender.sent == size + 5

@@ -1,9 +1,8 @@
-"""Mutated sequences of frames, over TLS and with a valid certificate: no weight changes, and nothing ends unsaid.
+"""Mutated frames from a peer with a valid certificate change no weights, and every refusal is accounted for.
 
-Whoever sends them is a worker that has left the training, so that no gradient of its can be a valid one. Each sequence
-has a connection of its own and ends with a frame that no connection takes: so the server has to say of every one what
-became of it. The search is guided by coverage: what made the server run a line that none had run before is mutated
-further. `make sweep` sends 100,000 frames, a quarter on each kind of connection, and `pytest` a sample.
+The sender is a worker that has left, so none of its gradients is valid. Each sequence has its own connection and ends
+with a frame that no connection accepts, which forces an outcome. Sequences that reach new lines of the server are
+mutated further. `make sweep` sends 100,000 frames, a quarter on each kind of connection, and `pytest` a sample.
 """
 
 import logging
@@ -83,8 +82,8 @@ def recorded() -> dict[str, list[Sequence_]]:
 NAMES = ("lane", "report", "store", "orders", "arrivals")
 
 
-def use_the_store(asked: Any) -> None:
-    keys, client = RendezvousStore(asked), StoreClient(asked)
+def use_the_store(worker_launch: Any) -> None:
+    keys, client = RendezvousStore(worker_launch), StoreClient(worker_launch)
     keys.set("a", "b")
     keys.get("a")
     keys.wait(["a"])
@@ -101,7 +100,7 @@ def use_the_store(asked: Any) -> None:
 
 
 class Attacker:
-    """Sends sequences, one connection each, and finds out what became of them."""
+    """A client that sends each sequence on its own connection and records the outcome."""
 
     def __init__(self, address: str, credentials: Path, instruments: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         self.address, self.tls, self.metrics = address, str(credentials), instruments
@@ -125,18 +124,20 @@ class Attacker:
             socket.socket.shutdown(channel.connection, socket.SHUT_WR)
         except OSError:
             pass  # it was ended before
-        told = self._told(channel)
+        got_error = self._told(channel)
         channel.close()
         limit = time.monotonic() + SAID_SECONDS  # TLS tells of an end before the server counts it
-        while not told and (self.refused, self.gone) == (before, gone) and time.monotonic() < limit:
+        while not got_error and (self.refused, self.gone) == (before, gone) and time.monotonic() < limit:
             time.sleep(0.001)
-        kind = "refused" if self.refused > before else "told" if told else "gone" if self.gone > gone else "nothing"
+        kind = (
+            "refused" if self.refused > before else "told" if got_error else "gone" if self.gone > gone else "nothing"
+        )
         self.came_to[kind] += 1
         if kind == "nothing":
             self.unsaid.append(b"".join(sequence)[:200])
 
     def _told(self, channel: Channel) -> bool:
-        """Read what comes until the end; whether the last was an error."""
+        """Read until the connection closes, and return whether the last frame was an error."""
         last = None
         try:
             while True:
@@ -196,12 +197,12 @@ class Attacked:
             self.done += 1
 
     def forget(self) -> None:
-        """The other worker's last push, after which older ones would be outdated."""
+        """Drop the other worker's last push, which would make older pushes outdated."""
         self.served.service.connections._incoming.pop((0, 1), None)
 
 
 def valid_join(frame: bytes) -> bool:
-    """A frame that makes the worker a member again; and a HELLO of a process that takes its place: both are allowed."""
+    """Return whether the frame is a JOIN or a replacement's HELLO, both of which are allowed."""
     try:
         header = Header.unpack(frame[:60])
     except (PacelineError, struct.error):
@@ -210,7 +211,7 @@ def valid_join(frame: bytes) -> bool:
 
 
 class Coverage:
-    """The lines of Paceline that threads have run which began while this was open."""
+    """The Paceline lines executed by threads that start inside this context."""
 
     def __init__(self) -> None:
         self.lines: set[tuple[CodeType, int]] = set()
@@ -233,26 +234,26 @@ class Coverage:
 def attack(attacker: Attacker, seeds: list[Sequence_], worker: int, count: int, step: Any, before: Any) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
-    chance = random.Random(seed)
-    mutator, process = Mutator(chance), psutil.Process()
+    rng = random.Random(seed)
+    mutator, process = Mutator(rng), psutil.Process()
     found = [[(replace(header, worker=worker), payload) for header, payload in each] for each in seeds]
     attacker.send([])  # from here on all threads of the server are there
     threads, began = threading.active_count(), process.memory_info().rss
     sent, steps = 0, 0
     with Coverage() as coverage:
         while sent < count:
-            chosen = chance.choice(found)
-            start = chance.randrange(1, len(chosen) + 1)
-            made = [*chosen[:1], *mutator(chosen[start : start + chance.randrange(1, 9)])]
-            if chance.random() < 0.1:
-                made = mutator(chosen[: chance.randrange(1, 5)])
+            chosen = rng.choice(found)
+            start = rng.randrange(1, len(chosen) + 1)
+            mutated = [*chosen[:1], *mutator(chosen[start : start + rng.randrange(1, 9)])]
+            if rng.random() < 0.1:
+                mutated = mutator(chosen[: rng.randrange(1, 5)])
             before()
-            packed, known = mutator.packed(made), len(coverage.lines)
-            if made and not any(map(valid_join, packed)):
+            packed, known = mutator.packed(mutated), len(coverage.lines)
+            if mutated and not any(map(valid_join, packed)):
                 attacker.send(packed)
-                sent += len(made)
+                sent += len(mutated)
                 if len(coverage.lines) > known:
-                    found.append(made)
+                    found.append(mutated)
             if sent * (STEPS - 2) > steps * count:
                 step()
                 steps += 1
@@ -272,7 +273,7 @@ def long_and_short(test: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """No traceback, whatever comes."""
+    """Fail the test if an error or a traceback is logged."""
     yield
     assert [r.getMessage() for r in caplog.records if r.exc_info or r.levelno >= logging.ERROR] == []
 
@@ -280,7 +281,7 @@ def quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 @pytest.mark.parametrize("name", ["lane", "report", "store"])
 @long_and_short
 @pytest.mark.sweep_except("sample-lane")
-def test_no_sequence_of_a_workers_changes_a_weight(
+def test_fuzzed_worker_frames_change_no_weights(
     attacked: Attacked, recorded: dict[str, list[Sequence_]], name: str, count: int
 ) -> None:
     attack(attacked.attacker, recorded[name], 1, count, attacked.step, attacked.forget)
@@ -302,10 +303,10 @@ def alone() -> dict[str, torch.Tensor]:
 
 
 @long_and_short
-def test_no_sequence_of_a_servers_is_carried_out(
+def test_fuzzed_server_frames_apply_no_updates(
     credentials: Path, recorded: dict[str, list[Sequence_]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing has arrived on shard 0 itself, so that nothing can be ordered, whatever another shard says."""
+    """No push has arrived on shard 0, so no message from another shard can cause an update."""
     failures: list[Exception] = []
     monkeypatch.setattr(ParameterService, "fail", lambda _, error: failures.append(error))
     served = Served(shards=2, gradients={"maxNorm": 1.0}, tls=str(credentials / "ps-0"))

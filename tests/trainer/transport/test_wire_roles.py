@@ -1,4 +1,4 @@
-"""Who may send what: every kind of connection and frame against every certificate, and values that must not come in."""
+"""A server refuses connections and frames from the wrong role, and invalid values."""
 
 import json
 import tracemalloc
@@ -36,7 +36,7 @@ def credentials(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Attacked:
-    """A server with one honest worker, reached by whoever has some certificate."""
+    """A server with one honest worker, to which a test connects with any certificate."""
 
     def __init__(self, credentials: Path) -> None:
         self.credentials = credentials
@@ -50,11 +50,11 @@ class Attacked:
         return endpoint.connect(self.served.address, TRAINING, "ps-0", str(folder), 0, 10)
 
     def hello(self, certificate: str, channel: str, **more: Any) -> Channel:
-        """A connection that the server has taken. Raises PacelineError or EOFError when it has not."""
+        """Return an accepted connection, or raise PacelineError or EOFError."""
         role = "worker" if "worker" in certificate else "server"
-        asked = {"role": role, "channel": channel, "lane": 0, "pair": 0, "signature": self.signature, **more}
+        request = {"role": role, "channel": channel, "lane": 0, "pair": 0, "signature": self.signature, **more}
         found = self.connect(certificate)
-        found.introduce(Header(FrameKind.HELLO, TRAINING), asked)
+        found.introduce(Header(FrameKind.HELLO, TRAINING), request)
         return found
 
 
@@ -68,12 +68,12 @@ def expected() -> dict[str, torch.Tensor]:
 
 @pytest.fixture
 def attacked(credentials: Path, expected: dict[str, torch.Tensor]) -> Iterator[Attacked]:
-    it = Attacked(credentials)
-    yield it
-    it.honest.steps(range(5))
-    found = it.honest.weights()
-    it.served.stop()
-    assert it.served.error is None
+    target = Attacked(credentials)
+    yield target
+    target.honest.steps(range(5))
+    found = target.honest.weights()
+    target.served.stop()
+    assert target.served.error is None
     assert equal(found, expected), "no weight was changed by it"
 
 
@@ -88,26 +88,36 @@ def ends(channel: Channel) -> bool:
     return False
 
 
-def test_each_connection_is_opened_by_its_role_alone(attacked: Attacked) -> None:
+def test_connection_requires_the_matching_role(attacked: Attacked) -> None:
     for certificate in CERTIFICATES:
         for kind in CONNECTIONS.values():
-            for said in ("worker", "server", "nobody", None, 1, ["worker"]):
+            for claimed_role in ("worker", "server", "nobody", None, 1, ["worker"]):
                 channel = None
                 try:
                     channel = attacked.connect(certificate)
-                    asked = {"role": said, "channel": kind.name, "signature": attacked.signature, "lane": 0, "pair": 0}
-                    channel.introduce(Header(FrameKind.HELLO, TRAINING, worker=0), asked)
+                    request = {
+                        "role": claimed_role,
+                        "channel": kind.name,
+                        "signature": attacked.signature,
+                        "lane": 0,
+                        "pair": 0,
+                    }
+                    channel.introduce(Header(FrameKind.HELLO, TRAINING, worker=0), request)
                     taken = True
                 except (PacelineError, EOFError):
                     taken = False
                 if channel is not None:
                     channel.close()
-                may = (certificate, said, kind.role) == ("worker-0", "worker", "worker") and kind.name != "inquiry"
-                assert taken == may, (certificate, kind.name, said)
+                may = (certificate, claimed_role, kind.role) == (
+                    "worker-0",
+                    "worker",
+                    "worker",
+                ) and kind.name != "inquiry"
+                assert taken == may, (certificate, kind.name, claimed_role)
     assert refused(attacked.served) > 50
 
 
-def test_each_connection_takes_the_frames_of_the_table_alone(attacked: Attacked) -> None:
+def test_unlisted_frame_kinds_close_the_connection(attacked: Attacked) -> None:
     for name in ("lane", "report", "store"):
         for kind in FrameKind:
             if kind in CONNECTIONS[name].frames:
@@ -120,7 +130,7 @@ def test_each_connection_takes_the_frames_of_the_table_alone(attacked: Attacked)
 
 @pytest.mark.parametrize("name", ["lane", "report", "store"])
 @pytest.mark.parametrize("change", [{"worker": 1}, {"worker": 1 << 31}, {"incarnation": 1}], ids=str)
-def test_nobody_speaks_for_another(attacked: Attacked, name: str, change: dict[str, int]) -> None:
+def test_frame_with_another_identity_is_refused(attacked: Attacked, name: str, change: dict[str, int]) -> None:
     kind = min(CONNECTIONS[name].frames - BULK)
     channel = attacked.hello("worker-0", name)
     channel.send_json(replace(Header(kind, TRAINING), **change), {})
@@ -155,15 +165,15 @@ NUMBERS = ["NaN", "Infinity", "-Infinity", "1e999", "-1e999"]
         ("store", FrameKind.STORE, '{"op":"set","key":"\xff","value":""}'),
         ("report", FrameKind.LEAVE, '{"a":"' + "b" * 70_000 + '"}'),
     ],
-    ids=lambda it: str(getattr(it, "name", it))[:40],
+    ids=lambda value: str(getattr(value, "name", value))[:40],
 )
-def test_a_wrong_value_ends_its_connection_alone(attacked: Attacked, name: str, kind: FrameKind, text: str) -> None:
+def test_invalid_value_closes_only_its_connection(attacked: Attacked, name: str, kind: FrameKind, text: str) -> None:
     channel = attacked.hello("worker-0", name)
     raw(channel, kind, text, step=1)
     assert ends(channel)
 
 
-def test_a_workers_violation_is_logged_once(attacked, caplog):
+def test_protocol_violation_is_logged_once(attacked, caplog):
     for _ in range(2):
         channel = attacked.hello("worker-0", "store")
         raw(channel, FrameKind.STORE, '{"op": "unheard of"}', step=1)
@@ -189,7 +199,7 @@ def settings_of(attacked: Attacked) -> list[dict[str, Any]]:
     ],
     ids=str,
 )
-def test_settings_that_the_optimizer_does_not_have_are_refused(attacked: Attacked, change: dict[str, str]) -> None:
+def test_invalid_optimizer_settings_are_refused(attacked: Attacked, change: dict[str, str]) -> None:
     values = {k: json.dumps(v) for k, v in settings_of(attacked)[0].items()} | change
     group = "{" + ",".join(f'"{k}":{v}' for k, v in values.items()) + "}"
     channel = attacked.hello("worker-0", "lane")
@@ -198,7 +208,7 @@ def test_settings_that_the_optimizer_does_not_have_are_refused(attacked: Attacke
 
 
 @pytest.mark.parametrize("groups", [[], [{}], "all but one"])
-def test_another_number_of_groups_is_refused(attacked: Attacked, groups: Any) -> None:
+def test_mismatched_parameter_groups_are_refused(attacked: Attacked, groups: Any) -> None:
     given = settings_of(attacked) * 2 if groups == "all but one" else groups
     channel = attacked.hello("worker-0", "lane")
     channel.send_json(Header(FrameKind.COMMIT, TRAINING, step=1), {"absent": [], "settings": given})
@@ -206,14 +216,14 @@ def test_another_number_of_groups_is_refused(attacked: Attacked, groups: Any) ->
 
 
 @pytest.mark.parametrize("scale", ["0", "-1", "1e-999", '"nan"', '"inf"'])
-def test_a_scale_that_is_none_is_refused(attacked: Attacked, scale: str) -> None:
+def test_invalid_gradient_scale_is_refused(attacked: Attacked, scale: str) -> None:
     channel = attacked.hello("worker-0", "lane")
     group = json.dumps(settings_of(attacked))
     raw(channel, FrameKind.COMMIT, f'{{"absent":[],"settings":{group},"unscale":{scale}}}', step=1)
     assert ends(channel)
 
 
-def test_an_older_process_of_a_worker_cannot_come_back(attacked: Attacked) -> None:
+def test_older_incarnation_cannot_reconnect(attacked: Attacked) -> None:
     attacked.served.service.membership.connected(0, 3)
     attacked.served.service.membership.disconnected(0)
     try:
@@ -224,7 +234,7 @@ def test_an_older_process_of_a_worker_cannot_come_back(attacked: Attacked) -> No
         attacked.served.service.membership.members[0].incarnation = 0
 
 
-def test_what_is_large_is_refused_before_it_is_built() -> None:
+def test_oversized_json_is_refused_before_parsing() -> None:
     data = b'{"a":[' + b"[]," * 5_000_000 + b"[]]}"
     tracemalloc.start()
     with pytest.raises(ProtocolError, match="more than 800000 elements"):
@@ -238,7 +248,7 @@ PUSH = Pushed(1, 0, 3, 2)
 ACTIONS = [Admit(1, 0, 2, 0), Apply(3, (PUSH, Pushed(2, 0, 1, 2)), 0.5, 1), Reply(1, 0, 3, 3, 0), Repeat(1, 0, 3)]
 
 
-def test_orders_come_as_they_went() -> None:
+def test_ordering_messages_round_trip() -> None:
     for event in (Joined(1, 0), Left(1, 0), PUSH):
         actions = [*ACTIONS, Reject(1, 0, 3, "stale", 9, 7, 1)]
         assert from_wire(json.loads(to_json(to_wire(2, event, actions)))) == (2, event, actions)
@@ -262,12 +272,12 @@ def test_orders_come_as_they_went() -> None:
     ],
     ids=str,
 )
-def test_an_order_is_of_a_known_type_with_whole_numbers(event: Any) -> None:
+def test_malformed_ordering_message_is_refused(event: Any) -> None:
     with pytest.raises(ProtocolError, match="malformed order"):
         from_wire({"pair": 0, "event": event, "actions": []})
 
 
-def test_options_may_change_their_values_and_nothing_else() -> None:
+def test_optimizer_options_may_change_only_values() -> None:
     agreed = [{"lr": 0.1, "betas": [0.9, 0.99], "maximize": False, "momentum": None}]
     assert optimizers.same_options([{"lr": 1, "betas": (0.5, 0.5), "maximize": True, "momentum": 0.9}], agreed)
     assert not optimizers.same_options([{"lr": 10**400, "betas": [0.9], "maximize": True, "momentum": 1}], agreed)

@@ -1,4 +1,4 @@
-"""What a worker that fails knew of its steps is in the table, in steps.csv and in its trace."""
+"""A failing worker's last steps appear in the result, in steps.csv and in its trace."""
 
 import csv
 import json
@@ -40,7 +40,7 @@ for step in range(1, 30):
     "LocalSteps-raise ValueError('at five')",
     "AllReduce-raise ValueError('at five')",
 )
-def test_the_last_steps_are_known(run: Run, strategy: str, how: str) -> None:
+def test_failed_run_records_its_last_steps(run: Run, strategy: str, how: str) -> None:
     outcome = run(SCRIPT.replace("HOW", how), strategy=strategy)
     assert outcome.code == 1
     assert "at five" in outcome.result["error"]["message"], outcome.output
@@ -55,7 +55,7 @@ def test_the_last_steps_are_known(run: Run, strategy: str, how: str) -> None:
     assert max(span[3] for span in trace["spans"]) == 5
 
 
-def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abort_does_not_wait_for_a_silent_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that does not answer must not keep a worker from ending."""
     monkeypatch.setattr(client, "ABORT_SECONDS", 0.1)
     served = Served(tmp_path)
@@ -70,7 +70,7 @@ def test_telling_the_rest_takes_no_longer_than_it_may(tmp_path: Path, monkeypatc
     served.stop()
 
 
-def test_rows_wait_for_a_loss_only_where_one_comes(tmp_path: Path) -> None:
+def test_steps_are_reported_without_a_loss(tmp_path: Path) -> None:
     served = Served(tmp_path)
     trainee = Trainee(served.address)
     status = served.service.statistics
@@ -88,7 +88,7 @@ def test_rows_wait_for_a_loss_only_where_one_comes(tmp_path: Path) -> None:
         ("Interrupted", 7, "No worker reported a step before the run ended. The servers applied 7 updates."),
     ],
 )
-def test_a_report_says_no_more_than_it_was_told(tmp_path: Path, result: str, version: int, said: str) -> None:
+def test_report_without_steps_states_only_known_facts(tmp_path: Path, result: str, version: int, said: str) -> None:
     status = a_status(version=version)
     page, _ = report_command.page(a_run(tmp_path / "run", result=a_result(status, result), status=status))
     assert said in page

@@ -49,7 +49,7 @@ def workers() -> Iterator[list[Worker]]:
         worker.watch.close()
 
 
-def test_drift_is_found_at_the_next_distributed_step(workers: list[Worker]) -> None:
+def test_drift_is_found_at_next_distributed_step(workers: list[Worker]) -> None:
     for worker in workers:
         worker.step(worker.first, worker.second)
     workers[0].step(workers[0].first)
@@ -93,7 +93,7 @@ def replay(worker: Worker) -> None:
 @pytest.mark.parametrize(
     "step", [frozen, same_gradients, one_worker_alone, distributed_later, module_outside, inner_loop, replay]
 )
-def test_correct_scripts_pass(workers: list[Worker], step: Callable[[Worker], None]) -> None:
+def test_correct_scripts_raise_no_drift_error(workers: list[Worker], step: Callable[[Worker], None]) -> None:
     for worker in workers:
         for _ in range(5):
             step(worker)
@@ -125,7 +125,7 @@ AFTERWARDS = "[(body,)] * 3 + [(head,)] * 3"
     ids=["AllReduce", "Synchronous", "Asynchronous", "LocalSteps", "afterwards"],
 )
 @pytest.mark.sweep_except("AllReduce")
-def test_a_forgotten_optimizer_fails_the_run(run: Run, strategy: str, steps: str) -> None:
+def test_forgotten_optimizer_fails_the_run(run: Run, strategy: str, steps: str) -> None:
     outcome = run(SCRIPT.replace("STEPS", steps), strategy=strategy)
     assert outcome.code == 1, outcome.output
     assert "trained 1.weight, 1.bias with different gradients" in outcome.result["error"]["message"], outcome.output

@@ -1,4 +1,4 @@
-"""Small gradients are summed over connections of their own: by both of two workers, else by the first."""
+"""Small gradients are summed over direct connections: by both of two workers, or else by rank 0."""
 
 import socket
 import subprocess
@@ -45,28 +45,28 @@ for again in (False, True):  # whoever clears up after the first failure waits o
 
 
 @pytest.mark.parametrize(("workers", "count"), [(2, 5), (2, 100_000), (4, 1000), (4, 100_000)])
-def test_all_have_the_sum_in_the_order_of_the_workers_until_one_is_gone(
-    tmp_path: Path, workers: int, count: int
-) -> None:
+def test_direct_sum_is_rank_ordered_and_detects_exit(tmp_path: Path, workers: int, count: int) -> None:
     file = tmp_path / "sums"
     commands = [[sys.executable, "-c", SUMS, str(rank), str(workers), str(file), str(count)] for rank in range(workers)]
     started = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for command in commands]
     try:
-        said = [each.communicate(timeout=60)[0].splitlines() for each in started]
+        outputs = [each.communicate(timeout=60)[0].splitlines() for each in started]
     finally:
         for each in started:
             each.kill()
     assert [each.returncode for each in started] == [0] * workers
     for repeated in range(20):
         own = [torch.load(f"{file}-own-{rank}-{repeated}") for rank in range(workers)]
-        for place in (0, 1):
-            expected = own[0][place].clone()
+        for index in (0, 1):
+            expected = own[0][index].clone()
             for each in own[1:]:
-                expected += each[place]
+                expected += each[index]
             for rank in range(workers):
-                assert torch.equal(torch.load(f"{file}-{rank}-{repeated}")[place], expected)
-    assert [len(lines) for lines in said] == [2] * (workers - 1) + [0]
-    assert all(line.startswith("True False a direct sum: Connection closed") for lines in said for line in lines), said
+                assert torch.equal(torch.load(f"{file}-{rank}-{repeated}")[index], expected)
+    assert [len(lines) for lines in outputs] == [2] * (workers - 1) + [0]
+    assert all(line.startswith("True False a direct sum: Connection closed") for lines in outputs for line in lines), (
+        outputs
+    )
 
 
 def test_a_broken_connection_raises_in_receive_and_not_in_send() -> None:
@@ -97,14 +97,14 @@ except RuntimeError as error:
 """
 
 
-def test_who_is_silent_for_too_long_is_lost(tmp_path: Path) -> None:
+def test_direct_sum_times_out_on_silent_peer(tmp_path: Path) -> None:
     commands = [[sys.executable, "-c", LATE, str(rank), str(tmp_path / "s")] for rank in range(2)]
     first, other = (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for command in commands
     )
-    said = first.communicate(timeout=60)[0]
+    output = first.communicate(timeout=60)[0]
     other.communicate(timeout=60)
-    assert said.startswith("True True a direct sum: timed out"), said
+    assert output.startswith("True True a direct sum: timed out"), output
 
 
 STRANGER = """
@@ -119,7 +119,7 @@ print(total.tolist())
 """
 
 
-def test_a_stranger_takes_no_place(tmp_path: Path) -> None:
+def test_direct_sum_ignores_unknown_connections(tmp_path: Path) -> None:
     from datetime import timedelta
 
     import torch.distributed as dist
@@ -141,7 +141,7 @@ def test_a_stranger_takes_no_place(tmp_path: Path) -> None:
         star.close()
 
 
-def test_only_small_dense_tensors_are_summed_so() -> None:
+def test_direct_sum_takes_only_small_dense_tensors() -> None:
     assert is_small(torch.zeros(MAX_BYTES // 16), 4)
     assert not is_small(torch.zeros(MAX_BYTES // 16), 5)
     assert is_small(torch.zeros(MAX_BYTES_OF_TWO // 4), 2)

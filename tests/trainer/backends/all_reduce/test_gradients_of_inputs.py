@@ -1,5 +1,4 @@
-"""What computes gradients for one worker alone takes no part in a ring's reductions: torch.autograd.grad of inputs,
-as for forces or saliency, and torch.func."""
+"""Input gradients from torch.autograd.grad or torch.func stay local and trigger no reduction."""
 
 from pathlib import Path
 
@@ -20,7 +19,7 @@ def forces(model: nn.Module) -> torch.Tensor:
     return torch.autograd.grad(model(x).sum(), x)[0]
 
 
-def test_worker_0_may_compute_them_alone(tmp_path: Path) -> None:
+def test_input_gradients_on_rank_0_change_no_weights(tmp_path: Path) -> None:
     def train(worker: Worker, computes: bool) -> dict[str, torch.Tensor]:
         model, optimizer = make()
         worker.distribute(model, optimizer)
@@ -37,7 +36,7 @@ def test_worker_0_may_compute_them_alone(tmp_path: Path) -> None:
     assert all(torch.equal(each[name], plain[name]) for each in found for name in plain)
 
 
-def test_they_are_no_reduction(tmp_path: Path) -> None:
+def test_input_gradients_trigger_no_reduction(tmp_path: Path) -> None:
     def work(worker: Worker) -> int:
         model, optimizer = make()
         pair = worker.distribute(model, optimizer)
@@ -50,7 +49,7 @@ def test_they_are_no_reduction(tmp_path: Path) -> None:
     assert together(work, tmp_path) == [0, 0]
 
 
-def test_gradients_that_are_set_by_hand_after_them_are_reduced(tmp_path: Path) -> None:
+def test_manually_assigned_gradients_are_reduced(tmp_path: Path) -> None:
     def work(worker: Worker) -> dict[str, torch.Tensor]:
         model, optimizer = make()
         worker.distribute(model, optimizer)

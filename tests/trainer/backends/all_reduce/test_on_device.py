@@ -48,7 +48,7 @@ def found(outcome):
 
 
 @pytest.mark.parametrize("layers", [24, pytest.param(96, marks=pytest.mark.sweep)])
-def test_a_step_has_one_sync_and_the_memory_of_ddp(run, layers):
+def test_step_has_one_sync_and_ddp_memory(run, layers):
     script = BUDGET.replace("LAYERS", str(layers))
     gradients = {"bucketMib": 0.01, "maxNorm": 1.0, "timeoutSeconds": 60}
     ours = found(run(script.replace("SETUP", DISTRIBUTE), strategy="AllReduce", gradients=gradients))
@@ -84,7 +84,7 @@ assert [gradient.tolist() for gradient in kept] == [[2 * step] * 3 for step in r
 """
 
 
-def test_gradients_that_are_missing_kept_or_in_the_scripts_buffer_get_their_means(run):
+def test_missing_kept_and_view_gradients_are_averaged(run):
     outcome = run(VIEWS, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
 
@@ -115,7 +115,7 @@ for epoch in paceline.epochs(loader, 2):
         pytest.param("Gloo", "the ring was rebuilt", id="replaced-alone"),
     ],
 )
-def test_a_lost_worker_does_not_change_the_weights(run, tmp_path, backend, said):
+def test_lost_worker_does_not_change_the_weights(run, tmp_path, backend, said):
     def trained(dies):
         checkpoint = {"to": str(tmp_path / f"saved-{dies}"), "everySteps": 3}
         script = RESUMABLE.replace("DIES", str(dies))
@@ -131,10 +131,12 @@ def test_a_lost_worker_does_not_change_the_weights(run, tmp_path, backend, said)
 
 @pytest.mark.parametrize("on_loss", ["Wait", "Continue"])
 @pytest.mark.sweep_except("Continue")
-def test_min_replicas_without_gloo_warns_and_restarts_all_workers(tmp_path, on_loss):
-    asked = manifest(["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3})
-    asked["spec"]["workers"] |= {"minReplicas": 1, "onLoss": on_loss}
-    file = write(tmp_path, RESUMABLE.replace("DIES", "9"), asked)
+def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):
+    training = manifest(
+        ["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3}
+    )
+    training["spec"]["workers"] |= {"minReplicas": 1, "onLoss": on_loss}
+    file = write(tmp_path, RESUMABLE.replace("DIES", "9"), training)
     done = subprocess.run(
         command(file, tmp_path / "run"), cwd=tmp_path, env=environment(), capture_output=True, text=True
     )

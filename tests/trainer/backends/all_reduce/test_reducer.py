@@ -1,4 +1,4 @@
-"""All-reduce by hooks on the parameters: whoever calls what, all workers apply the mean of all gradients."""
+"""Parameter hooks make all workers apply the mean gradient, however the script computes it."""
 
 import copy
 import io
@@ -33,7 +33,7 @@ def _size_of_gradients(request: pytest.FixtureRequest, monkeypatch: pytest.Monke
 
 
 class Net(nn.Module):
-    """Uses its layers by turns, and is used by its methods."""
+    """A model with alternating and unused layers, and loss methods that call or bypass `__call__`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,9 +115,18 @@ def unfreezing(model: Any, rank: int, number: int) -> None:
 
 
 CASES = [
-    method, past_forward, by_turns, other_turns, one_worker_without, several_passes, by_hand, double_backward,
-    checkpointed(True), checkpointed(False), unfreezing,
-]  # fmt: skip
+    method,
+    past_forward,
+    by_turns,
+    other_turns,
+    one_worker_without,
+    several_passes,
+    by_hand,
+    double_backward,
+    checkpointed(True),
+    checkpointed(False),
+    unfreezing,
+]
 NAMES = [getattr(c, "__name__", "") for c in CASES]
 
 
@@ -135,7 +144,7 @@ def trained(worker: Worker, step: Callable[..., None], make: Make = make, **zero
     return weights(model)
 
 
-def close(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], workers: int) -> None:
+def assert_weights_match(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], workers: int) -> None:
     assert found.keys() == expected.keys()
     for name, tensor in expected.items():
         if workers == 2:  # a + b is b + a
@@ -146,24 +155,24 @@ def close(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], wor
 
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("step", CASES, ids=NAMES)
-def test_all_ways_to_a_gradient_equal_one_process(step: Callable[..., None], workers: int, tmp_path: Path) -> None:
+def test_backward_variants_match_a_single_process(step: Callable[..., None], workers: int, tmp_path: Path) -> None:
     found = together(lambda worker: trained(worker, step), tmp_path, workers)
     expected = by_one(make, step, STEPS, workers)
     for each in found:
-        close(each, found[0], 2)
+        assert_weights_match(each, found[0], 2)
     # means and a worker's own gradients add up in another order when there are several passes
-    close(found[0], expected, 3 if step is several_passes else workers)
+    assert_weights_match(found[0], expected, 3 if step is several_passes else workers)
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_gradients_that_are_zeroed_and_kept(overlap: bool, tmp_path: Path) -> None:
+def test_workers_agree_without_set_to_none(overlap: bool, tmp_path: Path) -> None:
     found = together(lambda w: trained(w, other_turns, set_to_none=False), tmp_path, overlap=overlap)
     assert all(torch.equal(found[0][name], found[1][name]) for name in found[0])
     expected = together(lambda w: trained(w, other_turns, set_to_none=False), tmp_path, bucket_mib=16)
-    close(found[0], expected[0], 2)
+    assert_weights_match(found[0], expected[0], 2)
 
 
-def test_after_backward_the_gradient_is_the_mean_of_all(tmp_path: Path) -> None:
+def test_gradients_are_averaged_when_backward_returns(tmp_path: Path) -> None:
     def work(worker: Worker) -> list[list[torch.Tensor | None]]:
         model, optimizer = make()
         worker.distribute(model, optimizer)
@@ -177,7 +186,7 @@ def test_after_backward_the_gradient_is_the_mean_of_all(tmp_path: Path) -> None:
     assert sum(g is None for g in first) == 4  # of the layers that nobody used
 
 
-def test_within_no_sync_nothing_is_reduced_before_the_step_or_the_next_pass(tmp_path: Path) -> None:
+def test_no_sync_defers_the_reduction(tmp_path: Path) -> None:
     def work(worker: Worker, synced: bool) -> dict[str, torch.Tensor]:
         model, optimizer = make()
         pair = worker.distribute(model, optimizer)
@@ -201,12 +210,12 @@ def test_within_no_sync_nothing_is_reduced_before_the_step_or_the_next_pass(tmp_
     expected = by_one(make, both, STEPS, 2)
     for synced in (True, False):
         found = together(lambda worker, synced=synced: work(worker, synced), tmp_path)
-        close(found[0], expected, 2)
-        close(found[1], expected, 2)
+        assert_weights_match(found[0], expected, 2)
+        assert_weights_match(found[1], expected, 2)
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_halves_are_summed_in_float32_and_rounded_once(dtype: torch.dtype, tmp_path: Path) -> None:
+def test_half_precision_is_summed_in_float32(dtype: torch.dtype, tmp_path: Path) -> None:
     def work(worker: Worker) -> torch.Tensor:
         model = nn.Linear(4, 1, bias=False, dtype=dtype)
         worker.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -220,7 +229,7 @@ def test_halves_are_summed_in_float32_and_rounded_once(dtype: torch.dtype, tmp_p
         torch.testing.assert_close(gradient, expected.expand(1, 4), rtol=0 if dtype != torch.float64 else 1e-15, atol=0)
 
 
-def test_a_gradient_given_after_the_reduction_is_refused_by_name(tmp_path: Path) -> None:
+def test_gradient_assigned_after_reduction_is_refused(tmp_path: Path) -> None:
     def work(worker: Worker) -> None:
         model, optimizer = make()
         worker.distribute(model, optimizer)
@@ -233,7 +242,7 @@ def test_a_gradient_given_after_the_reduction_is_refused_by_name(tmp_path: Path)
 
 
 @pytest.mark.parametrize("called", [True, False])
-def test_layers_that_are_all_within_reentrant_checkpoints(called: bool, tmp_path: Path) -> None:
+def test_reentrant_checkpoints_reduce_once_per_step(called: bool, tmp_path: Path) -> None:
     class Checkpointed(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -264,7 +273,7 @@ def test_layers_that_are_all_within_reentrant_checkpoints(called: bool, tmp_path
         return weights(model)
 
     for found in together(work, tmp_path):
-        close(found, by_one(make, step, STEPS, 2), 2)
+        assert_weights_match(found, by_one(make, step, STEPS, 2), 2)
 
 
 class Embedded(nn.Module):
@@ -290,12 +299,12 @@ def test_sparse_gradients(tmp_path: Path) -> None:
 
     found = together(lambda worker: trained(worker, step, make), tmp_path)
     expected = by_one(lambda: make(sparse=False), step, STEPS, 2)
-    close(found[1], found[0], 2)
+    assert_weights_match(found[1], found[0], 2)
     for name, tensor in expected.items():
         torch.testing.assert_close(found[0][name], tensor, msg=name)
 
 
-def test_a_sparse_gradient_that_nobody_expects_is_refused_by_name(tmp_path: Path) -> None:
+def test_unexpected_sparse_gradient_is_refused_by_name(tmp_path: Path) -> None:
     def work(worker: Worker) -> None:
         table = nn.Parameter(torch.ones(9, 2))
         model = nn.Linear(2, 2)
@@ -330,13 +339,13 @@ class Buffered(nn.Module):
         return self.norm(self.layer(x))
 
 
-def test_a_complex_parameter_is_refused_with_what_to_do() -> None:
+def test_complex_parameter_is_refused_with_advice() -> None:
     model = nn.ParameterDict({"w": nn.Parameter(torch.ones(2, dtype=torch.complex64))})
     with pytest.raises(UsageError, match=r"w has dtype complex64.*torch\.view_as_real"):
         describe(model, torch.optim.SGD(model.parameters()))
 
 
-def test_buffers_are_those_of_worker_0(tmp_path: Path) -> None:
+def test_buffers_are_broadcast_from_rank_0(tmp_path: Path) -> None:
     sent: list[int] = []
 
     def work(worker: Worker) -> dict[str, torch.Tensor]:
@@ -361,8 +370,8 @@ def test_buffers_are_those_of_worker_0(tmp_path: Path) -> None:
     assert large == [200 * 200 * 4] * 2  # `wide` once on each worker, and `mask` never
 
 
-def test_two_pairs_of_model_and_optimizer(tmp_path: Path) -> None:
-    """A GAN: the discriminator's gradients of the generator's pass are thrown away."""
+def test_two_models_and_optimizers_stay_in_sync(tmp_path: Path) -> None:
+    """In a GAN, the discriminator's gradients from the generator's pass are discarded."""
 
     def play(models: Any, optimizers: Any, rank: int, number: int) -> None:
         generator, critic = models
@@ -385,10 +394,10 @@ def test_two_pairs_of_model_and_optimizer(tmp_path: Path) -> None:
 
     first, second = together(work, tmp_path)
     for a, b in zip(first, second, strict=True):
-        close(a, b, 2)
+        assert_weights_match(a, b, 2)
 
 
-def test_a_parameter_in_two_optimizers(tmp_path: Path) -> None:
+def test_parameter_in_two_optimizers_is_reduced_once(tmp_path: Path) -> None:
     def work(worker: Worker) -> list[torch.Tensor]:
         model = seeded(4, lambda: nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)))
         optimizers = [
@@ -411,7 +420,7 @@ def test_a_parameter_in_two_optimizers(tmp_path: Path) -> None:
     assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
 
 
-def test_a_parameter_group_that_is_added_later(tmp_path: Path) -> None:
+def test_added_parameter_group_stays_in_sync(tmp_path: Path) -> None:
     def work(worker: Worker) -> list[torch.Tensor]:
         model = seeded(worker.rank, lambda: nn.ModuleList([nn.Linear(8, 8), nn.Linear(8, 8)]))
         optimizer = torch.optim.SGD(model[0].parameters(), lr=0.1)
@@ -433,7 +442,7 @@ def test_a_parameter_group_that_is_added_later(tmp_path: Path) -> None:
     assert not torch.equal(first[-1], torch.zeros(8))
 
 
-def test_the_norm_of_the_mean_gradient_is_limited(tmp_path: Path) -> None:
+def test_max_norm_clips_the_mean_gradient(tmp_path: Path) -> None:
     def limited(model: Any, rank: int, number: int) -> None:
         (100 * model.loss(data(rank, number))).backward()
 
@@ -444,12 +453,12 @@ def test_the_norm_of_the_mean_gradient_is_limited(tmp_path: Path) -> None:
 
     found = together(lambda worker: trained(worker, limited), tmp_path, maxNorm=0.3)
     expected = by_one(lambda: make(Clipping), limited, STEPS, 2)
-    close(found[0], expected, 2)
-    close(found[1], expected, 2)
+    assert_weights_match(found[0], expected, 2)
+    assert_weights_match(found[1], expected, 2)
 
 
-def test_an_optimizer_that_calls_the_step_of_its_class_makes_one(tmp_path: Path) -> None:
-    """torch tells of both, once there was an optimizer of that class itself."""
+def test_super_step_call_counts_as_one_update(tmp_path: Path) -> None:
+    """torch runs the step hooks for both classes once the base class has been instantiated."""
 
     class Clipping(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
@@ -463,7 +472,7 @@ def test_an_optimizer_that_calls_the_step_of_its_class_makes_one(tmp_path: Path)
         return found
 
     for found in together(work, tmp_path):
-        close(found, by_one(lambda: make(Clipping), by_turns, STEPS, 2), 2)
+        assert_weights_match(found, by_one(lambda: make(Clipping), by_turns, STEPS, 2), 2)
 
 
 def test_gradient_scaler_sees_an_overflow_of_any_worker(tmp_path: Path) -> None:
@@ -495,7 +504,7 @@ def test_gradient_scaler_sees_an_overflow_of_any_worker(tmp_path: Path) -> None:
         ([lambda step: 0.1, lambda step: 0.2, lambda step: 0.3], 0),
     ],
 )
-def test_where_a_worker_was_replaced_another_learning_rate_is_found_before_the_update(
+def test_diverged_learning_rate_is_caught_before_update(
     rates: list[Callable[[int], Any]], differs_at: int | None, tmp_path: Path
 ) -> None:
     def work(worker: Worker) -> tuple[int, str] | None:
@@ -519,8 +528,8 @@ def test_where_a_worker_was_replaced_another_learning_rate_is_found_before_the_u
     assert together(work, tmp_path, workers=len(rates)) == [expected] * len(rates)
 
 
-def test_who_joins_a_ring_that_has_unfrozen_a_layer_reduces_as_the_others(tmp_path: Path) -> None:
-    """Its script does so too when it comes there: before, the model is that of the beginning."""
+def test_replacement_reduces_an_unfrozen_layer(tmp_path: Path) -> None:
+    """The replacement starts with the layer frozen, and unfreezes it only when its script reaches that step."""
 
     def passes(worker: Worker, numbers: range, joins: Callable[[Reducer], None]) -> tuple[Reducer, nn.Module]:
         model, optimizer = make()
@@ -536,18 +545,18 @@ def test_who_joins_a_ring_that_has_unfrozen_a_layer_reduces_as_the_others(tmp_pa
 
     def work(worker: Worker) -> None:
         reducer, model = passes(worker, range(2), lambda _: None)
-        _, other = passes(worker, range(2), lambda it: it.continue_from(0, 2, reducer.means()))
+        _, other = passes(worker, range(2), lambda joiner: joiner.continue_from(0, 2, reducer.means()))
         for own, taken in zip(model.parameters(), other.parameters(), strict=True):
             assert (own.grad is None and taken.grad is None) or torch.equal(own.grad, taken.grad)
         sent, summed = list[int](), worker.group.sum
         worker.group.sum = lambda tensor: (sent.append(len(tensor)), summed(tensor))[1]
-        passes(worker, range(2, 3), lambda it: it.continue_from(2, 2, None))
+        passes(worker, range(2, 3), lambda joiner: joiner.continue_from(2, 2, None))
         assert sent == [len(each) for each in reducer.means()]
 
     together(work, tmp_path, workers=1)
 
 
-def test_so_is_another_scale_of_a_gradient_scaler(tmp_path: Path) -> None:
+def test_diverged_grad_scaler_scale_is_caught(tmp_path: Path) -> None:
     def work(worker: Worker) -> str:
         model, optimizer = make()
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3 + worker.rank)
@@ -606,7 +615,7 @@ def test_lbfgs_sees_the_mean_loss(search: str | None, tmp_path: Path) -> None:
         torch.testing.assert_close(a, b, rtol=1e-3, atol=1e-4)
 
 
-def test_a_closure_of_any_optimizer(tmp_path: Path) -> None:
+def test_step_with_closure_matches_a_single_process(tmp_path: Path) -> None:
     def work(worker: Worker) -> tuple[dict[str, torch.Tensor], list[float]]:
         model, optimizer = make()
         worker.distribute(model, optimizer)
@@ -624,12 +633,12 @@ def test_a_closure_of_any_optimizer(tmp_path: Path) -> None:
 
     (first, losses), (second, others) = together(work, tmp_path)
     expected = by_one(make, method, STEPS, 2)
-    close(first, expected, 2)
-    close(second, expected, 2)
+    assert_weights_match(first, expected, 2)
+    assert_weights_match(second, expected, 2)
     assert losses != others  # of SGD each sees its own
 
 
-def test_the_model_is_the_one_that_was_given(tmp_path: Path) -> None:
+def test_distributed_model_copies_and_pickles_cleanly(tmp_path: Path) -> None:
     def work(worker: Worker) -> None:
         model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
         calls: list[str] = []
@@ -697,7 +706,7 @@ def test_compiled_models(before: bool, kind: type[nn.Module], backend: str, tmp_
 
 
 class Cached(nn.Module):
-    """Has no other buffer than one that is as long as its newest batch."""
+    """A model whose only buffer has the length of its latest batch."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -709,7 +718,7 @@ class Cached(nn.Module):
         return self.layer(x)
 
 
-def test_a_model_whose_only_buffer_gets_another_shape(tmp_path: Path) -> None:
+def test_only_buffer_may_change_shape(tmp_path: Path) -> None:
     def work(worker: Worker) -> torch.Tensor:
         model = Cached()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -729,7 +738,7 @@ def fail(_: torch.Tensor) -> None:
 
 
 def clipped(worker: Worker, fails_in: int | None) -> dict[str, torch.Tensor]:
-    """Memory runs out in a backward pass of this step, and the script tries once more."""
+    """Train with clipping, and retry after a backward pass runs out of memory in step `fails_in`."""
     model, optimizer = make()
     worker.distribute(model, optimizer)
     for number in range(STEPS):
@@ -746,14 +755,14 @@ def clipped(worker: Worker, fails_in: int | None) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize(("fails_in", "overlap"), [(0, True), (3, False)])
-def test_a_backward_pass_that_failed_on_all_is_forgotten(fails_in: int, overlap: bool, tmp_path: Path) -> None:
+def test_backward_failing_on_all_workers_is_retried(fails_in: int, overlap: bool, tmp_path: Path) -> None:
     expected = together(lambda worker: clipped(worker, None), tmp_path, overlap=overlap)
     found = together(lambda worker: clipped(worker, fails_in), tmp_path, overlap=overlap)
     for each in found:
-        close(each, expected[0], 2)
+        assert_weights_match(each, expected[0], 2)
 
 
-def test_one_of_which_others_may_have_gradients_is_said(tmp_path: Path) -> None:
+def test_partly_reduced_failed_backward_is_an_error(tmp_path: Path) -> None:
     def work(worker: Worker) -> None:
         model = nn.Sequential(nn.Linear(8, 64), nn.Linear(64, 8))
         worker.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))

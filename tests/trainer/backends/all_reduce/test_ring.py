@@ -1,4 +1,4 @@
-"""A ring that breaks: the coordinator finds out who did it."""
+"""The coordinator diagnoses which worker broke a ring."""
 
 import random
 import threading
@@ -26,23 +26,23 @@ GENERATION = 0  # of a ring
 
 
 class Member:
-    """What a worker of the ring has open towards the coordinator."""
+    """A ring worker's connections to the coordinator."""
 
     def __init__(self, address: str, ordinal: int, waits_in: int | None) -> None:
-        it = launch(Role.WORKER, ordinal, address)
+        worker_launch = launch(Role.WORKER, ordinal, address)
         self.broken = threading.Event()
-        self.store = RendezvousStore(it)
+        self.store = RendezvousStore(worker_launch)
         if waits_in is None:  # it is stopped, as by SIGSTOP: its connections stand, but nobody answers
             self.line = endpoint.connect(address, bytes.fromhex(ID), "coordinator-0", None, 10, 10)
             hello = Header(FrameKind.HELLO, bytes.fromhex(ID), ordinal)
             self.line.introduce(hello, {"role": "worker", "channel": "inquiry"})
         else:
             self.line = ServerLine(
-                it, "diagnosis", RingInquiry, lambda said: self.is_told(said) or RingAnswer(waits_in)
+                worker_launch, "diagnosis", RingInquiry, lambda inquiry: self.is_told(inquiry) or RingAnswer(waits_in)
             )
 
-    def is_told(self, said: RingInquiry) -> None:
-        if said.broken == GENERATION:
+    def is_told(self, inquiry: RingInquiry) -> None:
+        if inquiry.broken == GENERATION:
             self.broken.set()
 
     def says_that_the_ring_broke(self, too_late: bool) -> str:
@@ -60,11 +60,11 @@ class Member:
 @pytest.fixture
 def coordinator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Coordinator]:
     monkeypatch.setattr(diagnosis, "ANSWER_SECONDS", 1.0)
-    it = Coordinator(launch(Role.COORDINATOR))
-    thread = threading.Thread(target=it.run)
+    server = Coordinator(launch(Role.COORDINATOR))
+    thread = threading.Thread(target=server.run)
     thread.start()
-    yield it
-    end_at_once(it)
+    yield server
+    end_at_once(server)
     thread.join(20)
     assert not thread.is_alive()
 
@@ -81,7 +81,7 @@ def coordinator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Coordinator]:
         (STEP, True, "nobody"),
     ],
 )
-def test_who_neither_complains_nor_waits_broke_the_ring(
+def test_diagnosis_names_the_worker_that_broke_the_ring(
     coordinator: Coordinator, second: int | str | None, too_late: bool, found: str
 ) -> None:
     waits_in = [STEP, STEP, 0 if isinstance(second, str) else second, STEP]
@@ -91,14 +91,14 @@ def test_who_neither_complains_nor_waits_broke_the_ring(
             coordinator.membership.leave(2, 0)
         members[2].close()
     with ThreadPoolExecutor(2) as pool:
-        said = pool.map(lambda member: member.says_that_the_ring_broke(too_late), (members[0], members[3]))
-    assert list(said) == [found, found]
+        verdicts = pool.map(lambda member: member.says_that_the_ring_broke(too_late), (members[0], members[3]))
+    assert list(verdicts) == [found, found]
     assert coordinator.diagnosis.verdict == (None if found == "nobody" else found)
     for member in members:
         member.close()
 
 
-def test_all_but_the_lost_worker_are_told_that_the_ring_is_broken(coordinator: Coordinator) -> None:
+def test_broken_ring_is_announced_to_survivors_only(coordinator: Coordinator) -> None:
     members = [Member(coordinator.acceptor.address, ordinal, STEP) for ordinal in range(WORKERS)]
     coordinator.diagnosis.announce_broken({0, 1, 3}, GENERATION)
     assert all(members[ordinal].broken.wait(10) for ordinal in (0, 1, 3))
@@ -109,7 +109,7 @@ def test_all_but_the_lost_worker_are_told_that_the_ring_is_broken(coordinator: C
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_counter_counts_once_though_connections_break(coordinator: Coordinator, seed: int) -> None:
+def test_store_add_counts_once_despite_cut_connections(coordinator: Coordinator, seed: int) -> None:
     relay = Cutting(coordinator.acceptor.address, random.Random(seed), cuts=8, most=4000)
     stores = [RendezvousStore(launch(Role.WORKER, rank, relay.address)) for rank in range(WORKERS)]
 
@@ -125,21 +125,21 @@ def test_a_counter_counts_once_though_connections_break(coordinator: Coordinator
     relay.close()
 
 
-def test_the_addresses_of_all_workers_are_one_question(coordinator: Coordinator) -> None:
-    """With a question for each of them, a thousand workers would ask a million times whenever one is lost."""
+def test_multi_get_batches_worker_addresses(coordinator: Coordinator) -> None:
+    """With one request per address, a thousand workers would send a million requests after each loss."""
     store = RendezvousStore(launch(Role.WORKER, 0, coordinator.acceptor.address))
     addresses = {str(rank): bytes([rank]) * 300_000 for rank in range(5)}  # more than fits into one answer
     for rank, address in addresses.items():
         store.set(f"gloo/{rank}", address)
-    asked = store._number
+    requests_before = store._number
     seen_by_gloo = torch.distributed.PrefixStore("gloo", store)
     assert seen_by_gloo.has_extended_api()
     assert seen_by_gloo.multi_get([*addresses]) == [*addresses.values()]
-    assert store._number - asked == 3
+    assert store._number - requests_before == 3
     store.close()
 
 
-def test_rounds_are_made_of_steps_that_workers_report_many_at_a_time(coordinator: Coordinator) -> None:
+def test_batched_step_reports_count_as_updates(coordinator: Coordinator) -> None:
     steps, status = 5000, coordinator.statistics  # a millisecond each, reported every five seconds
     rows = [
         reported_step(step=step, latency=0.001, wall=0.001, phases={"wait": 0.0005}) for step in range(1, steps + 1)
@@ -150,7 +150,7 @@ def test_rounds_are_made_of_steps_that_workers_report_many_at_a_time(coordinator
     assert [worker.applied for worker in status.workers.values()] == [steps] * WORKERS
 
 
-def test_steps_that_only_one_worker_reports_are_not_kept_without_end(coordinator: Coordinator) -> None:
+def test_incomplete_step_reports_are_bounded(coordinator: Coordinator) -> None:
     status = coordinator.statistics
     for step in range(MAX_OPEN + 100):
         status._ring(0, reported_step(step=step))

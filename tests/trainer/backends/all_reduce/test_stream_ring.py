@@ -55,7 +55,7 @@ def test_all_workers_get_the_same_mean(workers, streams, tmp_path, monkeypatch):
     assert all(torch.equal(first, other) for other in others)
 
 
-def test_a_large_gradient_is_averaged_where_it_is(tmp_path):
+def test_large_gradient_is_averaged_in_place(tmp_path):
     def work(worker):
         model, _, group = distributed(worker, LARGE)
         addresses = []
@@ -69,7 +69,7 @@ def test_a_large_gradient_is_averaged_where_it_is(tmp_path):
 
 
 @pytest.mark.parametrize("keeps", [False, True])
-def test_gradients_that_share_memory_or_are_transposed(keeps, tmp_path):
+def test_shared_and_transposed_gradients_are_averaged(keeps, tmp_path):
     def work(worker):
         model, _, _ = distributed(worker, LARGE, LARGE, (400, 500), keeps=keeps)
         model[2].grad = values(worker.rank, 200_000).view(500, 400).t()
@@ -84,7 +84,7 @@ def test_gradients_that_share_memory_or_are_transposed(keeps, tmp_path):
 
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("encoding", list(Encoding)[:3])
-def test_the_worker_with_a_gradient_that_is_not_finite_is_known_and_the_next_step_is_clean(encoding, keeps, tmp_path):
+def test_nonfinite_gradient_is_attributed_and_skipped(encoding, keeps, tmp_path):
     def work(worker):
         model, optimizer, group = distributed(worker, LARGE, LARGE, keeps=keeps)
         blamed = []
@@ -136,7 +136,7 @@ def neighbor(seconds):
 
 
 @pytest.mark.parametrize("fault", ["closed", "silent", "bug"])
-def test_an_error_reaches_every_waiting_reduction_and_the_neighbor(fault):
+def test_stream_error_reaches_every_waiting_reduction(fault):
     ring, others = neighbor(0.05 if fault == "silent" else 600)
     tensor = torch.ones(8)
     if fault == "closed":
@@ -156,7 +156,7 @@ def test_an_error_reaches_every_waiting_reduction_and_the_neighbor(fault):
 @pytest.mark.parametrize(
     ("model_mib", "asked", "expected"), [(16, None, 4), (160, None, 10), (1000, None, 25), (160, 4, 4)]
 )
-def test_the_bucket_size_follows_the_model_unless_it_is_set(model_mib, asked, expected):
+def test_bucket_size_follows_model_size_unless_set(model_mib, asked, expected):
     parameters = [torch.empty(1 << 18)] * model_mib
     buckets = BucketPolicy.of(Gradients(bucketMib=asked), 2).buckets(parameters, 2, keeps=False)
     assert len(buckets[0].parameters) == expected

@@ -1,4 +1,4 @@
-"""No all-reduce training succeeds whose workers end with different weights."""
+"""An all-reduce training fails if its workers end with different weights."""
 
 import weakref
 
@@ -34,53 +34,53 @@ def script(steps: int = 5, change: str = "pass", end: str = "pass") -> str:
     return SCRIPT.replace("STEPS", str(steps)).replace("CHANGE", change).replace("END", end)
 
 
-def told(step: int, pair: int = 0, **sums: int) -> list[Checksums]:
+def checksum_report(step: int, pair: int = 0, **sums: int) -> list[Checksums]:
     return [Checksums(step, pair, sums)]
 
 
-def test_the_minority_is_named_with_its_parameters() -> None:
+def test_mismatch_names_minority_worker_and_parameters() -> None:
     comparison = ChecksumComparison(3)
-    comparison.record(0, told(10, weight=1, bias=2))
-    comparison.record(1, told(10, weight=5, bias=2))
-    comparison.record(1, told(500, weight=5, bias=2))
+    comparison.record(0, checksum_report(10, weight=1, bias=2))
+    comparison.record(1, checksum_report(10, weight=5, bias=2))
+    comparison.record(1, checksum_report(500, weight=5, bias=2))
     with pytest.raises(
         WeightsDiffer, match="the weights of worker-1 differ from the others' after step 10: weight; do"
     ):
-        comparison.record(2, told(10, weight=1, bias=2))
+        comparison.record(2, checksum_report(10, weight=1, bias=2))
 
 
-def test_of_two_workers_the_first_is_taken_for_right_and_few_parameters_are_named() -> None:
+def test_tie_trusts_rank_0_and_lists_few_parameters() -> None:
     comparison = ChecksumComparison(2)
-    comparison.record(1, told(1, a=1, b=1, c=1, d=1, e=1))
+    comparison.record(1, checksum_report(1, a=1, b=1, c=1, d=1, e=1))
     with pytest.raises(WeightsDiffer, match=r"of worker-1 .* a, b, c and 1 more;"):
-        comparison.record(0, told(1, a=2, b=2, c=2, d=2, e=1))
+        comparison.record(0, checksum_report(1, a=2, b=2, c=2, d=2, e=1))
 
 
-def test_workers_that_agree_and_pairs_by_themselves() -> None:
+def test_matching_checksums_are_cleared_per_optimizer() -> None:
     comparison = ChecksumComparison(2)
     for step in range(1, 100):
         for worker in (0, 1):
-            comparison.record(worker, told(step, weight=step))
-            comparison.record(worker, told(step, pair=1, weight=7))
+            comparison.record(worker, checksum_report(step, weight=step))
+            comparison.record(worker, checksum_report(step, pair=1, weight=7))
     assert not comparison._steps
 
 
-def test_it_does_not_grow_with_what_a_single_worker_tells() -> None:
+def test_unmatched_checksums_are_bounded() -> None:
     comparison = ChecksumComparison(2)
     for step in range(1000):
-        comparison.record(1, told(step, weight=step))
+        comparison.record(1, checksum_report(step, weight=step))
     assert len(comparison._steps) == KEPT_STEPS
 
 
 @pytest.mark.parametrize("bad", [[{}], [1], [{"step": 1, "pair": 0, "sums": {"a": "x"}}], 5, [{"step": "?"}]])
-def test_nonsense_is_refused(bad: object) -> None:
+def test_malformed_checksums_are_refused(bad: object) -> None:
     with pytest.raises(ProtocolError):
         ChecksumComparison(2).record(0, parse(bad, list[Checksums]))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 @pytest.mark.parametrize("count", [1, 2, 3, 1001])
-def test_a_checksum_tells_any_single_bit(dtype: torch.dtype, count: int) -> None:
+def test_checksum_detects_a_single_bit_flip(dtype: torch.dtype, count: int) -> None:
     values = torch.randn(2 * count, generator=torch.Generator().manual_seed(1)).to(dtype)
     one = values[1 : count + 1]
     (before,) = weight_checksum.checksums([one]).tolist()
@@ -89,7 +89,7 @@ def test_a_checksum_tells_any_single_bit(dtype: torch.dtype, count: int) -> None
     assert weight_checksum.checksums([one]).tolist() != [before]
 
 
-def test_weights_that_changed_since_the_step_are_seen() -> None:
+def test_watcher_detects_changed_weights() -> None:
     parameters = [torch.nn.Parameter(torch.ones(2)), torch.nn.Parameter(torch.ones(3))]
     watcher = TensorWatcher.quick(parameters)
     assert not watcher.has_changed()
@@ -112,11 +112,11 @@ def test_weights_that_changed_since_the_step_are_seen() -> None:
     assert watcher.has_changed()
 
 
-def test_a_model_without_elements_is_unchanged() -> None:
+def test_watcher_treats_empty_tensor_as_unchanged() -> None:
     assert not TensorWatcher.quick([torch.nn.Parameter(torch.zeros(0))]).has_changed()
 
 
-def test_what_was_looked_at_is_not_kept_alive() -> None:
+def test_watcher_does_not_keep_storage_alive() -> None:
     parameter = torch.nn.Parameter(torch.ones(1000))
     watcher = TensorWatcher.quick([parameter])
     held = weakref.ref(parameter.untyped_storage())
@@ -125,7 +125,7 @@ def test_what_was_looked_at_is_not_kept_alive() -> None:
     assert watcher.has_changed()
 
 
-def test_a_sampled_buffer_can_still_grow_in_place() -> None:
+def test_watched_buffer_can_be_resized_in_place() -> None:
     buffer = torch.zeros(1000)
     watcher = TensorWatcher.quick([buffer])
     assert not watcher.has_changed()
@@ -133,12 +133,12 @@ def test_a_sampled_buffer_can_still_grow_in_place() -> None:
     assert watcher.has_changed()
 
 
-def test_the_same_steps_on_every_worker() -> None:
+def test_checksums_are_due_at_fixed_steps() -> None:
     assert [step for step in range(1, 1501) if weight_checksum.due(step, 1234)] == [1, 10, 100, 500, 1000, 1234, 1500]
 
 
 @pytest.mark.slow
-def test_a_worker_with_other_weights_fails_the_training(run: Run) -> None:
+def test_diverged_weights_fail_the_training(run: Run) -> None:
     noise = "if step == 3 and paceline.rank() == 1: model[1].weight.data.add_(0.1)"
     outcome = run(script(change=noise), strategy="AllReduce", workers=3)
     assert outcome.code == 1, outcome.output
@@ -150,7 +150,7 @@ def test_a_worker_with_other_weights_fails_the_training(run: Run) -> None:
 @pytest.mark.parametrize("steps", [5, 4])  # of either; after 10 the weights are compared at once, after 8 at the end
 @pytest.mark.parametrize("change", ["model[0].weight.data.zero_()", "model.half()"])
 @pytest.mark.sweep_except("model[0].weight.data.zero_()-5", "model.half()-5")
-def test_a_script_may_change_the_weights_after_its_last_step(run: Run, change: str, steps: int) -> None:
+def test_script_may_change_weights_after_last_step(run: Run, change: str, steps: int) -> None:
     outcome = run(script(steps, end=f"if paceline.rank() == 0: {change}"), strategy="AllReduce", workers=2)
     assert outcome.code == 0, outcome.output
     first, second = (load_file(outcome.folder / name) for name in ("weights.safetensors", "weights-1.safetensors"))
@@ -162,14 +162,14 @@ def test_a_script_may_change_the_weights_after_its_last_step(run: Run, change: s
 
 
 @pytest.mark.slow
-def test_an_optimizer_is_distributed_once(run: Run) -> None:
+def test_distributing_an_optimizer_twice_is_refused(run: Run) -> None:
     outcome = run(script(end="paceline.distribute(*pairs[0])"), strategy="AllReduce", workers=2)
     assert outcome.code == 1, outcome.output
     assert "was already called with this optimizer" in outcome.output
 
 
 @pytest.mark.slow
-def test_the_second_model_is_compared_too(run: Run) -> None:
+def test_mismatched_second_model_is_refused(run: Run) -> None:
     other = script().replace("torch.nn.Linear(2, 1)", "torch.nn.Linear(2, 1 + paceline.rank())")
     outcome = run(other, strategy="AllReduce", workers=2)
     assert outcome.code == 1, outcome.output

@@ -47,9 +47,15 @@ LAYOUTS = {
         "dist.group.WORLD.get_group_store().clone().set('key', 'value')\n"
         "fully_shard(model, mesh=init_device_mesh('cpu', (1, 2), mesh_dim_names=('replicate', 'shard')))",
     ),
-    "compiled": (2, "fully_shard(model, mesh=init_device_mesh('cpu', (2,)))\nmodel = torch.compile(model, backend='eager')"),
-    "by-hand": (2, "for p in model.parameters(): p.register_post_accumulate_grad_hook(lambda p: dist.all_reduce(p.grad))"),
-}  # fmt: skip
+    "compiled": (
+        2,
+        "fully_shard(model, mesh=init_device_mesh('cpu', (2,)))\nmodel = torch.compile(model, backend='eager')",
+    ),
+    "by-hand": (
+        2,
+        "for p in model.parameters(): p.register_post_accumulate_grad_hook(lambda p: dist.all_reduce(p.grad))",
+    ),
+}
 
 
 def assert_names_worker_1(outcome: Outcome, steps: int) -> None:
@@ -64,7 +70,7 @@ def assert_names_worker_1(outcome: Outcome, steps: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_the_fsdp_example_learns_and_names_its_slow_worker(tmp_path: Path) -> None:
+def test_fsdp_example_learns_and_names_slow_worker(tmp_path: Path) -> None:
     example = yaml.safe_load(EXAMPLE.read_text())
     example["spec"]["workers"]["template"]["spec"]["containers"][0]["args"] = ["--steps", "25"]
     run = command(write(tmp_path, "", example), tmp_path / "run", "--slow", "worker-1=150ms")
@@ -79,7 +85,7 @@ def test_the_fsdp_example_learns_and_names_its_slow_worker(tmp_path: Path) -> No
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_other_layouts_are_measured(run: Run, layout: str) -> None:
+def test_parallel_layouts_name_the_slow_worker(run: Run, layout: str) -> None:
     workers, setup = LAYOUTS[layout]
     script = START + PARALLEL + setup + LOOP + "dist.destroy_process_group()"
     assert_names_worker_1(run(script, "--slow", "worker-1=250ms", strategy="AllReduce", workers=workers), steps=25)
@@ -166,7 +172,7 @@ KILL = "if step == 12 and paceline.rank() == 1 and not os.path.exists('killed'):
 @pytest.mark.slow
 @pytest.mark.sweep_except("init-first")
 @pytest.mark.parametrize(("before", "after"), [(INIT, ""), ("", INIT)], ids=["init-first", "distribute-first"])
-def test_a_script_may_call_init_process_group_and_distribute(run: Run, before: str, after: str) -> None:
+def test_init_process_group_works_with_distribute(run: Run, before: str, after: str) -> None:
     outcome = run(BOTH.format(before=before, after=after, each=SUM), strategy="AllReduce", checkpoint={"everySteps": 5})
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 20
@@ -183,7 +189,7 @@ dist.init_process_group("unconnected", store=dist.HashStore(), rank=paceline.ran
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("before", "alone"), [(INIT, False), (UNCONNECTED, True)], ids=["gloo", "unconnected"])
-def test_a_ring_recovers_beside_an_existing_default_group(run: Run, before: str, alone: bool) -> None:
+def test_ring_recovers_beside_existing_default_group(run: Run, before: str, alone: bool) -> None:
     script = BOTH.format(before=before, after="", each=f"__import__('time').sleep(0.1)\n    {KILL}")
     disturbed, undisturbed = (run(script, strategy="AllReduce", checkpoint={"everySteps": 5}) for _ in range(2))
     assert disturbed.code == 0, disturbed.output
@@ -194,7 +200,7 @@ def test_a_ring_recovers_beside_an_existing_default_group(run: Run, before: str,
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("before", "after"), [(INIT, ""), ("", INIT)], ids=["init-first", "distribute-first"])
-def test_parameter_servers_name_the_line_to_remove(run: Run, before: str, after: str) -> None:
+def test_parameter_servers_refuse_init_process_group(run: Run, before: str, after: str) -> None:
     outcome = run(BOTH.format(before=before, after=after, each=""))
     assert outcome.code == 1, outcome.output
     assert "remove init_process_group()" in outcome.result["error"]["message"]
@@ -205,7 +211,7 @@ def test_parameter_servers_name_the_line_to_remove(run: Run, before: str, after:
 @pytest.mark.parametrize(
     ("failure", "policy"), [("os.kill(os.getpid(), 9)", {}), ("1 / 0", {"backoffLimit": 1})], ids=["kill", "error"]
 )
-def test_a_failed_script_is_restarted(run: Run, failure: str, policy: dict[str, int]) -> None:
+def test_failed_script_is_restarted(run: Run, failure: str, policy: dict[str, int]) -> None:
     once = f"if step == 5 and rank == 1 and not os.path.exists('failed'): open('failed', 'x'); {failure}"
     outcome = run(DDP.replace("CHANGE", once), strategy="AllReduce", runPolicy=policy)
     assert outcome.code == 0, outcome.output
@@ -226,7 +232,7 @@ open(f"saved-{rank}", "x").close()
 
 
 @pytest.mark.slow
-def test_a_script_has_its_grace_period_to_save(tmp_path: Path) -> None:
+def test_script_can_save_during_the_grace_period(tmp_path: Path) -> None:
     file = write(tmp_path, START + SAVES_ON_SIGTERM, manifest(["python", "train.py"], "AllReduce"))
     variables = environment() | Timeouts(worker_exit=0.0).to_environment()
     with subprocess.Popen(command(file, tmp_path / "run"), cwd=tmp_path, env=variables) as runner:
@@ -256,9 +262,7 @@ assert accelerator.num_processes == {processes}
 @pytest.mark.parametrize(
     ("imports", "prepare", "processes"), [("", "accelerator.prepare", 2), ("import paceline", "paceline.distribute", 1)]
 )
-def test_accelerate_joins_on_cpus_unless_the_script_uses_paceline(
-    run: Run, imports: str, prepare: str, processes: int
-) -> None:
+def test_accelerate_joins_unless_script_uses_paceline(run: Run, imports: str, prepare: str, processes: int) -> None:
     outcome = run(ACCELERATE.format(imports=imports, prepare=prepare, processes=processes), strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 5

@@ -1,4 +1,4 @@
-"""What a coordinator in a lost one's place takes over, where some workers knew more than others."""
+"""A replacement coordinator restores its state from workers that are at different points."""
 
 import csv
 import threading
@@ -38,37 +38,37 @@ def gathering() -> Gathering:
     return Gathering(membership, 5.0, lambda _: None)
 
 
-def call(worker: int, number: int, place: int | None = None) -> JournaledCall:
-    return JournaledCall(worker, number, "mean", f"{worker}:{number}", f"#{place or number}")
+def call(worker: int, number: int, call_site: int | None = None) -> JournaledCall:
+    return JournaledCall(worker, number, "mean", f"{worker}:{number}", f"#{call_site or number}")
 
 
-def test_who_has_its_answer_and_who_waits_for_it_are_given_the_same_values() -> None:
-    it = gathering()
-    it.restore([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
-    assert it.gather(1, Call(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
-    assert it.gather(1, Call(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
-    assert it.gather(0, Call(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
+def test_restored_gather_gives_all_workers_same_values() -> None:
+    gatherer = gathering()
+    gatherer.restore([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
+    assert gatherer.gather(1, Call(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
+    assert gatherer.gather(1, Call(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
+    assert gatherer.gather(0, Call(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
 
 
-def test_who_is_in_a_lost_workers_place_has_counted_its_calls_from_its_first() -> None:
-    it = gathering()
-    it.restore([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
-    assert it.gather(1, Call(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
+def test_restored_gather_aligns_replacement_call_numbers() -> None:
+    gatherer = gathering()
+    gatherer.restore([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
+    assert gatherer.gather(1, Call(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
 
 
-def test_the_next_call_is_a_new_one_where_all_had_their_answers() -> None:
-    it = gathering()
-    it.restore([call(0, 1), call(0, 2), call(1, 1), call(1, 2)])
-    assert not it.waiting
-    it.restore([])
-    assert not it.waiting
+def test_completed_gathers_are_not_reopened() -> None:
+    gatherer = gathering()
+    gatherer.restore([call(0, 1), call(0, 2), call(1, 1), call(1, 2)])
+    assert not gatherer.waiting
+    gatherer.restore([])
+    assert not gatherer.waiting
 
 
-def told(journal: Journal) -> list[dict[str, Any]]:
+def journal_entries(journal: Journal) -> list[dict[str, Any]]:
     return [plain(entry) for part in journal.parts() for entry in part]
 
 
-def test_a_worker_tells_what_it_made_of_each_key() -> None:
+def test_journal_records_net_effect_per_key() -> None:
     journal = Journal()
     for ask, answer in (
         ({"op": "add", "key": "here", "amount": 1}, 1),
@@ -84,14 +84,14 @@ def test_a_worker_tells_what_it_made_of_each_key() -> None:
         request = store_request(**ask)
         journal.requested(request)
         journal.answered(request, request.parse_answer(answer))
-    assert told(journal) == [
+    assert journal_entries(journal) == [
         {"op": "add", "key": "here", "amount": 3},
         {"op": "set", "key": "b", "value": "eA=="},
         {"op": "regroup", "generation": 1, "without": {"2": 1}},
     ]
 
 
-def test_of_calls_for_all_the_newest_two_are_told_and_in_parts_that_fit() -> None:
+def test_journal_keeps_last_two_gathers_in_parts() -> None:
     journal = Journal()
     for number in range(1, 5):
         journal.requested(Gather(number, "mean", "x" * VALUE_LIMIT, "", in_steps=False, is_early=False, is_clear=True))
@@ -102,7 +102,7 @@ def row(step):
     return reported_step(step=step)
 
 
-def test_the_log_of_steps_goes_on_without_a_torn_row_or_one_twice(tmp_path: Path) -> None:
+def test_step_log_resumes_without_torn_or_duplicate_rows(tmp_path: Path) -> None:
     before = StepLog(str(tmp_path))
     before.write(0, [row(1), row(2)])
     before.write(1, [row(1)])
@@ -115,12 +115,16 @@ def test_the_log_of_steps_goes_on_without_a_torn_row_or_one_twice(tmp_path: Path
     after.write(1, [row(2)])
     after.close()
     with (tmp_path / "steps.csv").open() as file:
-        assert [(it["worker"], it["step"]) for it in csv.DictReader(file)] == [
-            ("0", "1"), ("0", "2"), ("1", "1"), ("0", "3"), ("1", "2"),
-        ]  # fmt: skip
+        assert [(record["worker"], record["step"]) for record in csv.DictReader(file)] == [
+            ("0", "1"),
+            ("0", "2"),
+            ("1", "1"),
+            ("0", "3"),
+            ("1", "2"),
+        ]
 
 
-def test_of_a_long_log_of_steps_no_more_is_read_than_is_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_step_log_reads_only_the_needed_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = StepLog(str(tmp_path))
     before.write(0, [row(step) for step in range(1, 50)])
     before.write(1, [row(step) for step in range(1, 500)])
@@ -134,32 +138,37 @@ def test_of_a_long_log_of_steps_no_more_is_read_than_is_needed(tmp_path: Path, m
     assert (tmp_path / "steps.csv").stat().st_size == nbytes
 
 
-def test_places_are_found_again_the_newest_two_of_each_worker(tmp_path: Path) -> None:
+def test_snapshot_files_keep_newest_two_per_worker(tmp_path: Path) -> None:
     files = SnapshotFiles(str(tmp_path))
     for worker, step, data in ((0, 1, b"a"), (0, 2, b"bb"), (0, 3, b"c"), (1, 2, b"d"), (1, 0, b"")):
         files.store(Header(FrameKind.KEPT, b"", worker, 4, step, bucket=1), data)
-    found = [(it.worker, it.incarnation, it.step, it.bucket, data) for it, data in SnapshotFiles(str(tmp_path)).read()]
+    found = [
+        (header.worker, header.incarnation, header.step, header.bucket, data)
+        for header, data in SnapshotFiles(str(tmp_path)).read()
+    ]
     assert found == [(0, 4, 2, 1, b"bb"), (0, 4, 3, 1, b"c")]
     files.remove()
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("kind", ["report", "store"])
-def test_nobody_of_another_training_is_taken_for_the_coordinator(tmp_path: Path, kind: str) -> None:
-    """Its address may be another's by now. That one is told nothing, and the right one is found when it is there."""
+def test_worker_rejects_coordinator_of_another_training(tmp_path: Path, kind: str) -> None:
+    """Another training may hold the address; the worker refuses it and retries until its own coordinator is back."""
     for name in ("ours", "another"):
         credential_files.write(tmp_path / name, "test", ["ps-0"], 1)
 
     def listens(name: str, address: str) -> tuple[Acceptor, Any]:
-        made = metrics.of_server("test", 0, Level.DETAILED)
-        told = launch(Role.SERVER, listen=address, tls=str(tmp_path / name / "ps-0"))
+        instruments = metrics.of_server("test", 0, Level.DETAILED)
+        server_launch = launch(Role.SERVER, listen=address, tls=str(tmp_path / name / "ps-0"))
         acceptor = Acceptor(
-            told, {kind: lambda channel, *_: channel.send(Header(FrameKind.READY, channel.training))}, made
+            server_launch,
+            {kind: lambda channel, *_: channel.send(Header(FrameKind.READY, channel.training))},
+            instruments,
         )
         acceptor.open()
-        return acceptor, made
+        return acceptor, instruments
 
-    stranger, made = listens("another", "127.0.0.1:0")
+    stranger, instruments = listens("another", "127.0.0.1:0")
     found: list[Channel] = []
 
     def connects() -> None:
@@ -168,7 +177,7 @@ def test_nobody_of_another_training_is_taken_for_the_coordinator(tmp_path: Path,
 
     address, thread = stranger.address, threading.Thread(target=connects)
     thread.start()
-    eventually(lambda: counted(made).get("no_credential", 0) > 0)
+    eventually(lambda: counted(instruments).get("no_credential", 0) > 0)
     assert not found
     stranger.close()
     ours, _ = listens("ours", address)

@@ -1,4 +1,4 @@
-"""A coordinator that is killed: another takes its place, workers go on meanwhile, and the weights are the same."""
+"""A killed coordinator is replaced while the workers continue, and the final weights are unchanged."""
 
 import csv
 import signal
@@ -83,13 +83,13 @@ if "ALONE" in os.environ and paceline.rank() == 1:
 def run(folder: Path, script: str = SCRIPT, saves: bool = True, **environment: str) -> Outcome:
     folder.mkdir()
     saving = {"checkpoint": {"everySteps": 5}} if saves else {}
-    asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, **saving)
-    outcome = ended(started(folder, asked, script, **environment), folder)
+    training = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, **saving)
+    outcome = ended(started(folder, training, script, **environment), folder)
     assert outcome.code == 0, outcome.output
     return outcome
 
 
-def steps_told(outcome: Outcome) -> list[tuple[int, int]]:
+def reported_steps(outcome: Outcome) -> list[tuple[int, int]]:
     with (outcome.folder / "steps.csv").open() as file:
         return sorted((int(row["worker"]), int(row["step"])) for row in csv.DictReader(file))
 
@@ -119,39 +119,47 @@ MOMENTS = {
 
 
 IN_CI = {
-    "they wait for each other", "forward", "one knows that it is to save", "a worker at the same time",
-    "another worker joins", "after the last step",
-}  # fmt: skip
+    "they wait for each other",
+    "forward",
+    "one knows that it is to save",
+    "a worker at the same time",
+    "another worker joins",
+    "after the last step",
+}
 
 
-@pytest.mark.parametrize("moment", [it if it in IN_CI else pytest.param(it, marks=pytest.mark.sweep) for it in MOMENTS])
+@pytest.mark.parametrize(
+    "moment", [entry if entry in IN_CI else pytest.param(entry, marks=pytest.mark.sweep) for entry in MOMENTS]
+)
 @pytest.mark.sweep_except("forward", "a worker at the same time", "after the last step")
-def test_the_workers_go_on(tmp_path: Path, sha: str, moment: str) -> None:
+def test_workers_survive_a_killed_coordinator(tmp_path: Path, sha: str, moment: str) -> None:
     late = {"LATE": str(tmp_path / "late")} if moment == "one has joined" else {}
     outcome = run(tmp_path / "run", KILLS=MOMENTS[moment], **late)
     assert outcome.result["weights_sha256"] == sha
     assert sorted(restarts(outcome)) == sorted((kill.split()[3], True) for kill in MOMENTS[moment].split(","))
-    told = steps_told(outcome)
-    assert len(set(told)) == len(told), "none was made twice"
+    reported = reported_steps(outcome)
+    assert len(set(reported)) == len(reported), "none was made twice"
     killed = {int(kill.split()[3][-1]) for kill in MOMENTS[moment].split(",") if "worker-" in kill}
-    assert {it for it in EACH_ONCE if it[0] not in killed} <= set(told), "of who was killed some are not told"
+    assert {entry for entry in EACH_ONCE if entry[0] not in killed} <= set(reported), (
+        "of who was killed some are not told"
+    )
     assert {worker["state"] for worker in outcome.result["workers"]} == {"finished"}
 
 
-def test_without_checkpoints_they_go_on_too(tmp_path: Path, sha: str) -> None:
+def test_coordinator_is_replaced_without_checkpoints(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", saves=False, KILLS="0 forward 7 coordinator-0")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("coordinator-0", True)]
 
 
 @pytest.mark.sweep
-def test_one_that_is_told_to_end_stays_for_others_that_may_have_been_told_too(tmp_path: Path, sha: str) -> None:
+def test_coordinator_is_replaced_after_sigterm(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", KILLS="0 forward 2 coordinator-0", SIGNAL=str(int(signal.SIGTERM)), PAUSE="0.8")
     assert outcome.result["weights_sha256"] == sha
     ((restart),) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("coordinator-0", True)
     assert restart["message"] == "was killed by signal SIGTERM"
-    assert steps_told(outcome) == EACH_ONCE
+    assert reported_steps(outcome) == EACH_ONCE
 
 
 EXCHANGES = SCRIPT.replace(
@@ -166,18 +174,18 @@ NOT_FINITE = SCRIPT.replace(
     ("script", "question"), [(EXCHANGES, "gather"), (NOT_FINITE, "gradients")], ids=["mean", "not finite"]
 )
 @pytest.mark.sweep
-def test_what_all_ask_together_is_answered_alike_by_both(tmp_path: Path, script: str, question: str) -> None:
+def test_collective_calls_survive_a_killed_coordinator(tmp_path: Path, script: str, question: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
-    for number, place in enumerate(("asks", "answered")):
-        outcome = run(tmp_path / str(number), script, KILLS=f"{number} {place}-{question} 9 coordinator-0")
+    for number, phase in enumerate(("asks", "answered")):
+        outcome = run(tmp_path / str(number), script, KILLS=f"{number} {phase}-{question} 9 coordinator-0")
         assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
         assert restarts(outcome) == [("coordinator-0", True)]
 
 
 @pytest.mark.sweep
-def test_a_worker_that_has_ended_before_is_not_waited_for(tmp_path: Path, sha: str) -> None:
+def test_new_coordinator_does_not_await_finished_worker(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", ALONE="yes")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("coordinator-0", True)]
     assert {worker["state"] for worker in outcome.result["workers"]} == {"finished"}
-    assert steps_told(outcome) == EACH_ONCE
+    assert reported_steps(outcome) == EACH_ONCE

@@ -1,4 +1,4 @@
-"""How the workers of a broken ring meet at the coordinator, and what becomes of a ring that was being made then."""
+"""The workers of a broken ring regroup at the coordinator."""
 
 import threading
 from collections.abc import Callable
@@ -17,28 +17,28 @@ from tests.support.runs import eventually
 from tests.support.trainer.messages import store_request
 from tests.support.trainer.regrouping import Peer
 
-NEWCOMER = {"before": -1, "told": None}
+REPLACEMENT = {"before": -1, "told": None}
 
 
-def asker(worker: int, incarnation: int = 0, peer: Peer | None = None) -> Requester:
+def make_requester(worker: int, incarnation: int = 0, peer: Peer | None = None) -> Requester:
     return Requester(worker, incarnation, 1, cast(Channel, peer or Peer()))
 
 
-def told(updates: int) -> dict[str, Any]:
+def survivor_request(updates: int) -> dict[str, Any]:
     return {"before": 0, "told": {"updates": [updates]}}
 
 
-class Together:
-    """Workers that ask at the same time; `answers` has what each was told, or the error."""
+class ConcurrentRequests:
+    """Requests that run in parallel threads; `answers` holds each response or error."""
 
     def __init__(self, asks: Callable[[Requester, dict[str, Any]], Any]) -> None:
         self._asks, self.answers = asks, dict[str, Any]()
         self._threads: list[threading.Thread] = []
 
-    def ask(self, name: str, who: Requester, asked: dict[str, Any]) -> None:
+    def ask(self, name: str, requester: Requester, request: dict[str, Any]) -> None:
         def runs() -> None:
             try:
-                self.answers[name] = self._asks(who, asked)
+                self.answers[name] = self._asks(requester, request)
             except PeerLost as error:
                 self.answers[name] = error
 
@@ -58,160 +58,164 @@ def regroup(regrouping, requester, request, **callbacks):
     return plain(regrouping.regroup(requester, store_request("regroup", **request), **callbacks))
 
 
-def of(workers: int, patience: float = 20.0, **told: Callable[[int], None]) -> tuple[Membership, Regrouping]:
+def make_regrouping(
+    workers: int, patience: float = 20.0, **callbacks: Callable[[int], None]
+) -> tuple[Membership, Regrouping]:
     membership = Membership(workers, patience, replaced=True, in_ring=True)
     for worker in range(workers):
         membership.connected(worker, 0)
-    return membership, Regrouping(membership, patience, **told)
+    return membership, Regrouping(membership, patience, **callbacks)
 
 
-def test_all_meet_and_hear_of_all() -> None:
+def test_regroup_gives_all_workers_the_same_members() -> None:
     retired, joined = list[int](), list[int]()
-    membership, regrouping = of(3, retire=retired.append)
-    assert not regrouping.is_replacement(asker(1))
+    membership, regrouping = make_regrouping(3, retire=retired.append)
+    assert not regrouping.is_replacement(make_requester(1))
     membership.connected(1, 1)
-    assert regrouping.is_replacement(asker(1, 1))
-    together = Together(partial(regroup, regrouping, joined=joined.append))
-    together.ask("0", asker(0), told(7))
-    together.ask("2", asker(2), told(8))
-    together.ask("1", asker(1, 1), NEWCOMER)
+    assert regrouping.is_replacement(make_requester(1, 1))
+    together = ConcurrentRequests(partial(regroup, regrouping, joined=joined.append))
+    together.ask("0", make_requester(0), survivor_request(7))
+    together.ask("2", make_requester(2), survivor_request(8))
+    together.ask("1", make_requester(1, 1), REPLACEMENT)
     answers = together.ended()
     assert answers["0"] == answers["1"] == answers["2"]
     assert answers["0"]["generation"] == 1
     assert answers["0"]["members"] == {"0": {"updates": [7]}, "1": None, "2": {"updates": [8]}}
     assert (regrouping.updates, retired, joined) == (8, [0], [1])
-    assert regroup(regrouping, asker(0), told(7))["generation"] == 1, "it asks once more, over another connection"
+    assert regroup(regrouping, make_requester(0), survivor_request(7))["generation"] == 1, (
+        "it asks once more, over another connection"
+    )
 
 
-def test_a_newcomer_whose_ring_broke_before_it_was_given_anything_meets_the_others_again() -> None:
-    membership, regrouping = of(2)
+def test_replacement_regroups_again_after_second_break() -> None:
+    membership, regrouping = make_regrouping(2)
     membership.connected(1, 1)
-    together = Together(partial(regroup, regrouping))
-    together.ask("0", asker(0), told(7))
-    together.ask("1", asker(1, 1), NEWCOMER)
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("0", make_requester(0), survivor_request(7))
+    together.ask("1", make_requester(1, 1), REPLACEMENT)
     assert together.ended()["1"]["generation"] == 1
-    together = Together(partial(regroup, regrouping))
-    together.ask("1", asker(1, 1), {"before": 1, "told": None})
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("1", make_requester(1, 1), {"before": 1, "told": None})
     eventually(lambda: regrouping.waiting() == {1})
-    together.ask("0", asker(0), told(7) | {"before": 1})
+    together.ask("0", make_requester(0), survivor_request(7) | {"before": 1})
     answer = together.ended()["1"]
     assert (answer["generation"], answer["members"]["1"]) == (2, None)
 
 
-def test_who_has_died_while_it_waited_is_not_counted_when_the_last_comes() -> None:
-    membership, regrouping = of(2)
+def test_regroup_ignores_worker_that_died_waiting() -> None:
+    membership, regrouping = make_regrouping(2)
     membership.connected(1, 1)
-    dead, together = Peer(), Together(partial(regroup, regrouping))
-    together.ask("dead", asker(1, 1, dead), NEWCOMER)
+    dead, together = Peer(), ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("dead", make_requester(1, 1, dead), REPLACEMENT)
     eventually(lambda: regrouping.waiting() == {1})
     dead.broken = True
-    together.ask("0", asker(0), told(7))
+    together.ask("0", make_requester(0), survivor_request(7))
     eventually(lambda: regrouping.waiting() == {0})
     membership.connected(1, 2)
-    together.ask("1", asker(1, 2), NEWCOMER)
+    together.ask("1", make_requester(1, 2), REPLACEMENT)
     answers = together.ended()
     assert isinstance(answers["dead"], PeerLost)
     assert answers["0"]["members"].keys() == {"0", "1"}
 
 
-def test_a_group_is_not_waited_for_whose_member_was_lost_when_all_had_met() -> None:
+def test_losing_a_member_retires_the_new_generation() -> None:
     retired = list[int]()
-    _, regrouping = of(2, retire=retired.append)
-    together = Together(partial(regroup, regrouping))
+    _, regrouping = make_regrouping(2, retire=retired.append)
+    together = ConcurrentRequests(partial(regroup, regrouping))
     for worker in range(2):
-        together.ask(str(worker), asker(worker), told(7))
+        together.ask(str(worker), make_requester(worker), survivor_request(7))
     together.ended()
     assert (regrouping.members(), retired) == ({0, 1}, [0])
     regrouping.lose(1)
     assert retired == [0, 1]
 
 
-def a_meeting(workers: int, patience: float = 20.0) -> tuple[StartBarrier, Together]:
+def make_barrier(workers: int, patience: float = 20.0) -> tuple[StartBarrier, ConcurrentRequests]:
     meeting = StartBarrier(Membership(workers, patience, in_ring=True), patience)
-    return meeting, Together(lambda requester, _: meeting.meet(requester))
+    return meeting, ConcurrentRequests(lambda requester, _: meeting.meet(requester))
 
 
-def test_before_all_begin_they_wait_for_each_other() -> None:
-    meeting, together = a_meeting(2)
-    together.ask("0", asker(0), {})
+def test_start_barrier_waits_for_all_workers() -> None:
+    meeting, together = make_barrier(2)
+    together.ask("0", make_requester(0), {})
     eventually(lambda: 0 in meeting._arrived)
     assert not meeting._membership.started
-    together.ask("1", asker(1), {})
+    together.ask("1", make_requester(1), {})
     assert together.ended() == {"0": None, "1": None}
     assert meeting._membership.started == {0, 1}
 
 
-def test_one_that_was_lost_meanwhile_is_waited_for_again() -> None:
-    meeting, together = a_meeting(2)
+def test_start_barrier_waits_for_a_replacement() -> None:
+    meeting, together = make_barrier(2)
     leaves = Peer()
-    together.ask("leaves", asker(1, 0, leaves), {})
+    together.ask("leaves", make_requester(1, 0, leaves), {})
     eventually(lambda: 1 in meeting._arrived)
     leaves.broken = True
-    together.ask("0", asker(0), {})  # before anybody has noticed
+    together.ask("0", make_requester(0), {})  # before anybody has noticed
     eventually(lambda: "leaves" in together.answers)
     assert "0" not in together.answers
-    together.ask("another", asker(1, 1), {})
+    together.ask("another", make_requester(1, 1), {})
     assert together.ended()["another"] is None
 
 
-def test_whoever_does_not_come_is_named() -> None:
-    _, together = a_meeting(3, patience=0.2)
-    together.ask("0", asker(0), {})
-    together.ask("1", asker(1), {})
+def test_start_barrier_timeout_names_missing_worker() -> None:
+    _, together = make_barrier(3, patience=0.2)
+    together.ask("0", make_requester(0), {})
+    together.ask("1", make_requester(1), {})
     for error in together.ended().values():
         assert "for worker-2 to join" in str(error)
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_one_whose_connection_broke_and_that_asks_once_more_is_there(first: bool) -> None:
-    meeting, of_first = a_meeting(2)
-    _, regrouping = of(2)
-    together = of_first if first else Together(partial(regroup, regrouping))
+def test_reconnected_worker_still_counts_as_arrived(first: bool) -> None:
+    meeting, of_first = make_barrier(2)
+    _, regrouping = make_regrouping(2)
+    together = of_first if first else ConcurrentRequests(partial(regroup, regrouping))
 
-    def is_known(who: Requester) -> bool:
+    def is_known(requester: Requester) -> bool:
         return (
             meeting._arrived.get(1) if first else regrouping._meeting.arrivals.get(1, Arrival(0, 0)).requester
-        ) is who
+        ) is requester
 
     breaks = Peer()
-    before, once_more = asker(1, 0, breaks), asker(1)
-    together.ask("before", before, told(3))
+    before, once_more = make_requester(1, 0, breaks), make_requester(1)
+    together.ask("before", before, survivor_request(3))
     eventually(lambda: is_known(before))
-    together.ask("once more", once_more, told(3))
+    together.ask("once more", once_more, survivor_request(3))
     eventually(lambda: is_known(once_more))
     breaks.broken = True
     eventually(lambda: isinstance(together.answers.get("before"), PeerLost))
-    together.ask("0", asker(0), told(3))
+    together.ask("0", make_requester(0), survivor_request(3))
     assert not isinstance(together.ended()["once more"], PeerLost)
 
 
-def test_who_is_gone_while_all_gather_is_waited_for_again() -> None:
-    membership, regrouping = of(2)
-    together, leaves = Together(partial(regroup, regrouping)), Peer()
-    together.ask("leaves", asker(1, 0, leaves), told(3))
+def test_regroup_waits_for_replacement_of_lost_worker() -> None:
+    membership, regrouping = make_regrouping(2)
+    together, leaves = ConcurrentRequests(partial(regroup, regrouping)), Peer()
+    together.ask("leaves", make_requester(1, 0, leaves), survivor_request(3))
     eventually(lambda: 1 in regrouping._meeting.arrivals)
     leaves.broken = True
     eventually(lambda: "leaves" in together.answers)
     assert isinstance(together.answers["leaves"], PeerLost)
-    together.ask("0", asker(0), told(3))
+    together.ask("0", make_requester(0), survivor_request(3))
     eventually(lambda: 0 in regrouping._meeting.arrivals)
     assert not regrouping._meeting.is_complete, "it would be made without a worker that is gone"
     membership.connected(1, 1)
-    together.ask("another", asker(1, 1), NEWCOMER)
+    together.ask("another", make_requester(1, 1), REPLACEMENT)
     answers = together.ended()
     assert answers["0"]["members"] == answers["another"]["members"] == {"0": {"updates": [3]}, "1": None}
 
 
-def test_a_process_in_whose_place_another_is_takes_no_part() -> None:
-    membership, regrouping = of(2)
+def test_replaced_process_cannot_regroup() -> None:
+    membership, regrouping = make_regrouping(2)
     membership.connected(1, 1)
     with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
-        regroup(regrouping, asker(1, 0), told(3))
+        regroup(regrouping, make_requester(1, 0), survivor_request(3))
     assert not regrouping._meeting.arrivals
 
 
-def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
-    """Which process it was is not known here."""
+def test_worker_dropped_after_takeover_cannot_regroup() -> None:
+    """The new coordinator does not know which incarnation was lost."""
     membership = Membership(2, 20.0, replaced=True, in_ring=True)
     membership.connected(0, 7)
     membership.mark_overdue(1)
@@ -219,10 +223,10 @@ def test_who_was_lost_with_another_coordinator_is_not_let_in_again() -> None:
     assert membership.drop_lost(1, 0.0) == [(1, 0)]
     membership.connected(1, 5)
     with pytest.raises(PeerLost, match="this process of worker-1 has been replaced by a newer one"):
-        regroup(Regrouping(membership, 20.0), asker(1, 5), told(3))
+        regroup(Regrouping(membership, 20.0), make_requester(1, 5), survivor_request(3))
 
 
-def test_a_ring_that_is_being_made_is_given_up_when_another_is_needed() -> None:
+def test_retiring_a_generation_aborts_its_rendezvous() -> None:
     membership = Membership(2, 20.0, replaced=True)
     keys, ends = Keys(membership), list[BaseException]()
 
@@ -244,12 +248,12 @@ def test_a_ring_that_is_being_made_is_given_up_when_another_is_needed() -> None:
         keys.set("generation-1/c", b"x")
 
 
-def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
-    membership, regrouping = of(4)
+def test_ring_shrinks_until_a_replacement_joins() -> None:
+    membership, regrouping = make_regrouping(4)
     divides = {"before": 0, "told": {"updates": [7], "shares": {"divides": True}}}
-    together = Together(partial(regroup, regrouping))
-    together.ask("1", asker(1), divides)
-    together.ask("3", asker(3), divides)
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("1", make_requester(1), divides)
+    together.ask("3", make_requester(3), divides)
     eventually(lambda: regrouping.waits_for() == {0, 2})
     membership.disconnected(0)
     membership.disconnected(2)
@@ -259,11 +263,11 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     assert together.ended()["1"]["members"].keys() == {"1", "3"}
     assert (membership.dropped, regrouping.has_replacement()) == ({0, 2}, False)
     membership.connected(2, 1)
-    together = Together(partial(regroup, regrouping))
-    together.ask("2", asker(2, 1), NEWCOMER)
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("2", make_requester(2, 1), REPLACEMENT)
     eventually(regrouping.has_replacement)
     for name, worker in (("1", 1), ("3", 3)):
-        together.ask(name, asker(worker), divides | {"before": 1})
+        together.ask(name, make_requester(worker), divides | {"before": 1})
     assert together.ended()["2"]["members"].keys() == {"1", "2", "3"}
     assert (membership.dropped, regrouping.has_replacement()) == ({0}, False)
     assert [regrouping.snapshot_source(worker) for worker in (1, 2, 3)] == [1, 3, 3], (
@@ -271,29 +275,29 @@ def test_the_others_go_on_without_lost_workers_until_another_comes() -> None:
     )
 
 
-def test_nobody_is_gone_without_before_all_others_have_come() -> None:
-    membership, regrouping = of(3)
+def test_ring_shrinks_only_after_all_survivors_arrive() -> None:
+    membership, regrouping = make_regrouping(3)
     divides = {"before": 0, "told": {"updates": [7], "shares": {"divides": True}}}
-    together = Together(partial(regroup, regrouping))
-    together.ask("1", asker(1), divides)
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("1", make_requester(1), divides)
     eventually(lambda: regrouping.waits_for() == {0, 2})
     membership.disconnected(0)
     eventually(lambda: membership.overdue(soon={0}) == [0])
     assert not regrouping.lacks_only_lost(), "worker-2 may come with data that cannot be divided"
-    together.ask("2", asker(2), divides)
+    together.ask("2", make_requester(2), divides)
     eventually(regrouping.lacks_only_lost)
     assert membership.drop_lost(2, 0.0) == [(0, 0)]
     regrouping.poll()
     assert together.ended()["1"]["members"].keys() == {"1", "2"}
 
 
-def test_where_data_cannot_be_divided_all_wait_for_another_that_takes_the_lost_one_s_place() -> None:
-    membership, regrouping = of(2)
-    together = Together(partial(regroup, regrouping))
-    together.ask("0", asker(0), told(7))
+def test_unshardable_data_makes_ring_await_replacement() -> None:
+    membership, regrouping = make_regrouping(2)
+    together = ConcurrentRequests(partial(regroup, regrouping))
+    together.ask("0", make_requester(0), survivor_request(7))
     eventually(lambda: 0 in regrouping._meeting.arrivals)
     assert regrouping.waits_for() == set()
     membership.connected(1, 1)
-    together.ask("1", asker(1, 1), NEWCOMER)
+    together.ask("1", make_requester(1, 1), REPLACEMENT)
     assert together.ended()["1"]["generation"] == 1
     assert regrouping.snapshot_source(1) == 1

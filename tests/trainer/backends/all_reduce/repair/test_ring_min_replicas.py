@@ -1,4 +1,4 @@
-"""AllReduce with `workers.minReplicas`: the ring goes on without a lost worker, whose data the others divide."""
+"""With `workers.minReplicas`, a ring continues without a lost worker and reshards its data."""
 
 import os
 from pathlib import Path
@@ -19,7 +19,7 @@ from tests.support.trainer.ring_min_replicas import (
 
 
 def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> Outcome:
-    """Kill these workers, the next when the ring has gone on without the one before, and that has come back."""
+    """Kill the workers in turn, each after the previous one has rejoined or been dropped."""
     runner = started(folder, asked(), script, LATE=str(late))
     for number, victim in enumerate(victims, 1):
         known = len(lines(folder, victim))
@@ -41,7 +41,7 @@ def kill(runner: int, name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_a_batch_that_the_script_leaves_out_keeps_nobody_out(tmp_path: Path) -> None:
+def test_skipped_batch_does_not_block_rejoining(tmp_path: Path) -> None:
     skips_step = SCRIPT.replace(
         "    for which, x in loader:\n",
         "    for number, (which, x) in enumerate(loader):\n        if number == 4: continue\n",
@@ -63,7 +63,7 @@ for epoch in range(1000):"""
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_who_holds_one_batch_more_than_it_trains_with_loses_none(tmp_path: Path) -> None:
+def test_resharding_loses_no_prefetched_batch(tmp_path: Path) -> None:
     fetches = SCRIPT.replace("\nfor epoch in range(1000):", AHEAD).replace("in loader:", "in ahead(loader):")
     assert "ahead(loader)" in fetches
     outcome = run(tmp_path, 1, script=fetches)
@@ -88,7 +88,7 @@ def cut_off(connect=endpoint.connect):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp_path: Path) -> None:
+def test_partitioned_worker_exits_and_is_replaced_alone(tmp_path: Path) -> None:
     first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
     cut = SCRIPT.replace(STEPPED, f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n")
     runner = started(tmp_path, asked(), CUT_OFF + cut, LATE="0")
@@ -106,10 +106,10 @@ def test_who_was_cut_off_for_too_long_ends_and_another_takes_its_place_alone(tmp
 @pytest.mark.parametrize(
     "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
 )
-def test_a_ring_goes_on_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
+def test_ring_continues_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
     outcome = run(tmp_path, *victims)
     assert outcome.code == 0, outcome.output
-    assert [(it["replica"], it["alone"]) for it in outcome.result["restarts"]] == [
+    assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
         (f"worker-{v}", True) for v in victims
     ]
     each_sample_once(tmp_path)
@@ -118,7 +118,7 @@ def test_a_ring_goes_on_without_a_lost_worker(tmp_path: Path, victims: tuple[int
 
 
 @pytest.mark.slow
-def test_who_comes_after_the_others_have_ended_is_not_needed(tmp_path: Path) -> None:
+def test_late_replacement_is_no_longer_needed(tmp_path: Path) -> None:
     outcome = run(tmp_path, 0, late=1000)
     assert outcome.code == 0, outcome.output
     assert "worker-0 is no longer needed, because the other workers have finished training" in outcome.output
@@ -126,7 +126,7 @@ def test_who_comes_after_the_others_have_ended_is_not_needed(tmp_path: Path) -> 
     assert outcome.result["weights_sha256"]
 
 
-DIES_WHILE_IT_JOINS = (
+DIES_DURING_REJOIN = (
     """
 import os, time
 from paceline.backends.all_reduce import process_group
@@ -148,20 +148,20 @@ setattr(kind, name, dies)
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
 @pytest.mark.sweep
-def test_who_dies_while_it_joins_is_not_waited_for(tmp_path: Path, what: str) -> None:
-    runner = started(tmp_path, asked(), DIES_WHILE_IT_JOINS, LATE="0", WHILE=what)
+def test_ring_continues_after_death_during_rejoin(tmp_path: Path, what: str) -> None:
+    runner = started(tmp_path, asked(), DIES_DURING_REJOIN, LATE="0", WHILE=what)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     eventually(lambda: (tmp_path / "seen-died").exists())
-    made = len(lines(tmp_path, 0))
-    eventually(lambda: len(lines(tmp_path, 0)) > made + 5)
+    steps_before = len(lines(tmp_path, 0))
+    eventually(lambda: len(lines(tmp_path, 0)) > steps_before + 5)
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     each_sample_once(tmp_path, (0, 2))
 
 
-COMES_AT_THE_END = (
+JOINS_AFTER_LAST_STEP = (
     """
 import os, time
 from paceline.control.collectives.rendezvous_store import RendezvousStore
@@ -183,8 +183,8 @@ time.sleep(1 + 2 * paceline.rank())  # one is still there when the other has end
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Path) -> None:
-    runner = started(tmp_path, asked(), COMES_AT_THE_END, LATE="0")
+def test_replacement_after_last_step_is_not_needed(tmp_path: Path) -> None:
+    runner = started(tmp_path, asked(), JOINS_AFTER_LAST_STEP, LATE="0")
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     eventually(lambda: "continue without it until" in output(tmp_path))
@@ -206,53 +206,55 @@ def test_nor_is_who_comes_when_the_others_have_made_their_last_step(tmp_path: Pa
     ],
 )
 @pytest.mark.sweep
-def test_another_coordinator_knows_without_whom_the_ring_is(tmp_path: Path, late: int, waits: bool) -> None:
-    """A worker and the coordinator are lost, together or one after the other; another worker comes, or never."""
+def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, late: int, waits: bool) -> None:
+    """A worker and the coordinator are lost, together or in turn, and the worker's replacement may never join."""
     runner = started(tmp_path, asked(), SCRIPT, LATE=str(late))
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     if waits:
         eventually(lambda: "continue without it until" in output(tmp_path))
     kill(runner.pid, "coordinator-0")
-    made = len(lines(tmp_path, 0))
-    eventually(lambda: len(lines(tmp_path, 0)) >= made + 30)
+    steps_before = len(lines(tmp_path, 0))
+    eventually(lambda: len(lines(tmp_path, 0)) >= steps_before + 30)
     if late < 60:
         eventually(lambda: len(lines(tmp_path, 1)) >= 20)
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
-    assert sorted((it["replica"], it["alone"]) for it in outcome.result["restarts"]) == [
-        ("coordinator-0", True), ("worker-1", True),
-    ]  # fmt: skip
+    assert sorted((restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]) == [
+        ("coordinator-0", True),
+        ("worker-1", True),
+    ]
     each_sample_once(tmp_path)
 
 
 # Two reductions in each step, and after each epoch data that no worker has read before, worker 0 neither.
-OTHERWISE = SCRIPT.replace(
+EXTRA_REDUCTIONS_AND_LOADERS = SCRIPT.replace(
     "        loss.backward()\n", "        model(which, x).backward()\n        loss.backward()\n"
 ).replace(
-    "    if os.path.exists", "    for _ in paceline.shard(torch.utils.data.DataLoader(torch.arange(epoch + 9), 4)): pass\n    if os.path.exists"
-)  # fmt: skip
+    "    if os.path.exists",
+    "    for _ in paceline.shard(torch.utils.data.DataLoader(torch.arange(epoch + 9), 4)): pass\n    if os.path.exists",
+)
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_so_it_does_with_several_reductions_in_a_step_and_data_that_worker_0_has_not_read(tmp_path: Path) -> None:
-    outcome = run(tmp_path, 0, script=OTHERWISE)
+def test_ring_shrinks_with_extra_reductions_and_loaders(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 0, script=EXTRA_REDUCTIONS_AND_LOADERS)
     assert outcome.code == 0, outcome.output
-    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    assert [restart["alone"] for restart in outcome.result["restarts"]] == [True]
     each_sample_once(tmp_path)
 
 
-LOOKS = SCRIPT.replace("for epoch in", "if paceline.rank() == 0: next(iter(loader))\nfor epoch in")
+RANK_0_PEEKS = SCRIPT.replace("for epoch in", "if paceline.rank() == 0: next(iter(loader))\nfor epoch in")
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_so_it_does_where_worker_0_alone_looks_at_a_batch(tmp_path: Path) -> None:
-    outcome = run(tmp_path, 1, script=LOOKS)
+def test_ring_shrinks_when_rank_0_peeks_at_data(tmp_path: Path) -> None:
+    outcome = run(tmp_path, 1, script=RANK_0_PEEKS)
     assert outcome.code == 0, outcome.output
-    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    assert [restart["alone"] for restart in outcome.result["restarts"]] == [True]
     each_sample_once(tmp_path)
 
 
@@ -263,10 +265,10 @@ MEANS = SCRIPT.replace(
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_so_it_does_where_workers_exchange_values(tmp_path: Path) -> None:
+def test_ring_shrinks_when_script_calls_mean(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=MEANS)
     assert outcome.code == 0, outcome.output
-    assert [it["alone"] for it in outcome.result["restarts"]] == [True]
+    assert [restart["alone"] for restart in outcome.result["restarts"]] == [True]
     each_sample_once(tmp_path)
 
 
@@ -285,7 +287,7 @@ for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_where_data_cannot_be_read_again_the_others_wait(tmp_path: Path) -> None:
+def test_ring_waits_when_data_cannot_be_reread(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=GENERATED)
     assert outcome.code == 0, outcome.output
     assert "continue without it until" not in outcome.output

@@ -1,4 +1,4 @@
-"""A ring that breaks: who is left goes on in place, whatever else is killed meanwhile, or all from the checkpoint."""
+"""A broken ring is repaired by its surviving workers, or else all resume from the checkpoint."""
 
 from pathlib import Path
 
@@ -64,17 +64,17 @@ WORKERS = 3
 
 def run(folder: Path, script: str = SCRIPT, every: int = 3, **environment: str) -> Outcome:
     folder.mkdir()
-    asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": every})
-    asked["spec"]["runPolicy"]["backoffLimit"] = 5
-    outcome = ended(started(folder, asked, script, **environment), folder)
+    training = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": every})
+    training["spec"]["runPolicy"]["backoffLimit"] = 5
+    outcome = ended(started(folder, training, script, **environment), folder)
     assert outcome.code == 0, outcome.output
     return outcome
 
 
 @pytest.fixture(scope="module")
 def sha(reference: Reference) -> str:
-    asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 3})
-    return str(reference(asked, SCRIPT).result["weights_sha256"])
+    training = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 3})
+    return str(reference(training, SCRIPT).result["weights_sha256"])
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def sha(reference: Reference) -> str:
     ],
 )
 @pytest.mark.sweep_except("0 backward 9,1 stepped 9", "2 forward 7,2 forward 6")
-def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, sha: str, dies: str) -> None:
+def test_killed_workers_do_not_change_the_weights(tmp_path: Path, sha: str, dies: str) -> None:
     outcome = run(tmp_path / "run", DIES=dies)
     assert outcome.result["weights_sha256"] == sha
     assert sorted(restarts(outcome)) == sorted((f"worker-{each[0]}", True) for each in dies.split(","))
@@ -96,27 +96,27 @@ def test_the_weights_are_those_of_an_undisturbed_run(tmp_path: Path, sha: str, d
 
 @pytest.mark.parametrize("place", ["forward", "backward", "stepped"])
 @pytest.mark.sweep_except("backward")
-def test_a_ring_whose_connections_break_goes_on_without_a_restart(tmp_path: Path, sha: str, place: str) -> None:
+def test_broken_ring_connections_need_no_restart(tmp_path: Path, sha: str, place: str) -> None:
     outcome = run(tmp_path / "run", DIES=f"1 {place} 5,0 {place} 9,1 {place} 9", CUTS="yes")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == []
     assert "the ring was rebuilt as generation" in outcome.output
 
 
-def test_when_nobody_is_left_all_go_on_from_the_checkpoint(tmp_path: Path, sha: str) -> None:
+def test_losing_all_workers_resumes_from_checkpoint(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", DIES=",".join(f"{worker} forward 8" for worker in range(WORKERS)))
     assert outcome.result["weights_sha256"] == sha
     assert not restarts(outcome)[-1][1]
 
 
-def test_who_is_killed_in_the_first_step_after_a_checkpoint_is_replaced_alone(tmp_path: Path, sha: str) -> None:
+def test_worker_killed_just_after_resume_restarts_alone(tmp_path: Path, sha: str) -> None:
     dies = [f"{worker} forward 8" for worker in range(WORKERS)] + [f"2 again {step}" for step in (4, 7, 8)]
     outcome = run(tmp_path / "run", DIES=",".join(dies))
     assert outcome.result["weights_sha256"] == sha
     assert [alone for _, alone in restarts(outcome)].count(False) == 1, "when all were lost"
 
 
-DIES_WHILE_IT_JOINS = SCRIPT.replace(
+DIES_DURING_REJOIN = SCRIPT.replace(
     "optimizer = torch.optim",
     """
 from paceline.control.collectives.rendezvous_store import RendezvousStore
@@ -139,13 +139,13 @@ optimizer = torch.optim""",
 
 @pytest.mark.parametrize("calls", [1, 2, 3])
 @pytest.mark.sweep
-def test_who_dies_while_it_joins_holds_nobody_up(tmp_path: Path, sha: str, calls: int) -> None:
-    outcome = run(tmp_path / "run", DIES_WHILE_IT_JOINS, DIES="1 forward 5", CALLS=str(calls))
+def test_ring_recovers_from_death_during_rejoin(tmp_path: Path, sha: str, calls: int) -> None:
+    outcome = run(tmp_path / "run", DIES_DURING_REJOIN, DIES="1 forward 5", CALLS=str(calls))
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("worker-1", True)] * 2
 
 
-ANOTHER_DIES_MEANWHILE = SCRIPT.replace(
+PEER_DIES_DURING_REJOIN = SCRIPT.replace(
     "optimizer = torch.optim",
     """
 from paceline.backends.all_reduce import process_group
@@ -166,8 +166,8 @@ optimizer = torch.optim""",
 
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
 @pytest.mark.sweep_except("RingGroup.receive")
-def test_who_joins_goes_on_though_another_dies_meanwhile(tmp_path: Path, sha: str, what: str) -> None:
-    outcome = run(tmp_path / "run", ANOTHER_DIES_MEANWHILE, DIES="1 forward 9", WHILE=what)
+def test_replacement_survives_peer_death_during_rejoin(tmp_path: Path, sha: str, what: str) -> None:
+    outcome = run(tmp_path / "run", PEER_DIES_DURING_REJOIN, DIES="1 forward 9", WHILE=what)
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("worker-1", True), ("worker-2", True)]
 
@@ -180,7 +180,7 @@ CHANGES_A_LARGE_BUFFER = SCRIPT.replace("steps.made += 1\n", "steps.made += 1; m
 
 @pytest.mark.parametrize("script", [REDUCES_ITSELF, CHANGES_A_LARGE_BUFFER], ids=["reduces itself", "large buffer"])
 @pytest.mark.sweep
-def test_what_cannot_be_repeated_goes_on_from_the_checkpoint(tmp_path: Path, script: str) -> None:
+def test_unreplayable_script_resumes_from_checkpoint(tmp_path: Path, script: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
     outcome = run(tmp_path / "killed", script, DIES="1 backward 9")
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
@@ -194,7 +194,7 @@ FORGETS_THE_SCHEDULE = SCRIPT.replace(
 
 
 @pytest.mark.sweep
-def test_a_schedule_that_paceline_does_not_know_makes_no_other_weights(tmp_path: Path) -> None:
+def test_unregistered_scheduler_forces_a_full_restart(tmp_path: Path) -> None:
     outcome = run(tmp_path / "run", FORGETS_THE_SCHEDULE, DIES="1 backward 9")
     assert [alone for _, alone in restarts(outcome)] == [True, False]
     assert "paceline.state(scheduler=scheduler)" in outcome.output
@@ -212,25 +212,28 @@ REDUCES_LATER = SCRIPT.replace(
 
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_a_ring_that_was_made_anew_serves_the_script_too(tmp_path: Path, sha: str) -> None:
+def test_rebuilt_ring_serves_the_scripts_all_reduce(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", REDUCES_LATER, DIES="1 backward 9")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("worker-1", True)]
 
 
-def test_a_worker_that_ends_before_the_others_is_named(tmp_path: Path) -> None:
-    script = SCRIPT.replace("        steps.made += 1\n", "        if paceline.rank() == 2 and steps.made == 7: break\n        steps.made += 1\n")  # fmt: skip
+def test_worker_that_exits_early_is_named(tmp_path: Path) -> None:
+    script = SCRIPT.replace(
+        "        steps.made += 1\n",
+        "        if paceline.rank() == 2 and steps.made == 7: break\n        steps.made += 1\n",
+    )
     script = script.replace("for epoch in range(4):", "for epoch in range(1 if paceline.rank() == 2 else 2):").replace(
         "batch_size=10", "batch_size=5"
     )
-    asked = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 100})
-    asked["spec"]["runPolicy"]["backoffLimit"] = 0
-    outcome = ended(started(tmp_path, asked, script), tmp_path)
+    training = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 100})
+    training["spec"]["runPolicy"]["backoffLimit"] = 0
+    outcome = ended(started(tmp_path, training, script), tmp_path)
     assert outcome.code != 0
     assert "worker-2 left before" in outcome.output
 
 
-def test_a_ring_that_streams_large_gradients_recovers_with_the_same_weights(tmp_path: Path) -> None:
+def test_streaming_ring_recovers_with_the_same_weights(tmp_path: Path) -> None:
     large = SCRIPT.replace("nn.Linear(16, 1))", "nn.Linear(16, 400), nn.Linear(400, 400), nn.Linear(400, 1))")
     large = large.replace("range(4)", "range(2)").replace("lr=0.01", "lr=0.001")
     outcome = run(tmp_path / "killed", large, DIES="0 backward 9,1 stepped 9")
