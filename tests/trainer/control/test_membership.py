@@ -405,7 +405,7 @@ def test_replacement_ignores_buffers_of_unapplied_push() -> None:
     alone = threading.Thread(target=step_alone)
     alone.start()
     eventually(lambda: 0 in executor.pushes)
-    assert executor.sent_untrained[0][1], "the statistics of its forward pass"
+    assert executor._sent_untrained[0][1], "the statistics of its forward pass"
     first.vanish()
     again = Trainee(server.address, width=4, workers=2, incarnation=9)
     assert executor.untrained.all() == before

@@ -73,7 +73,7 @@ def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any] | Non
 
 
 def _restore_optimizer(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any] | None) -> None:
-    """Load the result of `_capture_optimizer`, and leave the optimizer's settings alone. Warn if there is nothing to load."""
+    """Load a captured state, and leave the optimizer's settings alone. Warn if there is nothing to load."""
     if saved is None:
         log.warning("this worker's optimizer starts empty, because its snapshot has no optimizer state")
         return
