@@ -13,9 +13,9 @@ from torch import nn
 
 from paceline import cli
 from paceline.backends.all_reduce import group_checkpoint
+from paceline.backends.parameter_server.server.executor import Executor, UpdateRules
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
-from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import PartWriter
@@ -178,8 +178,9 @@ def test_servers_restore_ring_parameters_and_state(tmp_path: Path, name: str) ->
     restored, shards = saved(tmp_path, pair, signature, 3), 2
     for ordinal in range(shards):
         shard = Shard(signature, ordinal, shards, 9000)
-        executor: Any = SimpleNamespace(shard=shard, untrained=UntrainedTensors(signature.untrained), version=0)
+        executor = Executor(shard, UpdateRules(reads_parameters=True, all_change_alike=True), lambda _: None)
         fill(executor, restored, 0)
+        executor.stop()
         assert executor.version == 3
         for key, piece in shard.state().items():
             index, start = map(int, key.split(":"))

@@ -59,7 +59,7 @@ class Case:
         }
 
     def knobs(self) -> Knobs:
-        return launch(Role.SERVER, **self.asked()).spec.knobs  # type: ignore[arg-type]
+        return launch(Role.SERVER, **self.options()).spec.knobs  # type: ignore[arg-type]
 
 
 @dataclass
@@ -110,7 +110,7 @@ def trained(case: Case, output: Path, rng: random.Random | None = None, cuts: in
         relays.append(Cutting(server.address, random.Random(rng.random()), cuts, MAX_BYTES, longest))
         return relays[-1].address
 
-    options = case.asked()
+    options = case.options()
     servers = [Served(output, **options)]
     addresses = [address(servers[0])]
     try:
