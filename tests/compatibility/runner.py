@@ -119,6 +119,21 @@ class Hosts:
             host.close()
 
 
+class PatientCoordinator(Coordinator):
+    """A coordinator that keeps answering with its error until both scripts have ended.
+
+    No runner stops the workers here, so they would otherwise wait for its replacement until the startup timeout.
+    """
+
+    def __init__(self, launch, answered):
+        super().__init__(launch)
+        self._answered = answered
+
+    def _refuse_peers(self, error, linger):
+        super()._refuse_peers(error, linger=False)
+        self._answered.wait(LIMIT_SECONDS)
+
+
 class Server:
     """The parameter server or the coordinator of one row."""
 
@@ -128,7 +143,8 @@ class Server:
         self._id = secrets.token_hex(16)  # what an earlier row left in its host may still try this server's port
         role = Role.COORDINATOR if ring else Role.SERVER
         self._launch = Launch(role, 0, "test", self._id, self._spec, ("127.0.0.1:1",), output=str(folder))
-        self.service = Coordinator(self._launch) if ring else ParameterService(self._launch)
+        self._answered = threading.Event()
+        self.service = PatientCoordinator(self._launch, self._answered) if ring else ParameterService(self._launch)
         self._failure: Exception | None = None
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
@@ -140,6 +156,7 @@ class Server:
 
     def end(self, failed: bool) -> str | None:
         """Wait for the end; why it failed, if it did."""
+        self._answered.set()
         if failed:
             end_at_once(self.service)
         self._thread.join(LIMIT_SECONDS)

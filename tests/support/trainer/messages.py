@@ -1,10 +1,9 @@
 """Builders of control messages, and calls that take and return their JSON form."""
 
 from paceline.control.plane import ControlPlane
-from paceline.control.store_requests import ANY_REQUEST
+from paceline.control.store_requests import parse_request
 from paceline.telemetry import metrics
 from paceline.telemetry.reported_step import ReportedStep
-from paceline.transport.messages import parse
 from paceline_core.spec import Level
 
 STEP = {
@@ -25,7 +24,7 @@ def reported_step(**fields):
 
 
 def store_request(op, **fields):
-    return parse({"op": op, **fields}, ANY_REQUEST)
+    return parse_request({"op": op, **fields})
 
 
 def control_plane(launch, level=Level.DETAILED):

@@ -123,7 +123,7 @@ def two_shards(relayed: bool = False, **more: object) -> tuple[list[Served], lis
 
 def test_permanently_lost_shard_is_reported() -> None:
     servers, relays = two_shards(relayed=True, timeouts=Timeouts(retry=0.3, refusal=0.0))
-    eventually(lambda: len(relays[0].relayed) == 2)
+    eventually(lambda: hasattr(servers[1].service.leader, "_arrivals"))  # Until then, the startup timeout applies.
     relays[0].close()
     for server in servers:
         server.thread.join(15)

@@ -9,7 +9,7 @@ from typing import Any
 
 from paceline.control import store_requests as requests
 from paceline.control.membership import Membership, worker_names
-from paceline.control.store_requests import ANY_REQUEST, KEY_LIMIT, Answer, Request
+from paceline.control.store_requests import KEY_LIMIT, Answer, Request, parse_request
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
 from paceline_core import limits
@@ -212,7 +212,7 @@ class KeyValueStore:
             while True:
                 header = channel.header(idle=True)
                 requester = Requester(header.worker, header.incarnation, header.step, channel)
-                self._answer(requester, channel.message(header, ANY_REQUEST), operations)
+                self._answer(requester, parse_request(channel.json(header)), operations)
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 

@@ -4,13 +4,14 @@
 hosts it supplies the operations for the rest.
 """
 
-from typing import Annotated, Any, Generic, TypeVar, Union, get_args
+from typing import Annotated, Any, Generic, TypeVar, get_args
 
 import msgspec
 
 from paceline.checkpoint.part_report import PartReport
 from paceline.transport.frames import VALUE_LIMIT
-from paceline.transport.messages import Count, Group, Message, parse
+from paceline.transport.messages import PROBLEM_LENGTH, Count, Group, Message, parse
+from paceline_core.errors import ProtocolError
 
 T = TypeVar("T")
 KEY_LIMIT = 1024  # Maximum characters in a key.
@@ -226,4 +227,12 @@ class Regroup(Request[NewRing | None], frozen=True, tag="regroup"):
     position: dict[str, Any] | None = msgspec.field(name="told")
 
 
-ANY_REQUEST: Any = Union[tuple(Request.__subclasses__())]  # noqa: UP007
+REQUESTS = {kind.__struct_config__.tag: kind for kind in Request.__subclasses__()}
+
+
+def parse_request(payload: dict[str, Any]) -> Request[Any]:
+    """Parse the payload of a STORE frame. Raises ProtocolError."""
+    operation = str(payload.get("op"))
+    if operation not in REQUESTS:
+        raise ProtocolError("bad_payload", f"unknown operation {operation[:PROBLEM_LENGTH]!r}")
+    return parse(payload, REQUESTS[operation])
