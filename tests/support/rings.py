@@ -118,7 +118,7 @@ def together(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(2 * LIMIT_SECONDS)
+        thread.join(6 * LIMIT_SECONDS)  # The whole work; each collective has LIMIT_SECONDS.
     if errors:
         raise errors[0]
     assert not any(thread.is_alive() for thread in threads), "a worker hangs"
