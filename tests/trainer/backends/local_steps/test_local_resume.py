@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.local_steps import optimizer_state
+from paceline.backends.local_steps import rounds
 from paceline.checkpoint.snapshot import WorkerSnapshot, merge
 from paceline.model import state_values
 from tests.support.runs import Run
@@ -74,10 +74,10 @@ def stepped(kind: Any) -> torch.optim.Optimizer:
 def test_only_matching_optimizer_state_is_restored(
     saved_by: Any, warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    saved = saved_by and state_values.decode(state_values.encode(optimizer_state.capture(stepped(saved_by))))
+    saved = saved_by and state_values.decode(state_values.encode(rounds.capture_optimizer(stepped(saved_by))))
     optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.ones(3))], lr=0.5)
     group = optimizer.param_groups[0]
-    optimizer_state.restore(optimizer, saved)
+    rounds.restore_optimizer(optimizer, saved)
     assert bool(optimizer.state) == (not warning) == (not caplog.text)
     assert warning in caplog.text
     assert optimizer.param_groups[0] is group
@@ -87,7 +87,7 @@ def test_only_matching_optimizer_state_is_restored(
 def test_unsavable_optimizer_state_is_omitted_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     optimizer = stepped(torch.optim.AdamW)
     next(iter(optimizer.state.values()))["exp_avg"] = torch.ones(3).to_sparse()
-    assert optimizer_state.capture(optimizer) is None
+    assert rounds.capture_optimizer(optimizer) is None
     assert "a sparse tensor cannot be saved" in caplog.text
 
 

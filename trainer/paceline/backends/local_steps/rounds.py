@@ -44,7 +44,7 @@ class WorkerRounds:
         """Add the optimizer state and the open round."""
         if not self._is_leader:
             return snapshot
-        state = _capture_optimizer(self._exchange.optimizer)
+        state = capture_optimizer(self._exchange.optimizer)
         return replace(snapshot, local_optimizer=state, local_round=self._exchange.open_round())
 
     def restore(self, snapshot: WorkerSnapshot) -> None:
@@ -54,14 +54,14 @@ class WorkerRounds:
         self._is_restored = True
         optimizer = self._exchange.optimizer
         with self._script.loaded.restoring():
-            _restore_optimizer(optimizer, snapshot.local_optimizer)
+            restore_optimizer(optimizer, snapshot.local_optimizer)
         if self._rank == 0:  # The servers compare only the outer optimizer's settings.
             warn_if_overridden(optimizer.param_groups, snapshot.param_groups[0])
         if snapshot.local_round is not None:
             self._exchange.resume_round(snapshot.local_round)
 
 
-def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any] | None:
+def capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any] | None:
     """Return the state without copying its tensors, or None with a warning if it cannot be serialized."""
     state = {key: value for key, value in optimizer.state_dict().items() if key != "param_groups"}
     try:
@@ -72,7 +72,7 @@ def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any] | Non
     return {"layout": _layout(optimizer), "state_dict": state}
 
 
-def _restore_optimizer(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any] | None) -> None:
+def restore_optimizer(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any] | None) -> None:
     """Load a captured state, and leave the optimizer's settings alone. Warn if there is nothing to load."""
     if saved is None:
         log.warning("this worker's optimizer starts empty, because its snapshot has no optimizer state")
