@@ -8,6 +8,8 @@ import pytest
 
 import paceline
 
+pytestmark = pytest.mark.slow
+
 STARTUP = Path(paceline.__file__).parent / "startup"
 BEGINS = """
 import sys, threading, torch, paceline_deferred_compiler

@@ -10,6 +10,8 @@ import pytest
 from paceline._torch.gloo_work import RingWork
 from paceline.transport import tcp_state
 
+pytestmark = pytest.mark.slow
+
 WAITS = """
 import sys, time, torch, torch.distributed as dist
 from datetime import timedelta

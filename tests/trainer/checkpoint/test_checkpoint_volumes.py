@@ -28,6 +28,8 @@ from tests.support.together import saved, together
 from tests.support.trainer.checkpoints import a_file
 from tests.support.trainer.saving import train
 
+pytestmark = pytest.mark.slow
+
 CHECKPOINT = {"everySteps": 8}
 PART = "ps-1.0.parameters.safetensors"
 RING_WITH_A_PRIVATE_FOLDER = """
@@ -143,7 +145,6 @@ def test_servers_with_different_folders_fail_at_startup(tmp_path: Path) -> None:
         assert "ReadWriteMany" in str(server.error)
 
 
-@pytest.mark.slow
 def test_ring_with_different_folders_fails_at_startup(run: Run) -> None:
     outcome = run(RING_WITH_A_PRIVATE_FOLDER, strategy="AllReduce", checkpoint=CHECKPOINT)
     assert outcome.code == 1, outcome.output

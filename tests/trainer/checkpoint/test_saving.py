@@ -55,6 +55,8 @@ from tests.support.trainer.saving import (
     weights,
 )
 
+pytestmark = pytest.mark.slow
+
 DRAW: list[Callable[[], float]] = [random.random, numpy.random.random, lambda: torch.rand(1).item()]
 
 

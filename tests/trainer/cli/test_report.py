@@ -16,6 +16,8 @@ from tests.observability import browser
 from tests.support.run_builders import VERDICT, a_result, a_row, a_run, a_status, a_worker, straggling, write_steps
 from tests.support.trainer.report import Reader, a_run_without_steps
 
+pytestmark = pytest.mark.slow
+
 ERROR = {
     "replica": "worker-1",
     "message": "ZeroDivisionError: <b>division</b> by zero",
@@ -213,7 +215,6 @@ def test_report_is_written_to_the_output_path(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr().err == f"{tmp_path}/no/x.html: cannot be written: No such file or directory\n"
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
 @browser.NEEDED
 @pytest.mark.parametrize("make", RUNS, ids=lambda f: f.__name__)

@@ -32,6 +32,8 @@ from tests.support.runs import eventually
 from tests.support.trainer import ring
 from tests.support.trainer.messages import reported_step
 
+pytestmark = pytest.mark.slow
+
 WORKERS = 3
 
 

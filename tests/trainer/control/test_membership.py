@@ -29,6 +29,8 @@ from tests.support.inprocess import Served, Trainee, equal
 from tests.support.runs import Run, eventually
 from tests.support.trainer.failures import with_line
 
+pytestmark = pytest.mark.slow
+
 
 def test_wait_ends_when_the_waiter_disconnects() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -427,7 +429,6 @@ except Exception as error:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "strategy", "code", "message"),
     [

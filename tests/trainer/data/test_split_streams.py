@@ -17,7 +17,7 @@ from tests.support.runs import Run
 from tests.support.trainer.resume_data_position import WORLD_SIZE, Script
 from tests.support.trainer.sampling import loader, no_counting_for_others, workers  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")]
 
 
 def rows(files: list[int]) -> Iterator[dict[str, int]]:
@@ -110,7 +110,6 @@ with torch.no_grad():
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["AllReduce", "ParameterServer"])
 @pytest.mark.sweep_except("AllReduce")
 def test_shorter_shard_is_padded_only_in_training(run: Run, tmp_path: Path, topology: str) -> None:

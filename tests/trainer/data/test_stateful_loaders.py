@@ -13,7 +13,10 @@ from tests.support.trainer.resume_data_position import WORLD_SIZE, Script
 from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 - a fixture
 
 SAMPLES = 6 * WORLD_SIZE  # Three batches of two for each worker.
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated", "ignore:This DataLoader will create")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:'set_vital' is deprecated", "ignore:This DataLoader will create"),
+]
 
 
 class Augmented(Dataset[Any]):

@@ -13,6 +13,8 @@ from paceline_core.errors import UsageError
 from tests.support.trainer.resume_data_position import WORLD_SIZE, Script, shuffled
 from tests.support.trainer.sampling import no_counting_for_others, numbers  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 
 def steps(script, batches, total):
     """Start a loop as Training.steps does."""

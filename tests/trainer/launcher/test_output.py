@@ -16,10 +16,11 @@ from tests.support.run_builders import a_result, a_run, a_status
 from tests.support.runs import command, environment, manifest, write
 from tests.support.trainer.runs import script
 
+pytestmark = pytest.mark.slow
+
 FULL, CLOSED = "No space left on device", "Broken pipe"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("around", "message"),
     [
@@ -63,7 +64,6 @@ def test_ctrl_c_ends_the_wait_for_a_blocked_reader() -> None:
     assert process.returncode == 130
 
 
-@pytest.mark.slow
 def test_run_continues_while_its_output_is_not_read(tmp_path: Path) -> None:
     """This happens with `less`, or with a terminal that was paused by Ctrl-S."""
     shown = script(3, 0) + "    print('x' * 100_000)\n"

@@ -28,6 +28,8 @@ from paceline_core.timeouts import Timeouts
 from tests.support.runs import manifest
 from tests.support.trainer.merged_weights import written
 
+pytestmark = pytest.mark.slow
+
 WORKERS = 3
 MOMENTS = 150  # in one look it is asked about 100 times whether one of them has ended
 STATUS = {"workers": [{"worker": rank, "state": "training", "done": False, "kept_step": 5} for rank in range(WORKERS)]}

@@ -18,6 +18,8 @@ from tests.support.trainer.resume_data_position import (
 )
 from tests.support.trainer.sampling import Worker, flat, no_counting_for_others, numbers, workers  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 Train = Callable[[Script], None]
 
 

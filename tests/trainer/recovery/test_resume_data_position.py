@@ -25,6 +25,8 @@ from tests.support.trainer.resume_data_position import (
 )
 from tests.support.trainer.sampling import Nothing, Worker, no_counting_for_others, numbers  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 
 class Augmented(Dataset[Any]):
     """A dataset with random augmentation."""

@@ -23,6 +23,8 @@ from tests.support.inprocess import Cutting, Served, Trainee, equal
 from tests.support.runs import Run, manifest
 from tests.support.seeds import chosen_seed
 
+pytestmark = pytest.mark.slow
+
 TRAINING = bytes(16)
 STEPS, READINGS = 30, 100
 
@@ -346,7 +348,6 @@ for step in range(1, 31):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep
 def test_run_outlives_its_certificates_with_same_weights(run: Run, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,8 @@ from tests.support.inprocess import ID, Cutting, Served, Trainee
 from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
 
+pytestmark = pytest.mark.slow
+
 TRAINING = bytes.fromhex(ID)
 
 

@@ -14,6 +14,8 @@ from paceline_core.errors import PacelineError, PeerLost, ProtocolError, Unreach
 from tests.support.inprocess import Cutting, Served, equal, train
 from tests.support.seeds import chosen_seed
 
+pytestmark = pytest.mark.slow
+
 STEPS = 30
 
 

@@ -32,6 +32,8 @@ from tests.support.strangers import (
     strangers,
 )
 
+pytestmark = pytest.mark.slow
+
 TRANSPORTS = [pytest.param(True, id="TLS"), pytest.param(False, id="plain")]
 NAMES = [*CONNECTIONS, "another", None]
 ANOTHER = (  # who else a frame may say that it is of

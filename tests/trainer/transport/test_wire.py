@@ -21,6 +21,8 @@ from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.wire import refused
 
+pytestmark = pytest.mark.slow
+
 GARBAGE = 10_000
 
 

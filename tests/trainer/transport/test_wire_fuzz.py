@@ -40,6 +40,8 @@ from tests.support.runs import eventually
 from tests.support.seeds import chosen_seed
 from tests.support.strangers import counted
 
+pytestmark = pytest.mark.slow
+
 SAMPLE, SWEEP = 400, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
 STEPS, WIDTH = 40, 4  # of the honest worker meanwhile; its layer
 MEMORY_BYTES = 64 << 20

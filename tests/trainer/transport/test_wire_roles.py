@@ -23,6 +23,8 @@ from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, Served, Trainee, equal, train
 from tests.support.trainer.wire import refused
 
+pytestmark = pytest.mark.slow
+
 TRAINING = bytes.fromhex(ID)
 CERTIFICATES = ("worker-0", "worker-1", "ps-0", "ps-1", "another training's worker-0")
 

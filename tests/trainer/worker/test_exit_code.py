@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 WATCH = """
 import atexit, sys
 from paceline._torch.exit_code import Exits

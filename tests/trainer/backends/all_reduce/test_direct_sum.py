@@ -11,6 +11,8 @@ import torch
 
 from paceline.backends.all_reduce.direct_sum import MAX_BYTES, MAX_BYTES_OF_TWO, PeerLine, is_small
 
+pytestmark = pytest.mark.slow
+
 SUMS = """
 import os, socket, sys, time, torch, torch.distributed as dist
 from datetime import timedelta

@@ -21,6 +21,8 @@ from paceline_core.errors import PeerLost, UsageError
 from tests.support.rings import Worker, by_one, seeded, together, weights
 from tests.support.trainer.reducer import data
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 STEPS = 6
 

@@ -22,6 +22,8 @@ from tests.support.inprocess import ID, Cutting, end_at_once
 from tests.support.trainer.messages import reported_step
 from tests.support.trainer.ring import STEP, WORKERS, launch
 
+pytestmark = pytest.mark.slow
+
 GENERATION = 0  # of a ring
 
 

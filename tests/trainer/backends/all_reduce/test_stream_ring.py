@@ -18,6 +18,8 @@ from paceline_core.knobs import Encoding
 from paceline_core.spec import Gradients
 from tests.support.rings import together
 
+pytestmark = pytest.mark.slow
+
 LARGE = 300_001
 ENCODINGS = [Encoding.BFLOAT16, Encoding.INT8]
 TRANSPORTS = pytest.mark.parametrize("streams", [True, False], ids=["stream", "collectives"])

@@ -8,6 +8,8 @@ import torch
 from tests.support import inprocess
 from tests.support.together import Worker, saved, together
 
+pytestmark = pytest.mark.slow
+
 
 def trained(folder: Path, steps: int, bounds: bool, best: float | None = None) -> float:
     """Train one weight on two workers and return its final value; `best` is loaded after the last step."""

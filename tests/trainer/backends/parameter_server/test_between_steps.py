@@ -29,6 +29,8 @@ from tests.support.trainer.between_steps import (
     zeroes_momentum,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def loads_at_the_end(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, step: int) -> None:
     if step == STEPS - 1:

@@ -14,6 +14,8 @@ from tests.support.runs import Run
 from tests.support.seeds import chosen_seed
 from tests.support.together import Worker, saved, together
 
+pytestmark = pytest.mark.slow
+
 SHARES = {"BFloat16": 0.5, "Int8": 0.26}
 STEPS = 40
 # Both encodings round 1.003 to 1 and Int8 rounds 0.003 to 0, so without error feedback every step errs the same way.
@@ -167,7 +169,6 @@ assert (model[0].detach().cpu() + 20 * gradient).abs().max() < 0.01
 """
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("on_device")
 def test_int8_encoding_trains_on_a_device(run: Run) -> None:
     outcome = run(ON_DEVICE, gradients={"encoding": "Int8", "bucketMib": 0.01})

@@ -19,6 +19,8 @@ from tests.support import own_optimizer
 from tests.support.together import Worker, saved, together
 from tests.support.trainer.between_steps import network, seeded
 
+pytestmark = pytest.mark.slow
+
 STEPS = 12
 WORKERS = 2
 

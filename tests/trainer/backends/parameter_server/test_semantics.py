@@ -13,6 +13,8 @@ from tests.support.inprocess import Served, launch
 from tests.support.runs import Run
 from tests.support.sessions import new_session
 
+pytestmark = pytest.mark.slow
+
 STEPS = 6
 Step = Callable[[nn.Module, torch.optim.Optimizer, int], None]
 
@@ -137,7 +139,6 @@ def test_sparse_gradients_are_refused() -> None:
         distributed(model, torch.optim.SGD(model.parameters(), lr=0.1), use)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="machine: no GPU")
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 def test_model_trains_on_gpu(run: Run, strategy: str) -> None:

@@ -37,6 +37,8 @@ from tests.support.trainer.between_steps import (
     zeroes_momentum,
 )
 
+pytestmark = pytest.mark.slow
+
 Serving = Callable[..., "Servers"]
 Optimizer = Callable[[nn.Module], torch.optim.Optimizer]
 CHECKPOINT = {"everySteps": 1000}
