@@ -34,7 +34,7 @@ def training(example: str, run: Path) -> Iterator[str]:
     document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] += ["--epochs", str(EPOCHS)]
     file = run.with_suffix(".yaml")
     file.write_text(yaml.safe_dump(document, sort_keys=False))
-    command = [*PACELINE, "run", file.name, "--run-dir", run.name, "--slow", "worker-2=30ms"]
+    command = [*PACELINE, "run", file.name, "--run-dir", run.name, "--slow", "worker-2=80ms"]
     with subprocess.Popen(command, cwd=run.parent) as process:
         try:
             yield live_address(process, run)
