@@ -132,6 +132,20 @@ HEALTHY = (
         overrides=(override("Alert", links=[{"title": "Runbook", "url": f"{DOCS}/runbooks/${{__value.text}}.md"}]),),
     ),
 )
+FINDINGS = (
+    lines(
+        "Cost by cause",
+        "Fraction of the step time that would be saved without each cause. `paceline top` and the training's "
+        "status.findings give the workers, the evidence and the advice.",
+        "percentunit",
+        Target(f"max by (cause) ({of('paceline_server_slowdown_cost_ratio')}) > 0", "{{cause}}"),
+        presence=Presence.TROUBLE,
+        runbook="PacelineTrainingSlowed",
+        width=24,
+        height=6,
+        stacked=True,
+    ),
+)
 SLOW = (
     table(
         "Who makes the others wait",

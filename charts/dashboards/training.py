@@ -98,6 +98,7 @@ DASHBOARD = Dashboard(
     description="One training: is it healthy, which worker makes the others wait, and why.",
     variables=(*CHOICES, *HIDDEN),
     rows=(
+        Row("What slows it down?", diagnosis.FINDINGS),
         Row("Is it healthy?", diagnosis.HEALTHY),
         Row("Is it progressing?", details.PROGRESS),
         Row("Who is slow?", diagnosis.SLOW),

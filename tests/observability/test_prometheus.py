@@ -107,6 +107,7 @@ def test_dashboard_lists_the_straggler_first_with_its_cause(watched: Watched, na
     ((worker, cost, labels),) = page.shown(table, "Cost")
     assert (worker, labels["cause"]) == (SLOW, cause)
     assert cost == pytest.approx(LATE / (PAUSE + LATE), rel=0.3)
+    assert cause in [labels["cause"] for _, _, labels in page.shown("Cost by cause")]
     assert page.values["worker"] == SLOW, "the choice of a worker begins with the slowest"
     assert page.values["typical"] != SLOW
     assert page.values["lagging"].split("|")[0] == SLOW

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline_core.advice import Advice
-from paceline_core.attribution import Cause
+from paceline_core.diagnosis.findings import Cause
 from paceline_operator.decisions import status, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.goodput import TimeSpent

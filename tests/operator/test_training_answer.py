@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from paceline_core.advice import Advice
-from paceline_core.attribution import Cause
+from paceline_core.diagnosis.findings import Cause
 from paceline_core.modes import MODES
 from paceline_operator.decisions import training_answer
 from paceline_operator.decisions.goodput import TimeSpent

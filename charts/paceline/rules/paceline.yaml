@@ -197,6 +197,27 @@ groups:
             Then check the pod's node.
           runbook_url: docs/runbooks/PacelineWorkerStraggling.md
 
+      - alert: PacelineTrainingSlowed
+        # The average includes slowness that comes in bursts, and the offset leaves out a training's first minutes.
+        # A training whose straggler has an alert of its own gets no second one.
+        expr: |
+          max by (namespace, training, cause) (
+            avg_over_time(paceline_server_slowdown_cost_ratio[15m]) > 0.25
+            and paceline_server_slowdown_cost_ratio offset 15m
+          )
+          and on (namespace, training) training:paceline_active:group
+          unless on (namespace, training) ALERTS{alertname="PacelineWorkerStraggling"}
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: >-
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} loses
+            {{ $value | humanizePercentage }} of its step time to the cause {{ $labels.cause }}.
+          description: >-
+            `paceline top {{ $labels.training }}{{ with $labels.namespace }} -n {{ . }}{{ end }}` shows the workers,
+            the evidence and what to do.
+          runbook_url: docs/runbooks/PacelineTrainingSlowed.md
+
       - alert: PacelineStalled
         # Both the operator and the workers report the last step's time, because either may be unreachable. The training
         # must have been Running for 15 minutes, because the last step may predate a restart. A training without any

@@ -43,7 +43,7 @@ class Observed:
     done: frozenset[int] = frozenset()  # Ranks that have reported that they have no work left.
     hold: Trouble | None = None  # Why its queue does not let the training run.
     hung: frozenset[int] = frozenset()  # Ranks that the training reports as the cause of a stall.
-    slowest: int | None = None  # The rank that it reports as the straggler.
+    slowest: int | None = None  # The rank that it reports as slow, for a cause that a machine can have.
 
     @property
     def scales(self) -> bool:

@@ -6,14 +6,14 @@ from datetime import UTC, datetime
 from typing import Any
 
 from paceline_core import metric_series, restart_policy
-from paceline_core.attribution import Cause
+from paceline_core.diagnosis.findings import Cause
 from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
 from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState, text, whole
-from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
+from paceline_operator.decisions.training_answer import FindingReport, SlowWorker, Straggler, TrainingProgress
 
 Object = dict[str, Any]
 Fact = tuple[bool, str, str]  # (condition is true, reason, message)
@@ -39,6 +39,7 @@ NO_ADVICE = (False, "NothingFaster", "no other strategy is known to be faster")
 NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker has been quarantined")
 SLOW = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
 CAUSE_TEXT = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
+SEE_FINDINGS = (False, "NobodyWaits", "no particular worker is slow; status.findings says where the time goes")
 
 
 def status(
@@ -138,7 +139,7 @@ def _straggling(state: PersistedState, progress: TrainingProgress | None, before
         )
     if progress.slow_worker is not None:
         return False, "NobodyWaits", _slow_worker_message(progress.slow_worker)
-    return NOBODY_WAITS
+    return SEE_FINDINGS if progress.findings else NOBODY_WAITS
 
 
 def _advice(state: PersistedState, progress: TrainingProgress | None, before: Object) -> Fact:
@@ -183,7 +184,7 @@ def _slow_worker_message(worker: SlowWorker) -> str:
 
 
 def _cause_note(cause: Cause | None) -> str:
-    return f"; cause: {CAUSE_TEXT[cause]}" if cause else ""
+    return f"; cause: {CAUSE_TEXT.get(cause, cause.replace('_', ' '))}" if cause else ""
 
 
 def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:
@@ -223,7 +224,7 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "workers": _count([p for p in pods if p.is_worker], workers, observed.ended_workers),
         "servers": _count([p for p in pods if not p.is_worker], len(pods_of(observed.spec)) - workers),
     }
-    kept = ("step", "totalSteps", "progress", "loss", "reported", "slowestWorker", "lastStepTime")
+    kept = ("step", "totalSteps", "progress", "loss", "reported", "findings", "slowestWorker", "lastStepTime")
     fresh = observed.state.attempt == before.get("attempt", 0)
     if progress is None or progress.step is None:
         return out | {k: before[k] for k in kept if k in before and fresh}
@@ -236,10 +237,21 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "progress": f"{progress.step / total:.0%}" if total else None,
         "loss": progress.loss,
         "reported": dict(progress.reported or {}) or None,
+        "findings": [_finding(finding) for finding in progress.findings] or None,
         "slowestWorker": slowest.worker if slowest else None,
         "lastStepTime": before["lastStepTime"] if same else text(observed.now) if progress.training else None,
     }
     return out | {k: v for k, v in reported.items() if v is not None}
+
+
+def _finding(finding: FindingReport) -> Object:
+    out = {
+        "cause": str(finding.cause),
+        "cost": finding.cost,
+        "evidence": finding.evidence,
+        "advice": finding.advice,
+    }
+    return out | {name: value for name, value in (("workers", finding.workers), ("node", finding.node)) if value}
 
 
 def _count(pods: Sequence[Pod], desired: int, ended: frozenset[int] = frozenset()) -> Object:

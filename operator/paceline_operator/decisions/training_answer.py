@@ -7,12 +7,13 @@ AttributeError or ArithmeticError), and the report is discarded. An invalid or m
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from paceline_core import finiteness, modes
 from paceline_core.advice import Advice
-from paceline_core.attribution import Cause
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, names
 from paceline_core.goodput import Loss
 from paceline_core.number_ranges import numbers
 from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
@@ -21,6 +22,8 @@ from paceline_operator.decisions.observe import Pod
 LOST_SECONDS = 5.0  # Once a worker has been lost this long, its running pod is not about to be reported as failed.
 PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED = 20  # Maximum number of script-reported values.
+FINDINGS = 3  # Maximum number of findings.
+FINDING_LENGTH = 300  # characters of each text in a finding
 STALL_LENGTH = 1024  # characters; an event holds no more
 NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
@@ -53,6 +56,19 @@ class SlowWorker:
 
 
 @dataclass(frozen=True)
+class FindingReport:
+    """One cause of lost time. `workers` names them in words, and is empty if no particular worker is at fault."""
+
+    cause: Cause
+    workers: str
+    node: str
+    cost: float  # share of the step time
+    evidence: str
+    advice: str
+    first_rank: int | None = None  # A termination message has no ranks.
+
+
+@dataclass(frozen=True)
 class CheckpointReport:
     """A training's report on its checkpoints. A field is None if nothing is saved or it was not reported."""
 
@@ -74,6 +90,7 @@ class TrainingProgress:
     reported: Mapping[str, float] | None = None
     straggler: Straggler | None = None
     slow_worker: SlowWorker | None = None
+    findings: tuple[FindingReport, ...] = ()  # Older trainers report none.
     advice: Advice | None = None
     training: bool = False  # All workers have joined.
     checkpoint: CheckpointReport | None = None
@@ -88,9 +105,13 @@ class TrainingProgress:
 
     @property
     def slowest_rank(self) -> int | None:
-        """Return the rank that makes the others wait or, where nobody waits, is slower than they are."""
+        """Return the slowest rank among those that may be slow because of their machine, and not of the script."""
         slowest = self.straggler or self.slow_worker
-        return None if slowest is None else int(slowest.worker.removeprefix("worker-"))
+        if slowest is None:
+            return None
+        if slowest.cause is None or slowest.cause in MACHINE_CAUSES:
+            return int(slowest.worker.removeprefix("worker-"))
+        return next((f.first_rank for f in self.findings if f.workers and f.cause in MACHINE_CAUSES), None)
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any], at: float) -> "TrainingProgress":
@@ -106,6 +127,7 @@ class TrainingProgress:
             reported=_reported(item for w in workers for item in w["reported"].items()),
             straggler=_straggler(status["verdict"]),
             slow_worker=_slow_worker(workers),
+            findings=_findings(status.get("findings")),
             advice=_advice(status.get("advice")),
             training=not status["missing"],
             checkpoint=_checkpoint(status.get("checkpoint")),
@@ -129,6 +151,7 @@ class TrainingProgress:
             loss=None if summary["loss"] is None else _mean([summary["loss"]]),
             reported=_reported(summary.get("reported", {}).items()),  # The kubelet may have cut the message.
             straggler=_straggler(summary.get("verdict")),
+            findings=_findings(summary.get("findings")),
             training=True,
             checkpoint=_checkpoint(summary.get("checkpoint")),
             time_spent=TimeSpent(_spent(summary.get("goodput")), step, None),
@@ -240,6 +263,22 @@ def _straggler(verdict: Mapping[str, Any] | None) -> Straggler | None:
         cause=_cause(verdict.get("cause")),
         since=_figure(verdict.get("since"), GREATEST_SECONDS) or None,
     )
+
+
+def _findings(reports: Any) -> tuple[FindingReport, ...]:
+    """Parse the most costly findings. One that is invalid, or has a cause of a newer release, is left out."""
+    findings = []
+    for report in reports[:FINDINGS] if isinstance(reports, list) else ():
+        with suppress(*PARSE_ERRORS):
+            workers = report["workers"]
+            ranks = [_count(worker) for worker in workers[:MAX_DONE]] if isinstance(workers, list) else []
+            texts = [_text(report[name], FINDING_LENGTH) or "" for name in ("workers", "node", "evidence", "advice")]
+            words, node, evidence, advice = texts
+            cost = round(_needed(report["cost"], 1), 2)
+            first = min(ranks, default=None)
+            named = names(ranks) if ranks else words
+            findings.append(FindingReport(Cause(report["cause"]), named, node, cost, evidence, advice, first))
+    return tuple(findings)
 
 
 def _advice(report: Any) -> Advice | None:

@@ -3,6 +3,7 @@
 from typing import Any
 
 from paceline_core import modes
+from paceline_core.diagnosis.findings import Cause
 from paceline_core.modes import NOT_WAITING
 from paceline_operator.decisions.goodput import Stage
 
@@ -56,6 +57,15 @@ def _state() -> dict[str, Schema]:
 
 
 def _figures() -> dict[str, Schema]:
+    finding = _object(
+        "One cause of lost time.",
+        cause=_of("string", f"One of {', '.join(Cause)}."),
+        workers=_of("string", "The workers at fault, if particular ones are."),
+        node=_of("string", "The node that all of them run on."),
+        cost=_of("number", "The share of the step time that would be saved without this cause."),
+        evidence=_of("string", "What was measured."),
+        advice=_of("string", "What to do."),
+    )
     return {
         "workers": _count("The worker pods."),
         "servers": _count("The server pods, or the coordinator."),
@@ -64,6 +74,7 @@ def _figures() -> dict[str, Schema]:
         "progress": _of("string", "Percentage of steps completed."),
         "loss": _of("number", "Latest loss, averaged over all workers."),
         "reported": _map("Values that the script reported.", _of("number", "A value.")),
+        "findings": _list("The most costly causes of lost time in recent steps, or finally in all steps.", finding),
         "slowestWorker": _of(
             "string", f"The worker that makes the others wait; in {NOT_WAITING}, the one that is slower than the rest."
         ),

@@ -96,11 +96,11 @@ def medians(outcome, worker, index):
     return {column: statistics.median(float(row[column]) for row in rows) for column in columns}
 
 
-def truth(kind, worker, wait, apply, has_loader=True):
+def truth(kind, worker, wait, apply):
     passes = 3 if kind == "accumulation" else 1
     costs = {"data": DATA, "forward": FORWARD * (1 + worker), "backward": BACKWARD * (1 + worker), "other": OTHER}
     phases = {phase: passes * cost for phase, cost in costs.items()}
-    for unseen in (["forward", "backward"] if kind == "unmarked" else []) + ([] if has_loader else ["data"]):
+    for unseen in ["forward", "backward"] if kind == "unmarked" else []:
         phases["other"] += phases[unseen]
         phases[unseen] = 0
     phases |= {"wait": wait, "apply": apply, "encode": 0, "send": 0, "receive": 0}
@@ -122,7 +122,7 @@ def test_ring_reports_accelerator_times_and_straggler(run, setup, kinds):
     for index, kind in enumerate(kinds):
         lead = (FORWARD + BACKWARD) * (3 if kind == "accumulation" else 1)
         for worker, wait in enumerate((lead + COLLECTIVE, COLLECTIVE)):
-            assert medians(outcome, worker, index) == truth(kind, worker, wait, APPLY, setup is RING), (kind, worker)
+            assert medians(outcome, worker, index) == truth(kind, worker, wait, APPLY), (kind, worker)
     assert (outcome.result["verdict"]["worker"], outcome.result["verdict"]["cause"]) == (1, "compute")
 
 

@@ -47,6 +47,13 @@ def name(device: torch.device) -> str:
     return str(module(device).get_device_name(device)) if has_streams(device) else device.type
 
 
+def uuid(device: torch.device) -> str | None:
+    """Return the identifier by which the driver knows an accelerator, if it has one."""
+    properties = getattr(module(device), "get_device_properties", None)
+    identifier = None if properties is None else getattr(properties(device), "uuid", None)
+    return None if identifier is None else str(identifier)
+
+
 def memory_use(device: torch.device) -> Mapping[str, int]:
     """Return the bytes that torch's allocator holds on an accelerator, by state."""
     if not has_streams(device):

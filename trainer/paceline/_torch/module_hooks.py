@@ -31,13 +31,13 @@ class Hooks(OrderedDict[int, Any]):
 
 def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
     """Call `before` and `after` around the module's forward pass. `before` gets the keyword arguments too."""
-    key = _register(module, "_forward_pre_hooks", _never_compiled(before))
+    key = _register(module, "_forward_pre_hooks", never_compiled(before))
     flags = vars(module)["_forward_pre_hooks_with_kwargs"]
     if not isinstance(flags, Hooks):
         flags = vars(module)["_forward_pre_hooks_with_kwargs"] = Hooks(flags)
     flags[key] = True
     flags.own.add(key)
-    _register(module, "_forward_hooks", _never_compiled(after))
+    _register(module, "_forward_hooks", never_compiled(after))
 
 
 class FirstTrainedModule:
@@ -45,7 +45,7 @@ class FirstTrainedModule:
 
     def __init__(self) -> None:
         self.found: torch.nn.Module | None = None
-        self._handle = torch.nn.modules.module.register_module_forward_pre_hook(_never_compiled(self._called))
+        self._handle = torch.nn.modules.module.register_module_forward_pre_hook(never_compiled(self._called))
 
     def stop(self) -> None:
         """Remove the hook, which runs for every module."""
@@ -70,7 +70,7 @@ def _register(module: torch.nn.Module, table: str, hook: Hook) -> int:
     return handle.id
 
 
-def _never_compiled(hook: Hook) -> Hook:
+def never_compiled(hook: Hook) -> Hook:
     """Wrap a hook so that torch.compile neither compiles it nor breaks the graph. Inside a graph it does nothing."""
 
     def call(*arguments: Any) -> Any:

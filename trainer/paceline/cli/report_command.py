@@ -8,7 +8,7 @@ from typing import Any
 from paceline import __version__
 from paceline.files import bounded_reading, private_writing
 from paceline.manifest.redaction import redacted
-from paceline.reports import formatting, machine, rendering, sections, steps_csv
+from paceline.reports import formatting, heat_map, machine, rendering, sections, steps_csv
 from paceline.reports.sections import Facts, Section
 from paceline.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
 from paceline.reports.sources.run_folders import Run
@@ -90,6 +90,7 @@ def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
         return [sections.without_steps(facts, snapshot.phase), sections.time_spent(facts.goodput)]
     candidates = [
         sections.waiting(facts),
+        heat_map.section(facts),
         sections.time_spent(facts.goodput),
         sections.loss(facts),
         sections.latency(facts),
@@ -115,12 +116,12 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
     if restarts := result.full_restarts:
         sentences.append(_restart_note(restarts))
-    if facts.status and facts.status.overall_verdict:
-        sentences.append(formatting.waiting(facts.status.overall_verdict, past=True))
-    elif not facts.waits_for_all and facts.status:
+    found = formatting.diagnosis_of(facts.status, past=True) if facts.status else []
+    sentences += formatting.sentences(found)
+    if not facts.waits_for_all and facts.status:
         sentences += [f"{w.name} was {' and '.join(w.verdicts)}" for w in facts.status.workers if w.verdicts]
         sentences.append(formatting.nobody(facts.strategy, len(facts.status.workers), 0, past=True))
-    elif facts.steps.rounds:
+    elif facts.steps.rounds and not found:
         sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
     if facts.status:
         sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
@@ -142,7 +143,8 @@ def _tone(snapshot: Snapshot, facts: Facts) -> str:
     has_non_finite = status is not None and bool(
         status.loss_not_finite or status.weights_not_finite or status.quarantined
     )
-    return "warn" if tone == "good" and (facts.named is not None or has_non_finite) else tone
+    is_slow = facts.named is not None or bool(status and status.overall_findings)
+    return "warn" if tone == "good" and (is_slow or has_non_finite) else tone
 
 
 def _tiles(facts: Facts) -> list[tuple[str, str]]:

@@ -22,6 +22,7 @@ from paceline_core.errors import SpecError
 LONGEST = 2000  # Maximum characters in a message.
 LOST_SECONDS = 15.0  # Give up after this long without a response.
 AROUND = 13  # Terminal lines reserved for everything but the table's rows.
+FINDING_LINES = 3
 MIN_ROWS = 4
 COLOURS = {"Succeeded": "green", "Failed": "red", "Unknown": "red"}
 
@@ -55,7 +56,8 @@ def _follow(source: TrainingSource, options: Options, console: Console) -> None:
     last_response = time.monotonic()
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            rows = max(MIN_ROWS, min(MAX_ROWS, console.height - AROUND))
+            findings = len(formatting.diagnosis_of(snapshot.status, snapshot.ended)) if snapshot.status else 0
+            rows = max(MIN_ROWS, min(MAX_ROWS, console.height - AROUND - FINDING_LINES * findings))
             live.update(page(printable(source.name), snapshot, options, console.width, rows), refresh=True)
             if snapshot.ended:
                 return
@@ -103,9 +105,7 @@ def _head(name: str, snapshot: Snapshot) -> Text:
 def _workers(status: Status, ended: bool, options: Options, width: int, rows: int) -> Iterator[RenderableType]:
     if status.version:
         yield Text(_progress(status, ended))
-        # During a stall without a verdict, the straggler is unknown, so do not claim that there is none.
-        if status.verdict or ended or not status.is_stalled:
-            yield _verdict(status, ended)
+        yield from _findings(status, ended)
     non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
     for line in (*non_finite, *(quarantine.message for quarantine in status.quarantined)):
         yield Text(line, style="bold yellow")
@@ -130,8 +130,12 @@ def _progress(status: Status, ended: bool) -> str:
     return ", ".join(parts)
 
 
-def _verdict(status: Status, ended: bool) -> Text:
-    verdict = status.overall_verdict if ended else status.verdict
-    if verdict is None:
-        return Text(formatting.nobody(status.strategy, len(status.workers), status.rounds, past=ended))
-    return Text(formatting.waiting(verdict, past=ended), style="bold yellow")
+def _findings(status: Status, ended: bool) -> Iterator[Text]:
+    found = formatting.diagnosis_of(status, past=ended)
+    for statement, advice in found:
+        yield Text(statement, style="bold yellow")
+        if advice:
+            yield Text(f"  {advice}")
+    # During a stall the straggler is unknown, so do not claim that there is none.
+    if not found and (ended or not status.is_stalled):
+        yield Text(formatting.nobody(status.strategy, len(status.workers), status.rounds, past=ended))

@@ -187,16 +187,15 @@ class ControlClient:
         if resumed_step:
             self._add_report(Report([], {}, resumed_step))
         if steps or values or readers or weights or gradients:
+            worker = self._reporter.describe()
             while len(steps) > MAX_ROWS:
-                self._add_report(Report(steps[:MAX_ROWS], {}))
+                self._add_report(Report(steps[:MAX_ROWS], {}, worker=worker))
                 steps = steps[MAX_ROWS:]
             checksums = tuple(read() for read in readers)
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
-            self._add_report(
-                Report(steps, values, non_finite_gradients=gradients, non_finite_weights=weights, checksums=checksums)
-            )
+            self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker))
         self._send_reports()
 
     def _add_report(self, report: Report) -> None:

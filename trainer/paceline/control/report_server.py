@@ -220,10 +220,11 @@ class ReportServer:
 
     def _count(self, worker: int, report: Report) -> None:
         rows = [row.sanitized() for row in report.steps]
+        facts = None if report.worker is None else report.worker.facts()
         finiteness = self._plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         try:
-            self._statistics.report(worker, rows, report.values)
+            self._statistics.report(worker, rows, report.values, facts)
         except OSError as error:  # The step log cannot be written.
             self._fail(error)
             return

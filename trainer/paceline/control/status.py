@@ -12,9 +12,11 @@ from paceline.control.finiteness_record import NonFiniteLoss
 from paceline.control.member import Activity, Member
 from paceline.control.plane import ControlPlane
 from paceline.control.worker_loss import Situation
+from paceline_core.diagnosis.findings import names
 from paceline_core.number_ranges import ranges
 
 REPORTED = 20  # The most reported values in a summary.
+FINDINGS = 2  # The most findings in a summary.
 DONE_LENGTH = 500  # The most characters in a summary's list of finished workers.
 
 
@@ -51,7 +53,7 @@ def current(plane: ControlPlane) -> dict[str, Any]:
 
 
 def summary(plane: ControlPlane) -> dict[str, Any]:
-    """Return a final summary of a few hundred bytes. Kubernetes keeps 4096 bytes of a termination message."""
+    """Return a short final summary. Kubernetes keeps 4096 bytes of a termination message."""
     status = current(plane)
     workers = status["workers"]
     losses = [worker["loss"] for worker in workers if worker["loss"] is not None]
@@ -61,6 +63,7 @@ def summary(plane: ControlPlane) -> dict[str, Any]:
         "version": status["version"],
         "loss": statistics.fmean(losses) if losses else None,
         "reported": dict([item for worker in workers for item in worker["reported"].items()][:REPORTED]),
+        "findings": [_brief(finding) for finding in status["overall_findings"][:FINDINGS]],
         "verdict": status["overall_verdict"],
         "goodput": status["goodput"],
         "checkpoint": status["checkpoint"],
@@ -69,6 +72,11 @@ def summary(plane: ControlPlane) -> dict[str, Any]:
         "gpu_unused": status["gpu_unused"],
         "done": done if len(done) <= DONE_LENGTH else "",
     }
+
+
+def _brief(finding: dict[str, Any]) -> dict[str, Any]:
+    """Return a finding whose size does not grow with its workers."""
+    return finding | {"workers": names(finding["workers"]) if finding["workers"] else ""}
 
 
 def at_failure(plane: ControlPlane) -> dict[str, Any]:

@@ -4,7 +4,7 @@ import sys
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, closing
 from itertools import islice
 from typing import Any, Protocol
@@ -19,6 +19,7 @@ from paceline.data.random_state import kept
 from paceline.data.remainder import Remainder
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.step_load import samples_in
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.errors import UsageError
 from paceline_core.events import GONE
@@ -255,15 +256,3 @@ class ShardedLoader:
 
 
 _END = object()
-
-
-def samples_in(batch: Any) -> int:
-    """Return the length of a batch's first part, or 0 if it has none."""
-    while isinstance(batch, tuple | list) and batch:
-        batch = batch[0]
-    if isinstance(batch, Mapping) and batch:
-        batch = next(iter(batch.values()))
-    try:
-        return len(batch)
-    except TypeError:
-        return 0

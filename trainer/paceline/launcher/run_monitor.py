@@ -398,6 +398,7 @@ class RunMonitor:
             "restarts": [asdict(restart) for restart in self._history.restarts],
             "version": status.get("version", 0),
             "workers": workers,
+            "findings": status.get("overall_findings", []),
             "verdict": status.get("overall_verdict"),
             "goodput": self._history.goodput(status.get("goodput")),
             "reported": next((w["reported"] for w in workers if w["worker"] == 0), {}),

@@ -5,11 +5,20 @@ import statistics
 import time
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from paceline.reports.status_answer import GoodputAnswer, OddLossAnswer, Status, VerdictAnswer, WorkerAnswer
+from paceline.reports.status_answer import (
+    FindingAnswer,
+    GoodputAnswer,
+    OddLossAnswer,
+    Status,
+    VerdictAnswer,
+    WorkerAnswer,
+)
 from paceline_core import finiteness, modes
 from paceline_core.advice import Advice
 from paceline_core.attribution import MIN_ROUNDS
+from paceline_core.diagnosis.findings import names
 from paceline_core.spec import TrainingSpec
 
 ESTIMATE_CAVEAT = (
@@ -20,6 +29,11 @@ ESTIMATE_CAVEAT = (
 BAR = 12  # Width of the progress bar, in characters.
 WIDEST = 12  # A number with more characters is written in scientific notation.
 CAUSES = {"data": "data loading", "compute": "compute", "send": "network"}
+# By whether the workers wait for each other: the words for one worker, for several, and for the past.
+VERBS = {
+    True: ("makes the others wait", "make the others wait", "made the others wait"),
+    False: ("falls behind", "fall behind", "fell behind"),
+}
 
 
 def number(value: float | None, digits: int = 4) -> str:
@@ -109,13 +123,50 @@ def not_finite(loss: OddLossAnswer | None, weights: str | None) -> list[str]:
     return messages + ([finiteness.of_weights(weights)] if weights else [])
 
 
+class Diagnosed(NamedTuple):
+    """A finding in words."""
+
+    statement: str
+    advice: str = ""
+
+
+def diagnosis(
+    findings: Sequence[FindingAnswer], verdict: VerdictAnswer | None, strategy: str, past: bool = False
+) -> list[Diagnosed]:
+    """Describe the findings, the most costly first. Trainers of earlier releases report only a verdict."""
+    if not findings:
+        return [] if verdict is None else [Diagnosed(waiting(verdict, past))]
+    waits = modes.mode(strategy).knobs.waits_for_all
+    described = []
+    for finding in findings:
+        text = f"{finding.evidence}; it cost{'' if past else 's'} {finding.cost:.0%} of the step time"
+        if finding.workers:
+            subject = names(finding.workers) + (f" on node {finding.node}" if finding.node else "")
+            verb = VERBS[waits][2 if past else len(finding.workers) > 1]
+            since = _since(verdict) if verdict and verdict.worker in finding.workers and not past else ""
+            text = f"{subject} {verb}{since}: {text}"
+        described.append(Diagnosed(text, finding.advice))
+    return described
+
+
+def diagnosis_of(status: Status, past: bool = False) -> list[Diagnosed]:
+    """Describe the findings for the recent steps or, if `past` is True, for the whole run."""
+    if past:
+        return diagnosis(status.overall_findings, status.overall_verdict, status.strategy, past)
+    return diagnosis(status.findings, status.verdict, status.strategy)
+
+
+def _since(verdict: VerdictAnswer) -> str:
+    if verdict.since is None:
+        return ""
+    at = time.strftime("%H:%M:%S %Z", time.localtime(verdict.since))
+    return f" since {at} ({duration(max(0.0, time.time() - verdict.since))})"
+
+
 def waiting(verdict: VerdictAnswer, past: bool = False) -> str:
     """Describe a straggler: which worker it is, how much it costs and why it is slow."""
     verb = "made" if past else "makes"
-    since = ""
-    if verdict.since is not None and not past:
-        at = time.strftime("%H:%M:%S %Z", time.localtime(verdict.since))
-        since = f" since {at} ({duration(max(0.0, time.time() - verdict.since))})"
+    since = "" if past else _since(verdict)
     text = f"worker-{verdict.worker} {verb} the others wait{since}: {verdict.lag_share:.0%} of all waiting, "
     text += f"{duration(verdict.lag_seconds)} in each round"
     if verdict.cost is not None:
@@ -169,6 +220,11 @@ def rejections(status: Status) -> str:
     return f"{count} {'gradient' if count == 1 else 'gradients'} rejected" + (f": {why}" if why else "")
 
 
+def sentences(found: Sequence[Diagnosed]) -> list[str]:
+    """Return one paragraph for each finding, with its advice."""
+    return [f"{sentence(each.statement)} {each.advice}".rstrip() for each in found]
+
+
 def sentence(text: str) -> str:
     """Capitalize `text`, unless it starts with a worker's name, and end it with a full stop."""
     return f"{text if text.startswith('worker-') else text[:1].upper() + text[1:]}".rstrip(".") + "."
@@ -188,5 +244,5 @@ def phase(status: Status) -> str:
 
 def missing(status: Status) -> str:
     """Name the workers that have not joined yet, or return "" if all have."""
-    names = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
-    return f"waiting for {names} to join" if names else ""
+    absent = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
+    return f"waiting for {absent} to join" if absent else ""

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from paceline.reports import formatting, rendering, sections
+from paceline.reports import formatting, heat_map, rendering, sections
 from paceline.reports.charts import axes, svg_chart
 from paceline.reports.sections import Facts, Section
 from paceline.reports.status_answer import Status, WorkerAnswer
@@ -41,6 +41,7 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
         yield sections.loss(facts)
         yield _reported(facts, drawn)
         yield sections.waiting(facts)
+        yield heat_map.section(facts)
         yield sections.phases(facts)
         if sections.has_curves(facts, "latency"):
             yield sections.latency(facts)
@@ -83,8 +84,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
     gone = [w.name for w in status.workers if w.away or w.state == "lost"]
     if gone:
         sentences.append(f"not connected: {', '.join(gone[:5])}{', ...' if len(gone) > 5 else ''}")
-    if status.verdict:
-        sentences.append(formatting.waiting(status.verdict))
+    sentences += formatting.sentences(formatting.diagnosis_of(status))
     sentences += [
         f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
     ]
@@ -100,7 +100,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
 def _tone(status: Status) -> str:
     if any(w.away or w.state == "lost" for w in status.workers) or status.loss_not_finite or status.weights_not_finite:
         return "bad"
-    if any(w.verdicts for w in status.workers) or status.is_stalled:
+    if status.findings or any(w.verdicts for w in status.workers) or status.is_stalled:
         return "warn"
     return "plain" if status.missing or not status.version else "good"
 
@@ -110,6 +110,8 @@ def _tiles(status: Status) -> Iterator[tuple[str, Any]]:
     yield "updates", f"{status.version:,}"
     if status.updates_a_second is not None:
         yield "updates per second", f"{status.updates_a_second:.3g}"
+    if samples := sum(w.samples_a_second or 0.0 for w in status.workers if w.state == "training"):
+        yield "samples per second", f"{samples:,.0f}" if samples >= 100 else f"{samples:.3g}"
     losses = [w.loss for w in status.workers if w.loss is not None]
     if losses:
         yield "loss", f"{sum(losses) / len(losses):.4g}"

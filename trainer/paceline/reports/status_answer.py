@@ -13,6 +13,7 @@ MAX_ROWS = 40  # Maximum rows in the worker table.
 # Limits on the size of a response.
 MAX_WORKERS = 50_000
 MAX_NAMES = 1000
+MAX_FINDINGS = 50
 MESSAGE_CHARACTERS = 2000
 # Larger than any real clock or counter value in a training.
 GREATEST = 1e12
@@ -48,6 +49,17 @@ class VerdictAnswer(Answer):
     cost: NumberOrNone = None  # The share of the throughput that is lost.
     cause: Clean | None = None
     since: NumberOrNone = None  # Unix time
+
+
+class FindingAnswer(Answer):
+    """One cause of lost time. `workers` is empty if no particular worker is at fault."""
+
+    cause: Clean
+    workers: tuple[Count, ...] = Field(default=(), max_length=MAX_WORKERS)
+    node: Message | None = None
+    cost: Number  # The share of the step time that would be saved without this cause.
+    evidence: Message
+    advice: Message
 
 
 class GoodputAnswer(Answer):
@@ -104,6 +116,7 @@ class WorkerAnswer(Answer):
     rejected: Count = 0
     rejected_by_reason: dict[Clean, Count] = Names
     phases: dict[Clean, Number] = Names
+    samples_a_second: NumberOrNone = None
     reported: dict[Clean, float | None] = Names  # None stands for a non-finite value.
     loss_not_finite: OddLossAnswer | None = None
     verdicts: tuple[Clean, ...] = Field(default=(), max_length=MAX_NAMES)
@@ -133,6 +146,8 @@ class Status(Answer):
     missing: tuple[Count, ...] = Field(default=(), max_length=MAX_WORKERS)
     level: Clean | None = None
     workers: tuple[WorkerAnswer, ...] = Field(min_length=1, max_length=MAX_WORKERS)
+    findings: tuple[FindingAnswer, ...] = Field(default=(), max_length=MAX_FINDINGS)  # For the recent steps.
+    overall_findings: tuple[FindingAnswer, ...] = Field(default=(), max_length=MAX_FINDINGS)
     verdict: VerdictAnswer | None = None
     overall_verdict: VerdictAnswer | None = None
     goodput: GoodputAnswer | None = None

@@ -7,12 +7,12 @@ from collections import Counter, deque
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import islice
+from itertools import groupby, islice
 
 from paceline.reports.charts.downsampling import Curves
 from paceline.reports.steps_csv import StepCurves, for_axis
 from paceline.telemetry.reported_step import ReportedStep
-from paceline_core.attribution import Tally
+from paceline_core.attribution import Tally, own_seconds
 
 MAX_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
 MAX_POINTS = 100  # Per curve; kept low because curves are redrawn every few seconds.
@@ -47,6 +47,7 @@ class StepHistory:
         self._curves.curves = Curves(MAX_POINTS)
         self._curves.loss = Curves(MAX_POINTS)
         self._pending = deque[tuple[Hashable, float, float]]()
+        self._own = deque[tuple[int, int, float]]()  # Queued for the heat map: worker, step, seconds.
         self._reported: dict[str, None] = {}
         self._lags = Counter[int]()
         self._rounds = 0
@@ -59,6 +60,11 @@ class StepHistory:
         if rows and self._follows:
             self._pending.append((("latency", worker), now, statistics.fmean(row.latency for row in rows)))
             self._pending.append((("staleness", worker), now, statistics.fmean(row.staleness for row in rows)))
+            width = int(self._curves.own.width)
+            for _, column in groupby(rows, key=lambda row: row.step // width):
+                steps = list(column)
+                own = for_axis(sum(own_seconds(row.phases) for row in steps) / len(steps))
+                self._own.append((worker, steps[0].step, own or 0.0))
         losses = [loss for row in rows if (loss := for_axis(row.loss)) is not None]
         if losses:
             self._pending.append((LOSS, now, statistics.fmean(losses)))
@@ -67,7 +73,7 @@ class StepHistory:
             if name != LOSS and is_known and (value := for_axis(raw_value)) is not None:
                 self._reported[name] = None
                 self._pending.append(((REPORTED, name), now, value))
-        if len(self._pending) > MAX_PENDING:
+        if len(self._pending) + len(self._own) > MAX_PENDING:
             self._draw_pending()
 
     def updated(self, version: int, lags: Tally) -> None:
@@ -121,5 +127,7 @@ class StepHistory:
             while self._pending:
                 key, at, value = self._pending.popleft()
                 (self._curves.loss if key == LOSS else self._curves.curves).add(key, at, value)
+            while self._own:
+                self._curves.add_own(*self._own.popleft())
         finally:
             self._drawing.release()

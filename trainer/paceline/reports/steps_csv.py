@@ -10,7 +10,7 @@ from paceline.files import bounded_reading
 from paceline.reports.charts.downsampling import MAX_BINS, Curves
 from paceline.terminal.text import printable
 from paceline_core import advice
-from paceline_core.attribution import PHASES, WAITING, by_wait
+from paceline_core.attribution import PHASES, WAITING, by_wait, own_seconds
 
 FILE = "steps.csv"
 MAX_POINTS = 200_000  # Limit for all workers' curves of one metric together.
@@ -23,6 +23,7 @@ MAX_REASONS = 20  # Maximum number of distinct rejection reasons.
 LATEST = 1e11  # Maximum Unix time.
 LONGEST = 1e9  # Maximum duration, in seconds.
 MAX_COUNT = 10**9
+HEAT_MAP_BINS = 80
 LAST_STEPS = 1000  # Recent steps to keep per worker.
 MAX_LOSS = 1e100  # Larger values do not fit on an axis.
 Row = Mapping[str, str]
@@ -50,6 +51,8 @@ class StepCurves:
         self.curves = Curves(max(MIN_BINS, min(MAX_BINS, MAX_POINTS // max(1, world_size))))
         self.loss = Curves(LOSS_BINS)
         self.loss_by_step = Curves(LOSS_BINS, width=1.0)  # Indexed by worker step instead of time.
+        self.own = Curves(min(HEAT_MAP_BINS, self.curves.most), width=1.0)  # Own work by worker, over steps.
+        self.first_step: int | None = None  # The step at which `own` begins.
         self.began: float | None = None  # Unix time at which the first step began.
         self.seconds = 0.0  # Time from `began` to the end of the last step.
         self.rounds = 0  # Steps that every worker made.
@@ -90,11 +93,18 @@ class StepCurves:
             totals.rejected[reason] += 1
         self.curves.add(("latency", worker), time, latency)
         self.curves.add(("staleness", worker), time, staleness)
+        self.add_own(worker, step, own_seconds(phases))
         if (plotted := for_axis(loss)) is not None:
             self.loss.add("loss", time, plotted)
             self.loss_by_step.add("loss", step, plotted)
         if self._has_rounds:
             self._wait(step, worker, sum(phases[p] for p in WAITING), wall, time)
+
+    def add_own(self, worker: int, step: int, seconds: float) -> None:
+        """Record how long a worker's own work took in a step."""
+        if self.first_step is None:
+            self.first_step = step
+        self.own.add(worker, step - self.first_step, seconds)
 
     def _reason(self, text: str) -> str:
         reason = printable(text, 40)

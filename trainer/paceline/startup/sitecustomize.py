@@ -29,6 +29,7 @@ import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is nex
 Run = Callable[[ModuleType], None]
 TORCH = "torch"
 DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
+PIPELINE = "torch.distributed.pipelining.stage"
 USE_CPU = "ACCELERATE_USE_CPU"
 # The start of a Python command line that runs a launcher, as a script or as a module. Words end with NUL.
 LAUNCHER = re.compile(
@@ -157,6 +158,22 @@ def _with_watched_sync(run: Run) -> Run:
     return exec_module
 
 
+def _with_known_stage(run: Run) -> Run:
+    def exec_module(module: ModuleType) -> None:
+        run(module)
+        original_init = module._PipelineStageBase.__init__
+
+        @wraps(original_init)
+        def init(self: Any, *arguments: Any, **keywords: Any) -> None:
+            original_init(self, *arguments, **keywords)
+            if _joining and (training := _training()) is not None:
+                training.machine.set_stage(self.group_rank)  # One rank may hold several stages.
+
+        module._PipelineStageBase.__init__ = init
+
+    return exec_module
+
+
 def _training() -> Any:
     import paceline
 
@@ -255,7 +272,7 @@ if os.environ.get("PACELINE_ROLE") == "worker":
     # An elastic agent that the script starts itself has its own run ID and rendezvous.
     if os.environ.get("TORCHELASTIC_RUN_ID") in (None, os.environ.get("PACELINE_TRAINING_ID")):
         ways[DDP] = _with_our_rendezvous
-    sys.meta_path.insert(0, _LibraryFinder({"torchmetrics.metric": _with_watched_sync}))
+    sys.meta_path.insert(0, _LibraryFinder({"torchmetrics.metric": _with_watched_sync, PIPELINE: _with_known_stage}))
     if IN_RING:
         sys.meta_path.insert(0, _CpuDefault())
     elif "LOCAL_RANK" in os.environ:

@@ -49,7 +49,7 @@ STEP = Metric("paceline_worker_step", G, "Number of the last step.", level=STAND
 LAST_STEP = Metric(
     "paceline_worker_last_step_timestamp_seconds", G, "When the last step ended, in Unix time.", level=STANDARD
 )
-SAMPLES = Metric("paceline_worker_samples_total", C, "Samples loaded through paceline.shard.", level=DETAILED)
+SAMPLES = Metric("paceline_worker_samples_total", C, "Samples that the script has loaded.", level=DETAILED)
 BYTES = Metric(
     "paceline_worker_gradient_bytes_total",
     C,
@@ -154,9 +154,15 @@ SPREAD = Metric(
 STRAGGLER = Metric(
     "paceline_server_straggler_cost_ratio",
     G,
-    "Fraction of throughput lost to the straggler; present only while one is identified.",
+    "Cost of the most costly finding that names workers, under its worst one; present only while there is one.",
     ("worker", "cause"),
     only=WAITING,
+)
+SLOWDOWN = Metric(
+    "paceline_server_slowdown_cost_ratio",
+    G,
+    "Fraction of the recent step time that would be saved without this cause; 0 unless it is a finding.",
+    ("cause",),
 )
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
 REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients rejected.", ("worker", "reason"))
@@ -299,6 +305,7 @@ SERVER = (
     ROUND,
     SPREAD,
     STRAGGLER,
+    SLOWDOWN,
     APPLIED,
     REJECTED,
     PEERS_REJECTED,

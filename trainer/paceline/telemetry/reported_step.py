@@ -1,12 +1,21 @@
 """One step as a worker reports it. Every field is validated before it reaches the log, the live page or a total."""
 
+from typing import Annotated
+
 import msgspec
 
 from paceline.terminal.text import printable
 from paceline.transport.messages import Count, Finite, Message, Number
 from paceline_core.attribution import PHASES
+from paceline_core.diagnosis.measurements import Work, WorkerFacts
 
 REASON_LENGTH = 100  # Characters.
+NODE_LENGTH = 253  # Characters, as in Kubernetes.
+BETWEEN = "between"  # The part of the phase `other` that precedes a step's first forward pass.
+LINK = ("encode", "send", "receive")
+# Limits that keep the diagnosis's arithmetic finite.
+SHORTEST_SECONDS = 1e-9
+LONGEST_SECONDS = 1e9
 
 
 class ReportedStep(Message, frozen=True):
@@ -23,8 +32,49 @@ class ReportedStep(Message, frozen=True):
     reason: str  # Why the gradient was rejected.
     loss: Number | None = None
     inputs: Count | None = None  # A checksum of the model's inputs, if they were sampled in this step.
+    between: Finite = 0.0
+    paused: dict[str, Finite] = msgspec.field(default_factory=dict)  # Garbage collection, by phase or BETWEEN.
+    samples: Count = 0
+    size: Count = 0  # The elements of the model's input tensors.
+    server: Finite = 0.0  # The duration of the latest update on the slowest server.
+    is_warm_up: bool = False  # It is one of its process's first steps.
 
     def sanitized(self) -> "ReportedStep":
         """Return this step with only the known phases, and with a short, printable reason."""
         phases = {phase: self.phases[phase] for phase in PHASES if phase in self.phases}
-        return msgspec.structs.replace(self, phases=phases, reason=printable(self.reason, REASON_LENGTH))
+        paused = {phase: self.paused[phase] for phase in (*PHASES, BETWEEN) if phase in self.paused}
+        reason = printable(self.reason, REASON_LENGTH)
+        return msgspec.structs.replace(self, phases=phases, paused=paused, reason=reason)
+
+    def work(self) -> Work:
+        """Return the step as the diagnosis sees it. A pause while the worker waits delays nobody."""
+        phases = self.phases | {BETWEEN: self.between}
+        collection = 0.0
+        for phase, seconds in self.paused.items():
+            if phase != "wait":
+                phases[phase] = phases.get(phase, 0.0) - seconds
+                collection += seconds
+        data = phases.get("data", 0.0)
+        between = phases[BETWEEN] + phases.get("checkpoint", 0.0)
+        link = sum(phases.get(phase, 0.0) for phase in LINK)
+        wait = phases.get("wait", 0.0)
+        compute = max(SHORTEST_SECONDS, self.wall - data - collection - between - link - wait)
+        values = (compute, data, collection, between, link, wait, self.size, self.server)
+        return Work(*(min(max(0.0, value), LONGEST_SECONDS) for value in values))
+
+
+class ReportedWorker(Message, frozen=True):
+    """A worker's `WorkerFacts`, as it reports them."""
+
+    node: str = ""
+    stage: Count = 0
+    throttled: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    gpu_clock: Count | None = None
+    gpu_limits: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
+
+    def facts(self) -> WorkerFacts:
+        """Return the facts, with short, printable texts."""
+        limits = tuple(printable(limit, REASON_LENGTH) for limit in self.gpu_limits)
+        return WorkerFacts(
+            printable(self.node, NODE_LENGTH) or None, self.stage, self.throttled, self.gpu_clock, limits
+        )

@@ -11,10 +11,10 @@ import torch.distributed as dist
 
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.all_gather import all_gather
-from paceline.data.sharded_loader import samples_in
 from paceline.model import state_values
 from paceline.recovery import framework_progress
 from paceline.recovery.framework_progress import FrameworkProgress, Structure
+from paceline.telemetry.worker.step_load import samples_in
 from paceline.worker.training import Training
 from paceline_core.errors import UsageError
 from paceline_core.launch import Slowed
@@ -78,6 +78,7 @@ class FrameworkLoop:
         """End the data phase, which has produced these batches."""
         for batch in batches:
             self._training.count_samples(samples_in(batch))
+            self._training.load.add_input(batch)
         self._training.clock.enter("other")
 
     def begin_step(self) -> None:

@@ -39,7 +39,7 @@ from paceline.recovery.host import ResumeHost
 from paceline.recovery.legacy_replay import is_legacy_replay
 from paceline.recovery.resume import UNRESTORED, Phase, Resume
 from paceline.recovery.script_state import ScriptState
-from paceline.telemetry import failure, metrics
+from paceline.telemetry import failure
 from paceline.telemetry.http_pages import serve
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
@@ -92,9 +92,11 @@ class Training:
         self._telemetry = telemetry = WorkerTelemetry.of(launch)
         self.clock = telemetry.clock
         self.injected_delay = telemetry.injected_delay
+        self.load = telemetry.load
+        self.machine = telemetry.machine
         self.recomputes = launch.spec.knobs.repeats
         self.needs_dry_runs = launch.needs_dry_runs
-        self.store_client = StoreClient(launch, call_site=self._collective_called)
+        self.store_client = StoreClient(launch, call_site=self._collective_called, waited=self.clock.add_wait)
         self._data_sets = DataSets(self.store_client, self._position_reached, DataPolicy.of(launch))
         self.script = ScriptState(LoopTracker(self._data_sets, self.clock))
         self._step_counts = StepCounts()
@@ -279,7 +281,7 @@ class Training:
     def count_samples(self, count: int) -> None:
         """Record the size of the batch that the script receives."""
         self.script.loop.batch_received(count)
-        self._telemetry.metrics.add(metrics.SAMPLES, count)
+        self._telemetry.count_samples(count)
 
     def is_over(self) -> bool:
         """Return True if the training needs no more batches."""

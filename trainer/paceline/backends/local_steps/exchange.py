@@ -113,6 +113,7 @@ class LocalExchange:
         self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
         self.save_requested = 0
         self.save_last = False
+        self.update_seconds = 0.0  # Most steps wait for no update.
         self._owed = 0, False  # A checkpoint request that arrived before a step.
         self._watcher = TensorWatcher(lambda: self.parameters)
         self._since_step = TensorWatcher(lambda: self.parameters, self._sampled_parameters)

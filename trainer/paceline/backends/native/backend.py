@@ -19,6 +19,7 @@ from paceline._torch.optimizer_hooks import on_any_step
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.base import Backend, WorkerContext
 from paceline.backends.native.final_models import DIFFERENT_MODELS, FinalModels
+from paceline.backends.native.loaders import TimedLoaders
 from paceline.backends.native.replicated_model import ReplicatedModel
 from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
@@ -173,6 +174,7 @@ class NativeBackend(Backend):
         telemetry.clock.end_step()  # The script's setup is not part of its first step.
         if parameters:
             self._waits = CollectiveWaits(telemetry.clock, member.waiting)
+            TimedLoaders(telemetry)
         return member
 
     def _backward_started(self) -> None:

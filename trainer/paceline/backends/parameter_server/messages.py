@@ -59,6 +59,7 @@ class PushOutcome(Message, frozen=True):
     reached: int = 0  # For a replacement, the lost worker's last applied step.
     local: int = 0  # When replaying a recorded run, the number of local steps in the next round.
     watched: frozenset[int] = frozenset()  # On joining, the parameters that scripts have changed between steps.
+    update_seconds: float = 0.0  # How long this shard took for its latest complete update.
 
 
 class VersionNotice(Message, frozen=True):

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
@@ -35,8 +36,13 @@ class StoreClient:
     """
 
     def __init__(
-        self, launch: Launch, connect_timeout: float | None = None, call_site: Callable[[], CallSite] = CallSite
+        self,
+        launch: Launch,
+        connect_timeout: float | None = None,
+        call_site: Callable[[], CallSite] = CallSite,
+        waited: Callable[[float], None] = lambda _: None,
     ) -> None:
+        self._waited = waited  # Receives the seconds of each collective.
         self._launch = launch
         self._call_site = call_site
         self._connection = StoreConnection(launch, max(launch.start_limit, launch.step_limit), connect_timeout)
@@ -76,7 +82,10 @@ class StoreClient:
             self._here = here.data, (self._here[1] + 1 if self._here[0] == here.data else 0)
             position = f"{here.data}#{self._here[1]}"
             flags = here.in_steps, here.is_early, here.is_clear
-            return self._ask(requests.Gather(self._calls, what, value, position, *flags))
+            began = time.perf_counter()
+            values = self._ask(requests.Gather(self._calls, what, value, position, *flags))
+            self._waited(time.perf_counter() - began)
+            return values
 
     def first(self, name: str, value: str, waits_for: str) -> str:
         """Return the first value that worker 0 stored under this name, which a replacement of worker 0 gets too."""

@@ -14,7 +14,7 @@ from rich.spinner import Spinner
 
 from paceline.reports import formatting
 from paceline.reports import status_answer as answers
-from paceline.reports.status_answer import OddLossAnswer, Status, VerdictAnswer, selection
+from paceline.reports.status_answer import FindingAnswer, OddLossAnswer, Status, VerdictAnswer, selection
 from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
 from paceline.terminal.standard_console import standard_console
@@ -259,9 +259,12 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     lines += formatting.not_finite(loss, result.get("weights_not_finite"))
     lines += [entry["message"] for entry in result.get("quarantined") or ()]
     lines += [f"warning: {message}" for message in result.get("warnings", ())]
-    if result["verdict"]:
-        lines.append(formatting.waiting(VerdictAnswer.model_validate(result["verdict"]), past=True))
-    elif result["result"] == "Succeeded":
+    findings = [FindingAnswer.model_validate(finding) for finding in result.get("findings", ())]
+    verdict = VerdictAnswer.model_validate(result["verdict"]) if result["verdict"] else None
+    found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
+    for statement, advice in found:
+        lines += [statement, f"  {advice}"] if advice else [statement]
+    if not found and result["result"] == "Succeeded":
         workers = result["workers"]
         rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
         lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))

@@ -23,6 +23,7 @@ GAP = 0.1  # Percent of the width on each side of a column.
 NEAR_THE_END = 97  # Tick labels beyond this percentage of the width are right-aligned.
 STOPS = 120  # Tooltip columns per chart.
 ROW = 25  # Row height of a bar chart, in pixels.
+CELL = 20  # Row height of a heat map, in pixels.
 THICK = 15  # Bar thickness, in pixels.
 FEWEST_WHOLE = 1000  # From this many seconds on, times are shown without decimals.
 Formatter = Callable[[float], str]
@@ -49,6 +50,15 @@ class Bar:
     parts: Mapping[str, float]
     value: str  # The label at the end of the bar.
     strong: bool = False
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One cell of a heat map. `shade` selects its CSS class, from 0 for the lightest."""
+
+    column: int
+    shade: int
+    title: str
 
 
 @dataclass(frozen=True)
@@ -114,6 +124,21 @@ def columns(caption: str, across: Scale, up: Scale, heights: Mapping[int, Mappin
             top = frame.y(below)
             elements.append(_rect(left + GAP, top, right - left - 2 * GAP, bottom - top, f"p-{part}", tooltip))
     return _chart(caption, "plot", HEIGHT, elements, _of_parts(legend))
+
+
+def heat_map(
+    caption: str, cells: Mapping[str, Sequence[Cell]], count: int, ends: tuple[str, str], shades: Sequence[str]
+) -> Chart:
+    """Return named rows of `count` columns. `ends` labels the first and the last column, and `shades` the legend."""
+    width = WIDTH / count
+    elements = []
+    for index, (name, row) in enumerate(cells.items()):
+        top = index * CELL
+        elements.append(_text(0, top + 13, name, "row", "end", -BESIDE))
+        elements += [_rect(cell.column * width, top, width, CELL - 2, f"h{cell.shade}", cell.title) for cell in row]
+    bottom = len(cells) * CELL
+    elements += [_text(0, bottom + 14, ends[0], "tick", "start"), _text(WIDTH, bottom + 14, ends[1], "tick", "end")]
+    return _chart(caption, "heat", bottom + BOTTOM, elements, [(f"h{n}", label) for n, label in enumerate(shades)])
 
 
 @dataclass(frozen=True)

@@ -70,6 +70,7 @@ class Run:
             if not data or not data.get("workers"):
                 return None
             data = {**data, "overall_verdict": data.get("verdict"), "verdict": None}
+            data |= {"overall_findings": data.get("findings", []), "findings": []}
         result = self.result()
         # Prefer the runner's check of the merged weights, because server 0 sees only its own shard.
         non_finite = result.weights_not_finite if result else None

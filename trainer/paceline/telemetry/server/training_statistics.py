@@ -9,18 +9,20 @@ from typing import Any, Protocol
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.reported_step import ReportedStep
+from paceline.telemetry.server.diagnosis import Diagnosis
 from paceline.telemetry.server.same_batches import SameBatches
-from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
+from paceline.telemetry.server.same_loss import STEPS, SameLoss
 from paceline.telemetry.server.step_log import StepLog
+from paceline.telemetry.server.step_matching import AverageMatching, LockstepMatching, MatchedStep
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.time_accounting import TimeAccounting
-from paceline.telemetry.server.verdicts import Verdicts, of_workers, with_cause
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, new_workers
 from paceline.terminal import script_warnings
 from paceline_core.attribution import Lags, Round, Tally, by_arrival, by_wait
+from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.launch import Launch
 
-ACCOUNT_SECONDS = 1.0  # The interval between updates of the verdict and goodput.
+ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodput.
 ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
 COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
 SAME_LOSS = "all workers have reported the same loss for %d steps: do they all read the same data? see paceline.shard"
@@ -66,7 +68,9 @@ class TrainingStatistics:
         self.workers = new_workers(spec.world_size)
         self.lags = Lags()
         self._time = TimeAccounting(launch, instruments, self.workers.values(), self.lags, time.monotonic())
-        self._verdicts = Verdicts(self.lags)
+        self._matching = (LockstepMatching if self._knobs.waits_for_all else AverageMatching)(spec.world_size)
+        self._diagnosis = Diagnosis(spec.world_size, self._knobs.waits_for_all, instruments)
+        self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._same_loss = SameLoss(spec.world_size)
         self._same_batches = SameBatches(spec.world_size)
@@ -74,7 +78,6 @@ class TrainingStatistics:
         self.stepped = 0.0  # When a worker last reported a step.
         self._last_round = 0.0
         self._awaits_replacement = False  # The current round is waiting for a replacement.
-        self._waits: dict[int, dict[int, tuple[float, float]]] = {}  # In a ring: step -> worker -> (wait, wall).
         folder = (launch.output or launch.report) if launch.ordinal == 0 else None
         self._log = StepLog(folder, launch.in_place, spec.world_size, is_bounded=not launch.output)
         for worker, step in self._log.reached.items():
@@ -110,6 +113,8 @@ class TrainingStatistics:
                 self._count_applied(worker)
                 self._delayed(worker, delay)
             if arrivals and len(arrivals) > 1:
+                if isinstance(self._matching, LockstepMatching):
+                    self._matching.arrived(version, arrivals)
                 now = max(arrivals.values())
                 before = self._last_round
                 self._last_round = now
@@ -125,7 +130,9 @@ class TrainingStatistics:
             self._delayed(worker, delay)
             self._account(time.monotonic())
 
-    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+    def report(
+        self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float], facts: WorkerFacts | None = None
+    ) -> None:
         """Record a worker's steps since its last report. Raises OSError if the step log cannot be written."""
         with self._lock:
             self._log.write(worker, rows)
@@ -136,8 +143,14 @@ class TrainingStatistics:
                 if self._same_loss.add(worker, row.step, row.loss):
                     script_warnings.warn(SAME_LOSS, STEPS)
                 self._same_batches.add(worker, row.step, row.inputs)
+            matched = self._matching.add(worker, rows, self._roster.left_out)
             if rows:
-                self._steps_arrived(worker, rows)
+                self._steps_arrived(worker, matched)
+            is_export_due = self._export_due
+            self._export_due = False
+        self._diagnosis.add(worker, facts, matched)
+        if is_export_due:
+            self._diagnosis.export(time.time())
         self._history.report(worker, rows, reported)
 
     def gathered(self) -> None:
@@ -155,8 +168,8 @@ class TrainingStatistics:
         ranks = range(len(self.workers))
         with self._lock:
             version = self.version
-            recent = self._verdicts.current(time.time())
-            overall = self._verdicts.overall()
+            recent_lags = self.lags.recent.copy()
+            all_lags = self.lags.whole.copy()
             goodput = self._time.goodput.to_json()
             lag = sum(self.lags.recent.lag.values())
             copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
@@ -165,8 +178,8 @@ class TrainingStatistics:
             with self._lock:
                 copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
         workers = {entry["worker"]: stats for entry, stats in copies}
-        recent = with_cause(recent, workers)
-        verdicts = of_workers(workers, recent, self._knobs.waits_for_all)
+        diagnosis = self._diagnosis.to_json(recent_lags, all_lags, time.time())
+        verdicts = self._diagnosis.of_workers(workers, diagnosis["findings"])
         entries = []
         for entry, stats in copies:
             names, cause = verdicts.get(entry["worker"], ([], None))
@@ -175,9 +188,8 @@ class TrainingStatistics:
             "version": version,
             "goodput": goodput,
             "workers": entries,
-            "verdict": recent,
-            "overall_verdict": with_cause(overall, workers),
-            "advice": self._advice.current(workers, recent is not None and is_running),
+            **diagnosis,
+            "advice": self._advice.current(workers, diagnosis["verdict"] is not None and is_running),
         }
 
     def step_seconds(self) -> list[float]:
@@ -192,12 +204,12 @@ class TrainingStatistics:
         with self._lock:
             return stats.steps.wall()
 
-    def _steps_arrived(self, worker: int, rows: Sequence[ReportedStep]) -> None:
+    def _steps_arrived(self, worker: int, matched: Sequence[MatchedStep]) -> None:
         latest = self.workers[worker].steps.latency_mean_and_max()
         for stat, value in zip(("mean", "max"), latest, strict=True):
             self._metrics.set(metrics.WORKER_LATENCY, value, str(worker), stat)
-        for row in rows if self._in_ring else ():
-            self._ring(worker, row)
+        for step in matched if self._in_ring else ():
+            self._ring(step)
         self.stepped = time.monotonic()
         if self._knobs.local is not None:  # With local steps, updates are rare.
             self._account(self.stepped)
@@ -223,27 +235,19 @@ class TrainingStatistics:
         self._metrics.observe(metrics.ROUND, round_.seconds)
         self._metrics.observe(metrics.SPREAD, round_.spread)
 
-    def _ring(self, worker: int, row: ReportedStep) -> None:
-        """Collect the workers' wait times for a step, which arrive separately, and combine them into a round."""
-        waits = self._waits.setdefault(row.step, {})
-        waits[worker] = (row.phases.get("wait", 0.0), row.wall)
-        if len(self._waits) > MAX_OPEN:
-            del self._waits[next(iter(self._waits))]
-        if len(waits) + len(self._roster.left_out.difference(waits)) < len(self.workers):
-            return
-        self._waits.pop(row.step, None)
+    def _ring(self, step: MatchedStep) -> None:
+        """Count a step that all of a ring's workers have reported as an update."""
         now = time.monotonic()
-        self.version = max(self.version, row.step)
+        self.version = max(self.version, step.number)
         self._metrics.set(metrics.VERSION, self.version)
-        if len(waits) > 1:
-            seconds = statistics.median(wall for _, wall in waits.values())
-            self._round(by_wait({w: wait for w, (wait, _) in waits.items()}, seconds, now))
-        for rank in waits:
+        if len(step.waits) > 1:
+            self._round(by_wait(step.waits, statistics.median(work.wall for work in step.work.values()), now))
+        for rank in step.waits:
             self._count_applied(rank)
         self._account(now)
 
     def _account(self, now: float) -> None:
-        """Attribute the elapsed time and identify stragglers, at most once a second."""
+        """Attribute the elapsed time and have the findings exported, at most once a second."""
         self.updated = now
         if now - self._time.accounted < ACCOUNT_SECONDS * max(1.0, len(self.workers) / ACCOUNT_WORKERS):
             return
@@ -251,10 +255,7 @@ class TrainingStatistics:
         if total := self._roster.total_steps():
             self._metrics.set(metrics.PROGRESS, min(1.0, sum(stats.step for stats in self.workers.values()) / total))
         self._history.updated(self.version, self.lags.whole)
-        self._metrics.clear(metrics.STRAGGLER)
-        verdict = with_cause(self._verdicts.current(time.time()), self.workers)
-        if verdict:
-            self._metrics.set(metrics.STRAGGLER, verdict["cost"], str(verdict["worker"]), verdict["cause"])
+        self._export_due = True
 
     def _copy(self, worker: int, lag: float) -> tuple[dict[str, Any], WorkerStatistics]:
         """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""

@@ -18,6 +18,7 @@ ALL_STEPS = 200_000
 MIN_STEPS_FOR_VERDICT = 5
 MAX_REPORTED = 100  # Values that a script may report.
 NAME_LENGTH = 100  # Maximum characters in a value's name.
+MORE = ("between_steps_seconds", "garbage_collection_seconds", "input_size", "samples_a_second")
 EWMA_WEIGHT = 0.1  # The weight of the newest sample in a worker's smoothed staleness.
 
 
@@ -25,9 +26,9 @@ class RecentSteps:
     """A worker's most recent steps, with running sums, because up to 10,000 workers are read every second."""
 
     def __init__(self, limit: int) -> None:
-        self._steps: deque[tuple[float, ...]] = deque()  # Wall time, latency, then each phase.
+        self._steps: deque[tuple[float, ...]] = deque()  # Wall time, latency, each phase, then each of MORE.
         self._limit = limit
-        self._sums = [0.0] * (2 + len(PHASES))
+        self._sums = [0.0] * (2 + len(PHASES) + len(MORE))
 
     def __len__(self) -> int:
         return len(self._steps)
@@ -42,6 +43,7 @@ class RecentSteps:
     def add(self, row: ReportedStep) -> None:
         """Add a step, and forget the oldest one beyond the limit."""
         step = (row.wall, row.latency, *(row.phases.get(phase, 0.0) for phase in PHASES))
+        step += (row.between, sum(row.paused.values()), row.size, row.samples)
         self._steps.append(step)
         self._sums = [a + b for a, b in zip(self._sums, step, strict=True)]
         if len(self._steps) > self._limit:
@@ -50,7 +52,15 @@ class RecentSteps:
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, in seconds."""
-        return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=True)} if self._steps else {}
+        return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=False)} if self._steps else {}
+
+    def more(self) -> dict[str, float | None]:
+        """Return the means of MORE. A count of 0 means that it was not measured."""
+        if not self._steps:
+            return dict.fromkeys(MORE)
+        between, paused, size, samples = (max(0.0, total) / len(self) for total in self._sums[-len(MORE) :])
+        rate = samples * len(self) / self._sums[0] if self._sums[0] > 0 else 0.0
+        return dict(zip(MORE, (between, paused, size or None, rate or None), strict=True))
 
     def wall(self) -> float | None:
         """Return the median wall time of a step."""
@@ -62,7 +72,7 @@ class RecentSteps:
 
     def split(self) -> list[tuple[float, float]]:
         """Return each step's seconds of independent work, and its remaining seconds."""
-        return [advice.split(wall, dict(zip(PHASES, phases, strict=True))) for wall, _, *phases in self._steps]
+        return [advice.split(wall, dict(zip(PHASES, phases, strict=False))) for wall, _, *phases in self._steps]
 
     def latency_mean_and_max(self) -> tuple[float, float]:
         """Return the mean and maximum gradient latency."""
@@ -139,6 +149,7 @@ class WorkerStatistics:
             "rejected": self.rejected.total(),
             "rejected_by_reason": dict(self.rejected),
             "phases": self.steps.phases(),
+            **self.steps.more(),
             "reported": self.reported,
         }
 

@@ -1,9 +1,11 @@
 """Divide a step's wall time into phases. Every moment belongs to exactly one, so they add up to the whole."""
 
+import threading
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from paceline.telemetry.reported_step import BETWEEN
 from paceline.telemetry.worker.device_timeline import DeviceTimeline, Stamp
 
 
@@ -55,6 +57,15 @@ class Step(NamedTuple):
             out[phase] = out.get(phase, 0.0) + end - begin
         return out
 
+    def intervals(self) -> list[tuple[str, float, float]]:
+        """Return each phase with its start and end. The script's own work before a forward pass is called BETWEEN."""
+        first = next((index for index, (phase, _) in enumerate(self.marks) if phase == "forward"), 0)
+        ends = [*(start for _, start in self.marks[1:]), self.end]
+        return [
+            (BETWEEN if phase == "other" and index < first else phase, start, end)
+            for index, ((phase, start), end) in enumerate(zip(self.marks, ends, strict=True))
+        ]
+
     def as_run(self) -> "Step":
         """Return the step with the times at which the device ran it. The device must have finished it."""
         if self.device is None:
@@ -68,6 +79,7 @@ class PhaseClock:
 
     def __init__(self) -> None:
         self.phase = "other"
+        self._thread = threading.get_ident()  # The training thread.
         self._since = time.perf_counter()
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
@@ -113,8 +125,9 @@ class PhaseClock:
         self.last_gradient = at
 
     def add_wait(self, seconds: float) -> None:
-        """Record that this much of the current phase was spent in a collective."""
-        self.waited += seconds
+        """Record that this much of the current phase was spent in a collective. Other threads' waits are ignored."""
+        if threading.get_ident() == self._thread:
+            self.waited += seconds
 
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""

@@ -14,6 +14,7 @@ from paceline.telemetry.worker.device_timeline import DeviceTimeline
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.input_checksums import InputChecksums
 from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.step_load import elements_in
 from paceline_core.errors import UsageError
 from paceline_core.launch import Slowed
 
@@ -42,6 +43,7 @@ class Observer:
         self._stamps_gradients = devices.has_streams(self.device) and autograd.can_time_backward()
         self._is_stamp_queued = False
         self.inputs = InputChecksums()
+        self.input_size = 0  # The elements that the models have been called with in this step.
         self.watch(model, backward_begins)
 
     def watch(self, model: torch.nn.Module, backward_begins: Callable[[], None] | None = None) -> None:
@@ -60,6 +62,7 @@ class Observer:
     def step_ended(self) -> None:
         """Reset for the next step."""
         self.clock.gradient_ready(None)
+        self.input_size = 0
         self._is_stamp_queued = False
 
     def check_not_captured(self) -> None:
@@ -93,6 +96,7 @@ class Observer:
         if not torch.is_grad_enabled():
             return
         self.inputs.add(arguments)
+        self.input_size += elements_in(arguments)
         self.backward_ended()
         self.clock.forward_called()
         self.clock.enter("forward")

@@ -3,9 +3,10 @@
 import logging
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
-from paceline.telemetry.reported_step import ReportedStep
+from paceline.telemetry.reported_step import ReportedStep, ReportedWorker
 from paceline.telemetry.worker.reported_values import ReportedValues
 from paceline.telemetry.worker.step_metrics import StepMetrics, StepRow
 from paceline.transport.messages import Number
@@ -26,7 +27,10 @@ class Reporter:
     tensor on a GPU. It is read in `take`, so the training loop does not wait for it.
     """
 
-    def __init__(self, step_metrics: StepMetrics, level: Level, total_steps: int | None) -> None:
+    def __init__(
+        self, step_metrics: StepMetrics, level: Level, total_steps: int | None, describe: Callable[[], ReportedWorker]
+    ) -> None:
+        self.describe = describe  # Reads the worker's facts, which accompany its steps.
         self.period = PERIOD_SECONDS[level]
         self.total_steps = total_steps
         self._step_metrics = step_metrics

@@ -12,10 +12,13 @@ import torch
 from paceline._torch import device as devices
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
-from paceline.telemetry.reported_step import ReportedStep
+from paceline.telemetry.reported_step import BETWEEN, ReportedStep
+from paceline.telemetry.worker import collector_pauses
+from paceline.telemetry.worker.collector_pauses import Pause
 from paceline.telemetry.worker.input_checksums import StepInputs
 from paceline.telemetry.worker.phase_clock import Step
 from paceline.transport.messages import Number
+from paceline_core.diagnosis.analysis import WARM_UP_STEPS
 from paceline_core.metric_series import Metric
 
 
@@ -45,6 +48,9 @@ class StepRow:
     norm: Any = None  # The gradient norm, if it was sampled in this step.
     loss: Any = None
     inputs: StepInputs | None = None  # The model's inputs, if they were sampled in this step.
+    samples: int = 0
+    size: int = 0  # The elements of the model's input tensors.
+    server: float = 0.0  # Seconds that the latest update took on the slowest server.
     ran: Callable[[Step], None] | None = None  # Receives a step of a device, once its true times are known.
     ended: float = field(init=False)  # Unix time.
     phases: dict[str, float] = field(init=False)  # Seconds.
@@ -81,12 +87,17 @@ class StepMetrics:
         self._device = device
         self._gradient_bytes = gradient_bytes
         self._traffic = (0, 0)
+        self._pauses = collector_pauses.of_process()
+        self._reported = 0  # Steps.
 
     def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
         """Record settled steps, and return their report rows."""
         if rows:
             self._count(rows)
-        return [_report_row(row) for row in rows]
+        pauses = self._pauses.recent()
+        warm_up = WARM_UP_STEPS - self._reported
+        self._reported += len(rows)
+        return [_report_row(row, pauses, is_warm_up=index < warm_up) for index, row in enumerate(rows)]
 
     def _count(self, rows: Sequence[StepRow]) -> None:
         instruments = self._metrics
@@ -124,7 +135,7 @@ class StepMetrics:
             self._metrics.add(metrics.NONFINITE, 1, where)
 
 
-def _report_row(row: StepRow) -> ReportedStep:
+def _report_row(row: StepRow, pauses: Sequence[Pause], is_warm_up: bool) -> ReportedStep:
     """Return a step's report row."""
     return ReportedStep(
         step=row.number,
@@ -138,4 +149,10 @@ def _report_row(row: StepRow) -> ReportedStep:
         reason=row.last.reason,
         loss=None if row.loss is None else Number(row.loss),
         inputs=None if row.inputs is None else row.inputs.checksum(),
+        between=sum(end - start for phase, start, end in row.step.intervals() if phase == BETWEEN),
+        paused=dict(collector_pauses.by_phase(row.step, pauses)),
+        samples=row.samples,
+        size=row.size,
+        server=row.server,
+        is_warm_up=is_warm_up,
     )

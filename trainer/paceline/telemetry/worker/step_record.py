@@ -25,6 +25,7 @@ class StepRecords:
         self._clock = telemetry.clock
         self._injected_delay = telemetry.injected_delay
         self._trace = telemetry.trace
+        self._load = telemetry.load
         self._reporter = reporter
         self._observer = observer
         self._norm_at = 0.0
@@ -32,16 +33,26 @@ class StepRecords:
         self.last: LastStep | None = None
 
     def finish(
-        self, number: int, last: LastStep, latency: float, traffic: tuple[int, int], sending: float = 0.0
+        self,
+        number: int,
+        last: LastStep,
+        latency: float,
+        traffic: tuple[int, int],
+        sending: float = 0.0,
+        server: float = 0.0,
     ) -> None:
         """Record step `number`, with its gradient latency in seconds and the share of its wait spent `sending`.
 
-        `traffic` is the payload bytes sent and received since the start or the last reconnect.
+        `traffic` is the payload bytes sent and received since the start or the last reconnect, and `server` the
+        seconds that the latest update took on the slowest server.
         """
         step = self._clock.end_step()
         self.last = last
         row = StepRow(number, step, last, latency, traffic, sending, self._norm)
         row.inputs = self._observer.inputs.end_step()
+        row.samples, batch_size = self._load.end_step()
+        row.size = self._observer.input_size or batch_size  # A framework may never call the model itself.
+        row.server = server
         slept = self._injected_delay.step_ended()
         if step.device is None:
             self._ran(number, slept, step)
@@ -55,6 +66,7 @@ class StepRecords:
         """Pass over a replayed step, which the lost worker has already reported."""
         self.last = LastStep(number, 0, True, "")
         self._observer.discard_step()
+        self._load.end_step()
 
     def _ran(self, number: int, slept: float, step: Step) -> None:
         self._trace.step(number, step.marks, step.end)

@@ -3,6 +3,7 @@
 import platform
 import time
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -11,8 +12,10 @@ from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.worker.injected_delay import InjectedDelay
+from paceline.telemetry.worker.machine_state import MachineState
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.reporter import Reporter
+from paceline.telemetry.worker.step_load import StepLoad
 from paceline.telemetry.worker.step_metrics import StepMetrics
 from paceline_core import metric_series
 from paceline_core.launch import Launch
@@ -20,12 +23,14 @@ from paceline_core.launch import Launch
 
 @dataclass(frozen=True)
 class WorkerTelemetry:
-    """One worker's metrics, phase clock, trace and injected delay."""
+    """One worker's instruments."""
 
     metrics: Instruments
     clock: PhaseClock
     injected_delay: InjectedDelay
     trace: ProcessTrace
+    load: StepLoad
+    machine: MachineState
 
     @classmethod
     def of(cls, launch: Launch) -> "WorkerTelemetry":
@@ -35,11 +40,19 @@ class WorkerTelemetry:
             PhaseClock(),
             InjectedDelay(launch.slowdown),
             ProcessTrace(launch.name, time.perf_counter()),
+            StepLoad(),
+            MachineState(launch.node),
         )
 
     def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
         """Create the queue for the steps of a model on `device`."""
-        return Reporter(StepMetrics(self.metrics, device, gradient_bytes), self.metrics.level, total_steps)
+        step_metrics = StepMetrics(self.metrics, device, gradient_bytes)
+        return Reporter(step_metrics, self.metrics.level, total_steps, partial(self.machine.read, device))
+
+    def count_samples(self, count: int) -> None:
+        """Record the size of a batch that the script receives."""
+        self.load.add_samples(count)
+        self.metrics.add(metrics.SAMPLES, count)
 
     def describe(self, device: torch.device, backend: str, node: str) -> None:
         """Export where this worker runs."""

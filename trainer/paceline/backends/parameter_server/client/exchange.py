@@ -128,6 +128,7 @@ class Exchange:
         self._first = True  # This process has not sent a step yet.
         self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
         self.save_last = False  # The training ends with that checkpoint.
+        self.update_seconds = 0.0  # The latest update on the slowest server.
         self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
         self.gradients = GradientBuckets(
@@ -208,6 +209,7 @@ class Exchange:
         """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
+        self.update_seconds = max(answer.outcome.update_seconds for answer in found)
         if found[0].outcome.reason == NONFINITE:
             report_overflow(self.group.optimizer)
         self._warn_if_ignored(found[0], push.changed)

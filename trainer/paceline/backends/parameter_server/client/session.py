@@ -127,7 +127,8 @@ class ServerSession(TrainingBackend, Generic[E]):
         self.resume.step_ended(exchange.group.number, exchange.save_requested, exchange.save_last)
         sent, received = map(sum, zip(*(each.traffic for each in self.exchanges), strict=True))
         latency = time.perf_counter() - self._gradients_ready
-        self._records[exchange.group.number].finish(self.number, self.last, latency, (sent, received))
+        records = self._records[exchange.group.number]
+        records.finish(self.number, self.last, latency, (sent, received), server=exchange.update_seconds)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

@@ -30,6 +30,7 @@ class SessionExchange(OptimizerGroup, Protocol):
     untrained: UntrainedChanges
     save_requested: int  # The checkpoint for which the servers have requested a snapshot, or 0.
     save_last: bool  # The training ends with that checkpoint.
+    update_seconds: float  # How long the slowest server takes for an update that a step waits for.
 
     @property
     def gradients(self) -> Gradients:

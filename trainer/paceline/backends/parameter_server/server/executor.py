@@ -110,6 +110,7 @@ class Executor:
         self._sent = SentParameters(shard)
         self.untrained = UntrainedTensors(shard.signature.untrained)
         self.version = 0
+        self.update_seconds = 0.0  # From the order to the end of the latest update.
         self.has_parameters = False  # The initial ones have arrived, from worker 0 or a checkpoint.
         self.lowest = 0
         self._asks_last = False
@@ -347,7 +348,9 @@ class Executor:
         self.prepared = None
         self.unsound = False
         arrived = [(worker, push.step, push.arrived) for worker, push in pushes.items()]
-        self._observe(Update(action.version, began, time.monotonic(), began - ordered, arrived))
+        ended = time.monotonic()
+        self.update_seconds = ended - ordered
+        self._observe(Update(action.version, began, ended, began - ordered, arrived))
 
     def _counted(self, pushes: dict[int, Push]) -> dict[int, Push]:
         """Return the pushes to apply: none if one is non-finite, or with local steps only the finite ones."""

@@ -351,6 +351,7 @@ class WorkerConnection:
             reached=outcome.reached,
             local=self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
             watched=outcome.watched,
+            update_seconds=self.executor.update_seconds,
         )
         self.channel.send_json(start, answer)
         if self.carries_untrained:

@@ -1,0 +1,211 @@
+"""The what-if analysis on virtual time: each cause gets the right workers, and a cost close to the true one."""
+
+import random
+
+import pytest
+
+from paceline_core.attribution import WINDOW_SECONDS
+from paceline_core.diagnosis.analysis import MIN_STEPS, Analysis
+from paceline_core.diagnosis.findings import names
+from paceline_core.diagnosis.measurements import Work, WorkerFacts
+from tests.support.seeds import chosen_seed
+
+SEED = chosen_seed()
+JITTER = 0.02
+
+
+def healthy(step, worker, rng):
+    return {}
+
+
+def train(slow=healthy, workers=4, steps=200, unit=0.1, facts=None, seed=SEED, in_lockstep=True):
+    """Return the analysis and the mean step time. `slow` returns the parts of a worker's step, in units of a step."""
+    rng = random.Random(seed)
+    analysis = Analysis(facts or [WorkerFacts()] * workers, in_lockstep)
+    total = 0.0
+    for step in range(steps):
+        own = {}
+        for worker in range(workers):
+            parts = {"compute": 1.0, "data": 0.005, "link": 0.01, "exchange": 0.02} | slow(step, worker, rng)
+            size = parts.pop("size", 64)
+            seconds = {name: value * unit * rng.gauss(1, JITTER) for name, value in parts.items()}
+            exchange = seconds.pop("exchange") + seconds.get("server", 0.0)
+            own[worker] = Work(**seconds, size=size)
+        last = max(work.own for work in own.values())
+        waits = {worker: exchange + (last - work.own if in_lockstep else 0.0) for worker, work in own.items()}
+        analysis.add(step, {worker: work._replace(wait=waits[worker]) for worker, work in own.items()})
+        total += last + exchange
+    return analysis, total / steps
+
+
+def on(workers, **parts):
+    return lambda step, worker, rng: parts if workers is None or worker in workers else {}
+
+
+def lengths(step, worker, rng):
+    size = rng.choice([32, 32, 32, 160])
+    return {"size": size, "compute": size / 64}
+
+
+def both(first, second):
+    return lambda *arguments: first(*arguments) | second(*arguments)
+
+
+def found(findings):
+    return {str(finding.cause): list(finding.workers) for finding in findings}
+
+
+SLOWDOWNS = {
+    "one at half speed": (on({1}, compute=2), 4, {"compute": [1]}),
+    "two at half speed": (on({1, 3}, compute=2), 4, {"compute": [1, 3]}),
+    "three at half speed": (on({0, 1, 3}, compute=2), 4, {"compute": [0, 1, 3]}),
+    "one of two": (on({1}, compute=1.5), 2, {"compute": [1]}),
+    "slightly slower": (on({1}, compute=1.2), 4, {"compute": [1]}),
+    "half of all": (on(range(8, 16), compute=2), 16, {"compute": list(range(8, 16))}),
+    "bursts": (lambda s, w, _: {"compute": 3} if w == 2 and s % 50 < 8 else {}, 4, {"compute": [2]}),
+    "one loader": (on({1}, data=1), 4, {"data": [1]}),
+    "all loaders": (on(None, data=1), 4, {"data": []}),
+    "loaders at random": (lambda s, w, rng: {"data": 2} if rng.random() < 0.1 else {}, 16, {"data": []}),
+    "one link": (on({2}, link=0.5), 4, {"send": [2]}),
+    "uneven batches": (lengths, 4, {"uneven_batches": []}),
+    "one larger batch": (on({3}, size=128, compute=2), 4, {"uneven_batches": []}),
+    "collector": (lambda s, w, _: {"collection": 1.5} if s % 12 == 3 * w else {}, 4, {"garbage_collection": []}),
+    "worker 0 saves": (lambda s, w, _: {"between": 10} if w == 0 and s % 20 == 10 else {}, 4, {"between_steps": [0]}),
+    "all evaluate": (lambda s, w, _: {"between": 10} if s % 20 == 10 else {}, 4, {"between_steps": []}),
+    "exchange": (on(None, link=0.4, exchange=0.4), 4, {"communication": []}),
+    "server": (on(None, server=0.8), 4, {"server": []}),
+    "two causes": (both(on({1}, compute=2), on({2}, data=1)), 4, {"compute": [1], "data": [2]}),
+    "one slow among slow loaders": (both(on({1}, compute=2), on(None, data=1)), 4, {"compute": [1], "data": []}),
+}
+
+
+@pytest.mark.parametrize("unit", [0.01, 60.0])
+@pytest.mark.parametrize(("slow", "workers", "expected"), SLOWDOWNS.values(), ids=SLOWDOWNS)
+def test_slowdown_gets_its_cause_workers_and_cost(slow, workers, expected, unit):
+    analysis, seconds = train(slow, workers, unit=unit)
+    findings = analysis.overall_findings()
+    assert found(findings) == expected
+    truth = 1 - train(workers=workers, unit=unit)[1] / seconds
+    if slow is SLOWDOWNS["one larger batch"][0]:
+        truth = 0.75 / 2  # The extra samples must still be trained on, by all four.
+    assert sum(finding.cost for finding in findings) == pytest.approx(truth, abs=0.05)
+    assert all(finding.evidence and finding.advice for finding in findings)
+
+
+@pytest.mark.parametrize("workers", [1, 2, 4, 32])
+def test_healthy_runs_have_no_finding(workers):
+    for seed in range(SEED, SEED + 10):
+        analysis, _ = train(workers=workers, steps=60, seed=seed)
+        assert analysis.overall_findings() == analysis.recent_findings() == []
+
+
+def test_steady_work_between_steps_is_no_finding():
+    assert train(on(None, between=0.5))[0].overall_findings() == []
+
+
+def test_unexplained_jitter_blames_nobody():
+    analysis, _ = train(lambda step, worker, rng: {"compute": rng.uniform(0.5, 1.5)}, workers=16)
+    assert found(analysis.overall_findings()) == {"unknown": []}
+
+
+def test_slow_worker_is_told_from_uneven_batches():
+    def slow(step, worker, rng):
+        parts = lengths(step, worker, rng)
+        return parts | {"compute": parts["compute"] + (worker == 1)}
+
+    assert found(train(slow)[0].overall_findings()) == {"compute": [1], "uneven_batches": []}
+
+
+def test_slightly_larger_input_does_not_excuse_a_slow_worker():
+    assert found(train(on({1}, size=65, compute=2))[0].overall_findings()) == {"compute": [1]}
+
+
+def test_findings_are_ranked_by_cost():
+    findings = train(both(on({1}, compute=1.5), on({2}, data=2)))[0].overall_findings()
+    assert [finding.cause for finding in findings] == ["data", "compute"]
+
+
+def test_slow_node_is_named_among_ten_thousand_workers():
+    facts = [WorkerFacts(node=f"gpu-{worker // 8}") for worker in range(10_000)]
+    analysis, _ = train(on(range(56, 64), compute=2), workers=10_000, steps=MIN_STEPS, facts=facts)
+    (finding,) = analysis.recent_findings()
+    assert (finding.cause, finding.workers, finding.node) == ("compute", tuple(range(56, 64)), "gpu-7")
+
+
+def test_heavy_stage_and_slow_worker_of_a_pipeline_are_told_apart():
+    facts = [WorkerFacts(stage=worker // 2) for worker in range(8)]
+    bubble = on(None, exchange=1)
+    (stage,) = train(both(bubble, on({6, 7}, compute=1.6)), workers=8, facts=facts)[0].overall_findings()
+    assert (stage.cause, stage.stage, stage.workers) == ("uneven_stages", 3, (6, 7))
+    assert found(train(both(bubble, on({6}, compute=1.6)), workers=8, facts=facts)[0].overall_findings()) == {
+        "compute": [6]
+    }
+
+
+@pytest.mark.parametrize(
+    ("parts", "cause"),
+    [
+        ({"compute": 1.5}, "compute"),
+        ({"data": 0.5}, "data"),
+        ({"between": 0.5}, "between_steps"),
+        ({"exchange": 0.22}, "communication"),
+    ],
+)
+def test_slowdown_of_all_has_its_start_and_phase(parts, cause):
+    analysis, seconds = train(lambda step, worker, rng: parts if step >= 110 else {}, steps=400)
+    for findings in (analysis.recent_findings(), analysis.overall_findings()):
+        assert found(findings) == {cause: []}
+        assert 110 <= findings[0].since_step <= 130
+        assert f"since step {findings[0].since_step}, " in findings[0].evidence
+    assert analysis.overall_findings()[0].cost == pytest.approx(1 - train()[1] / seconds, abs=0.05)
+
+
+def test_growing_inputs_are_no_slowdown():
+    analysis, _ = train(lambda step, worker, rng: {"size": 128, "compute": 2} if step >= 100 else {})
+    assert analysis.overall_findings() == []
+
+
+def test_recovered_worker_leaves_the_recent_findings_only():
+    steps = 200 + int(1.2 * WINDOW_SECONDS / 0.1)
+    analysis, _ = train(lambda step, worker, rng: {"compute": 2} if worker == 1 and step < 200 else {}, steps=steps)
+    assert analysis.recent_findings() == []
+    assert found(analysis.overall_findings()) == {"compute": [1]}
+
+
+def test_too_few_steps_give_no_finding():
+    assert train(on({1}, compute=9), steps=MIN_STEPS - 1)[0].overall_findings() == []
+    assert found(train(on({1}, compute=9), steps=MIN_STEPS)[0].overall_findings()) == {"compute": [1]}
+
+
+def test_worker_that_nobody_waits_for_costs_only_its_own_share():
+    (finding,) = train(on({1}, compute=2), in_lockstep=False)[0].overall_findings()
+    assert (finding.cause, finding.workers) == ("compute", (1,))
+    assert finding.cost == pytest.approx(0.5 / 4, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("machine", "evidence", "advice"),
+    [
+        (WorkerFacts(throttled=0.8), "the CPU limit throttles it in 80% of", "Raise the pod's CPU limit"),
+        (WorkerFacts(gpu_clock=705, gpu_limits=("heat",)), "the GPU is held at 705 MHz by heat", "cooling"),
+        (WorkerFacts(throttled=0.01), "(2.0 times as long)", "replaceStragglers"),
+    ],
+)
+def test_machine_evidence_changes_the_advice(machine, evidence, advice):
+    (finding,) = train(on({1}, compute=2), workers=2, facts=[WorkerFacts(), machine])[0].overall_findings()
+    assert evidence in finding.evidence
+    assert advice in finding.advice
+
+
+@pytest.mark.parametrize(
+    ("workers", "words"),
+    [
+        ([2], "worker-2"),
+        ([3, 1], "worker-1 and worker-3"),
+        ([0, 1, 3], "worker-0, worker-1 and worker-3"),
+        (range(8, 16), "workers 8-15"),
+        (range(0, 4000, 2), "2,000 workers"),
+    ],
+)
+def test_workers_are_named_in_few_words(workers, words):
+    assert names(workers) == words

@@ -1,0 +1,56 @@
+"""Count how much a step is given to do: its samples, and the elements of its input tensors."""
+
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+
+MAX_DEPTH = 4
+MAX_ITEMS = 256  # Of one list or mapping.
+
+
+def samples_in(batch: Any) -> int:
+    """Return the length of a batch's first part, or 0 if it has none."""
+    while isinstance(batch, tuple | list) and batch:
+        batch = batch[0]
+    if isinstance(batch, Mapping) and batch:
+        batch = next(iter(batch.values()))
+    try:
+        return len(batch)
+    except TypeError:
+        return 0
+
+
+def elements_in(value: Any, depth: int = MAX_DEPTH) -> int:
+    """Return the number of elements in the tensors of a batch, or of a model's arguments. This reads no tensor."""
+    if isinstance(value, torch.Tensor):
+        count = value.numel()
+        return count if type(count) is int else 0  # A tracer's counts are symbolic.
+    if depth and isinstance(value, Mapping | tuple | list):
+        items = value.values() if isinstance(value, Mapping) else value
+        return sum(elements_in(item, depth - 1) for item in islice(items, MAX_ITEMS))
+    return 0
+
+
+class StepLoad:
+    """What the script has received from its loaders since the last step. Only the training thread uses it."""
+
+    def __init__(self) -> None:
+        self._samples = 0
+        self._elements = 0
+
+    def add_samples(self, count: int) -> None:
+        """Count the samples of a batch."""
+        self._samples += count
+
+    def add_input(self, batch: Any) -> None:
+        """Count the elements of a batch that the next step is known to train on."""
+        self._elements += elements_in(batch)
+
+    def end_step(self) -> tuple[int, int]:
+        """Return the samples and the elements of the step that ends."""
+        counts = self._samples, self._elements
+        self._samples = 0
+        self._elements = 0
+        return counts

@@ -1,0 +1,72 @@
+"""The running analysis of a training: the findings for its recent steps, and for all of them."""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+
+from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
+from paceline_core.diagnosis import explanation, what_if
+from paceline_core.diagnosis.baseline import Baseline
+from paceline_core.diagnosis.findings import Finding
+from paceline_core.diagnosis.measurements import Work, WorkerFacts
+from paceline_core.diagnosis.slowdowns import Slowdowns
+from paceline_core.diagnosis.what_if import Losses
+
+WARM_UP_STEPS = 2  # A process's first steps include its start-up, and must not be added.
+MIN_STEPS = MIN_ROUNDS - 2 * WARM_UP_STEPS  # Steps that the baseline learns before any is analyzed.
+MARK_SECONDS = 2.0  # The window of recent steps advances in strides of this much training time.
+
+
+class Analysis:
+    """The analysis of one training. Adding a step takes time and memory in proportion to the workers.
+
+    `facts` describes each rank, and its owner may update it. `in_lockstep` means that each step waits for all workers.
+    """
+
+    def __init__(self, facts: Sequence[WorkerFacts], in_lockstep: bool = True) -> None:
+        self.whole = Losses.empty(len(facts))
+        self._facts = facts
+        self._in_lockstep = in_lockstep
+        self._baseline = Baseline()
+        self._slowdowns = Slowdowns()
+        self._unanalyzed: list[tuple[int, dict[int, dict[int, Work]]]] = []
+        self._marks = deque([self.whole.copy()])  # Earlier values of `whole`. The window starts at the first.
+
+    def add(self, number: int, step: Mapping[int, Work]) -> None:
+        """Add step `number`, with the work of each worker that took part."""
+        stages: dict[int, dict[int, Work]] = {}
+        for worker, work in step.items():
+            stages.setdefault(self._facts[worker].stage, {})[worker] = work
+        self._baseline.learn(stages)
+        self._unanalyzed.append((number, stages))
+        if self.whole.steps + len(self._unanalyzed) >= MIN_STEPS:
+            for each in self._unanalyzed:
+                self._analyze(*each)
+            self._unanalyzed.clear()
+
+    def recent(self) -> Losses:
+        """Return the losses of about the last WINDOW_SECONDS, but of at least MIN_ROUNDS steps."""
+        return self.whole.since(self._marks[0])
+
+    def recent_findings(self) -> list[Finding]:
+        """Return the findings for the recent steps."""
+        slowdown = self._slowdowns.current
+        return explanation.explain(self.recent(), self._facts, {slowdown.cause: slowdown} if slowdown else {})
+
+    def overall_findings(self) -> list[Finding]:
+        """Return the findings for all steps."""
+        return explanation.explain(self.whole, self._facts, self._slowdowns.past)
+
+    def _analyze(self, number: int, stages: Mapping[int, Mapping[int, Work]]) -> None:
+        step = what_if.analyze(stages, self._baseline, self._in_lockstep)
+        whole = self.whole
+        whole.add(step)
+        whole.shared.update(self._slowdowns.add(number, step))
+        marks = self._marks
+        if whole.seconds - marks[-1].seconds >= MARK_SECONDS:
+            marks.append(whole.copy())
+        while (
+            len(marks) > 1
+            and whole.seconds - marks[1].seconds >= WINDOW_SECONDS
+            and whole.steps - marks[1].steps >= MIN_ROUNDS
+        ):
+            marks.popleft()

@@ -1,0 +1,52 @@
+"""The result of the diagnosis, as /status and result.json carry it."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import StrEnum
+
+from paceline_core.number_ranges import ranges
+
+LISTED = 3  # Workers that a sentence names one by one.
+RANGES_LENGTH = 60  # Characters.
+
+
+class Cause(StrEnum):
+    """A reason why steps take longer than they need to."""
+
+    COMPUTE = "compute"
+    DATA = "data"
+    SEND = "send"
+    UNEVEN_BATCHES = "uneven_batches"
+    UNEVEN_STAGES = "uneven_stages"
+    GARBAGE_COLLECTION = "garbage_collection"
+    BETWEEN_STEPS = "between_steps"
+    COMMUNICATION = "communication"
+    SERVER = "server"
+    UNKNOWN = "unknown"
+
+
+# The causes that another machine may not have. The others come from the script, and would follow a worker.
+MACHINE_CAUSES = frozenset({Cause.COMPUTE, Cause.DATA, Cause.SEND, Cause.UNKNOWN})
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One cause of lost time. No second is counted in two findings."""
+
+    cause: Cause
+    workers: tuple[int, ...]  # Empty if no particular worker is at fault.
+    node: str | None  # The node that all of these workers run on.
+    cost: float  # The share of the step time that would be saved without this cause.
+    evidence: str
+    advice: str
+    stage: int | None = None  # The pipeline stage with the most work.
+    since_step: int | None = None  # The step at which all workers became slower than they had been.
+
+
+def names(workers: Collection[int]) -> str:
+    """Name workers in a few words, such as `worker-1 and worker-3` or `workers 8-15`."""
+    if len(workers) <= LISTED:
+        *others, last = (f"worker-{worker}" for worker in sorted(workers))
+        return f"{', '.join(others)} and {last}" if others else last
+    listed = ranges(workers)
+    return f"workers {listed}" if len(listed) <= RANGES_LENGTH else f"{len(workers):,} workers"

@@ -1,0 +1,38 @@
+"""What the diagnosis knows about each worker and its steps."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+
+class Work(NamedTuple):
+    """One worker's step. The first six fields are seconds, and add up to its wall time."""
+
+    compute: float
+    data: float = 0.0  # Waiting for batches.
+    collection: float = 0.0  # Pauses of Python's garbage collector.
+    between: float = 0.0  # The script's own work before the step's first forward pass.
+    link: float = 0.0  # Encoding, sending and receiving.
+    wait: float = 0.0
+    size: float = 0.0  # The number of elements in the model's inputs, or 0 if that is unknown.
+    server: float = 0.0  # Seconds that the slowest server needs for an update.
+
+    @property
+    def own(self) -> float:
+        """Return the seconds in which the worker did not wait for another process."""
+        return self.compute + self.data + self.collection + self.between + self.link
+
+    @property
+    def wall(self) -> float:
+        """Return the step's duration."""
+        return self.own + self.wait
+
+
+@dataclass(frozen=True)
+class WorkerFacts:
+    """Where a worker runs, and what its machine reports. None means that a value cannot be read."""
+
+    node: str | None = None
+    stage: int = 0  # Its pipeline stage.
+    throttled: float | None = None  # The share of recent scheduling periods in which it reached its CPU limit.
+    gpu_clock: int | None = None  # MHz.
+    gpu_limits: tuple[str, ...] = ()  # Why the GPU's clock is held down.

@@ -1,0 +1,171 @@
+"""Divide a step's lost time among its causes and the workers that have them.
+
+In the ideal step no worker waits for data or for the garbage collector, all stages and inputs are equally large, and
+every worker is as fast as the healthy ones. A worker is *late* by how much longer its own work took than that.
+"""
+
+import operator
+import statistics
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from paceline_core.diagnosis.baseline import Baseline, lower_quartile
+from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.measurements import Work
+
+# The causes that can make one worker later than another.
+PER_WORKER = (
+    Cause.COMPUTE,
+    Cause.DATA,
+    Cause.SEND,
+    Cause.UNEVEN_BATCHES,
+    Cause.UNEVEN_STAGES,
+    Cause.GARBAGE_COLLECTION,
+    Cause.BETWEEN_STEPS,
+)
+
+
+class StepLosses(NamedTuple):
+    """The analysis of one step, in seconds. Each list has one value for each of `workers`."""
+
+    seconds: float
+    workers: list[int]
+    excess: dict[Cause, list[float]]  # How much longer each worker took. It is negative where a worker was faster.
+    lost: dict[Cause, list[float]]  # How much of the step each worker's excess cost.
+    shared: dict[Cause, float]  # What all workers lost alike.
+    routine: dict[Cause, float]  # The compute time and the time between steps of the ideal step.
+    size: float  # The mean input size.
+
+
+def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_lockstep: bool) -> StepLosses:
+    """Analyze a step that `baseline` has learned. `stages` holds the work of each pipeline stage's workers.
+
+    In lockstep, the step lasts until the latest worker is done. Otherwise, each worker loses only its own time, and
+    the step is the time in which the workers make one step each on average.
+    """
+    workers = [worker for step in stages.values() for worker in step]
+    works = [work for step in stages.values() for work in step.values()]
+    excess, compute = _compute_excess(stages, baseline)
+    link = lower_quartile(work.link for work in works)
+    between = baseline.between
+    excess[Cause.SEND] = [work.link - link for work in works]
+    shared = {}
+    for cause, values in (
+        (Cause.DATA, [work.data for work in works]),
+        (Cause.GARBAGE_COLLECTION, [work.collection for work in works]),
+        (Cause.BETWEEN_STEPS, [work.between - between for work in works]),
+    ):
+        shared[cause] = least = max(0.0, min(values))
+        excess[cause] = [value - least for value in values]
+    late = [sum(parts, 0.0) for parts in zip(*excess.values(), strict=True)]
+    if in_lockstep:
+        seconds = statistics.fmean(work.wall for work in works)
+        costs = _shares_of_delay(late)
+        exchange = link + seconds - max(work.own for work in works)
+    else:
+        seconds = statistics.harmonic_mean([work.wall for work in works])
+        costs = [max(0.0, own) / work.wall * seconds / len(works) for own, work in zip(late, works, strict=True)]
+        exchange = link + min(work.wait for work in works)
+    if len(stages) == 1:  # A pipeline's stages also wait for it to fill and to drain.
+        shared[Cause.SERVER] = min(max(0.0, exchange), statistics.median(work.server for work in works))
+        shared[Cause.COMMUNICATION] = exchange - shared[Cause.SERVER]
+    routine = {Cause.COMPUTE: compute, Cause.BETWEEN_STEPS: between}
+    size = statistics.fmean(work.size for work in works)
+    return StepLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size)
+
+
+def _compute_excess(
+    stages: Mapping[int, Mapping[int, Work]], baseline: Baseline
+) -> tuple[dict[Cause, list[float]], float]:
+    """Return how the input, the stage and the worker's speed each lengthened its compute time, and the ideal time."""
+    batches: list[float] = []
+    speeds: list[float] = []
+    usual: list[float] = []
+    for stage, step in stages.items():
+        effects = baseline.stages[stage].size_effects(step)
+        computes = {worker: work.compute - effects[worker] for worker, work in step.items()}
+        healthy = baseline.stages[stage].usual(computes)
+        batches += effects.values()
+        speeds += [seconds - healthy for seconds in computes.values()]
+        usual += [healthy] * len(step)
+    ideal = statistics.fmean(usual)
+    heavy = [seconds - ideal if len(stages) > 1 else 0.0 for seconds in usual]
+    return {Cause.COMPUTE: speeds, Cause.UNEVEN_BATCHES: batches, Cause.UNEVEN_STAGES: heavy}, ideal
+
+
+def _shares_of_delay(late: list[float]) -> list[float]:
+    """Divide the latest worker's delay: each moment is shared equally by the workers that were still busy in it.
+
+    These are the Shapley values. Two equally slow workers each cost half, although curing one alone saves nothing.
+    """
+    shares = [0.0] * len(late)
+    order = sorted((index for index, seconds in enumerate(late) if seconds > 0), key=late.__getitem__)
+    share = 0.0
+    before = 0.0
+    for position, index in enumerate(order):
+        share += (late[index] - before) / (len(order) - position)
+        shares[index] = share
+        before = late[index]
+    return shares
+
+
+def _by_cause(costs: list[float], excess: Mapping[Cause, list[float]]) -> dict[Cause, list[float]]:
+    """Divide each worker's cost among the causes that made it late, in proportion to their excess."""
+    positive = {cause: [value if value > 0 else 0.0 for value in values] for cause, values in excess.items()}
+    totals = map(sum, zip(*positive.values(), strict=True))
+    factors = [cost / total if total else 0.0 for cost, total in zip(costs, totals, strict=True)]
+    return {cause: list(map(operator.mul, values, factors)) for cause, values in positive.items()}
+
+
+@dataclass
+class Losses:
+    """The sum of many steps' `StepLosses`. The lists are indexed by rank."""
+
+    excess: dict[Cause, list[float]]
+    squares: dict[Cause, list[float]]  # Of the excess, to tell a slow worker from chance.
+    lost: dict[Cause, list[float]]
+    shared: Counter[Cause] = field(default_factory=Counter)
+    compute: float = 0.0  # The ideal compute time.
+    seconds: float = 0.0
+    steps: int = 0
+
+    @classmethod
+    def empty(cls, world_size: int) -> "Losses":
+        """Return the sum of no steps."""
+        excess, squares, lost = ({cause: [0.0] * world_size for cause in PER_WORKER} for _ in range(3))
+        return cls(excess, squares, lost)
+
+    def add(self, step: StepLosses) -> None:
+        """Add a step."""
+        for cause, values in step.excess.items():
+            excess, squares, lost = self.excess[cause], self.squares[cause], self.lost[cause]
+            for worker, value, cost in zip(step.workers, values, step.lost[cause], strict=True):
+                if value:
+                    excess[worker] += value
+                    squares[worker] += value * value
+                    lost[worker] += cost
+        self.shared.update(step.shared)
+        self.compute += step.routine[Cause.COMPUTE]
+        self.seconds += step.seconds
+        self.steps += 1
+
+    def since(self, earlier: "Losses") -> "Losses":
+        """Return the sum of the steps that were added after `earlier` was copied."""
+        excess, squares, lost = (
+            {cause: list(map(operator.sub, now[cause], then[cause])) for cause in PER_WORKER}
+            for now, then in ((self.excess, earlier.excess), (self.squares, earlier.squares), (self.lost, earlier.lost))
+        )
+        shared = self.shared.copy()
+        shared.subtract(earlier.shared)
+        totals = self.compute - earlier.compute, self.seconds - earlier.seconds, self.steps - earlier.steps
+        return Losses(excess, squares, lost, shared, *totals)
+
+    def copy(self) -> "Losses":
+        """Return a copy that later steps do not change."""
+        excess, squares, lost = (
+            {cause: values.copy() for cause, values in table.items()}
+            for table in (self.excess, self.squares, self.lost)
+        )
+        return Losses(excess, squares, lost, self.shared.copy(), self.compute, self.seconds, self.steps)
