@@ -22,6 +22,7 @@ from paceline.backends.parameter_server.server.sequencer import arrivals_file
 from paceline.model import merged_weights, weight_files
 from paceline.telemetry.server import step_log
 from paceline.telemetry.worker.reporter import PERIOD_SECONDS
+from paceline.transport import retries
 from paceline_core.knobs import Knobs
 from paceline_core.launch import Role
 from paceline_core.strategies import STRATEGIES
@@ -163,6 +164,13 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     for level in PERIOD_SECONDS:
         monkeypatch.setitem(PERIOD_SECONDS, level, GRACE / 10)
+
+
+@pytest.fixture(autouse=True)
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the backoff as much as the retry timeout. Otherwise six cuts in a row would use that up."""
+    for name in ("FIRST_PAUSE_SECONDS", "LONGEST_PAUSE_SECONDS", "STABLE_SECONDS"):
+        monkeypatch.setattr(retries, name, getattr(retries, name) * GRACE / Timeouts().retry)
 
 
 def a_case(rng: random.Random) -> Case:
