@@ -9,9 +9,9 @@ from pathlib import Path
 
 from benchmarks import (
     attacks,
-    attribution,
     chaos,
     cost,
+    diagnosis,
     encoded_loss,
     goodput,
     hostile_input,
@@ -53,7 +53,7 @@ PARTS = {
     "transport cost": transport_cost,
     "cost": cost,
     "observing": observing,
-    "attribution": attribution,
+    "diagnosis": diagnosis,
     "watching": watching,
     "scale": scale,
     "many workers": many_workers,

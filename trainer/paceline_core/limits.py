@@ -4,6 +4,8 @@ SAME_ORDER_SECONDS = 1.0  # A signal that repeats this soon belongs to the same 
 # The smaller of these two margins of the grace period is reserved for exiting.
 MARGIN_SECONDS = 3.0
 MARGIN_SHARE = 0.2
+# NCCL aborts a waiting process at its timeout, so the coordinator gets this long to name the hanging worker first.
+ABORT_DELAY_SECONDS = 30
 START = "spec.runPolicy.startTimeoutSeconds"
 STEP = "spec.gradients.timeoutSeconds"
 

@@ -2705,6 +2705,32 @@ spec:
                 additionalProperties:
                   type: number
                   description: A value.
+              findings:
+                type: array
+                description: The most costly causes of lost time in recent steps, or finally in all steps.
+                items:
+                  type: object
+                  description: One cause of lost time.
+                  properties:
+                    cause:
+                      type: string
+                      description: One of compute, data, send, uneven_batches, uneven_stages, garbage_collection, between_steps,
+                        communication, server, unknown.
+                    workers:
+                      type: string
+                      description: The workers at fault, if particular ones are.
+                    node:
+                      type: string
+                      description: The node that all of them run on.
+                    cost:
+                      type: number
+                      description: The share of the step time that would be saved without this cause.
+                    evidence:
+                      type: string
+                      description: What was measured.
+                    advice:
+                      type: string
+                      description: What to do.
               slowestWorker:
                 type: string
                 description: The worker that makes the others wait; in Asynchronous, BackupWorkers, StaleSynchronous, Ringmaster,

@@ -90,7 +90,6 @@ class TrainingProgress:
     reported: Mapping[str, float] | None = None
     straggler: Straggler | None = None
     slow_worker: SlowWorker | None = None
-    findings: tuple[FindingReport, ...] = ()  # Older trainers report none.
     advice: Advice | None = None
     training: bool = False  # All workers have joined.
     checkpoint: CheckpointReport | None = None
@@ -102,6 +101,7 @@ class TrainingProgress:
     stall: str | None = None  # Who makes no progress, and where. Older trainers do not report it.
     hung: frozenset[int] = frozenset()  # Ranks that cause the stall.
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
+    findings: tuple[FindingReport, ...] = ()  # Older trainers report none.
 
     @property
     def slowest_rank(self) -> int | None:

@@ -18,6 +18,7 @@ from paceline._torch import (
     ddp,
     grad_scaler,
     introspection,
+    loader_hook,
     module_hooks,
     optimizer_hooks,
     process_groups,
@@ -48,6 +49,10 @@ def an_optimizer(kind=torch.optim.SGD):
         *process_groups.REBUILD_APIS,
         *module_hooks.SKIP_FRAME_APIS,
         collective_waits.GROUPS,
+        loader_hook.LOADER_ITERATOR,
+        "torch.cuda:Stream.wait_event",
+        "torch.distributed.distributed_c10d:_get_default_timeout",
+        "torch.distributed.pipelining.stage:_PipelineStageBase",
         *(f"{owner}.{name}" for owner, names in collective_waits.WAITS.items() for name in names),
         "torch:Tensor._version",
         "torch:_foreach_copy_",
@@ -58,6 +63,23 @@ def an_optimizer(kind=torch.optim.SGD):
 )
 def test_this_torch_has_the_private_api(name):
     assert compat.find(name) is not None
+
+
+def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):
+    monkeypatch.setattr(collective_waits, "ON_DEVICE", ("gloo",))
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        group = dist.new_group([0])
+        calls = []
+        collective_waits.observe_synchronous(lambda: not calls.append("begin"), lambda: calls.append("end"))
+        before = collective_waits.nccl_operation_counts()
+        dist.all_reduce(torch.ones(1), group=group)
+        dist.all_reduce(torch.ones(1), group=group, async_op=True).wait()
+        after = collective_waits.nccl_operation_counts()
+        assert sorted(after[key] - before[key] for key in after) == [0, 2]
+        assert calls == (["begin", "end"] if hasattr(group, "register_pre_hook") else [])
+    finally:
+        dist.destroy_process_group()
 
 
 def test_collective_count_and_ddp_join_are_observable():
@@ -246,4 +268,4 @@ def test_modules_that_block_on_collectives_exist():
     root = Path(torch.__file__).parents[1]
     assert all((root / name).is_file() for name in thread_stacks.COLLECTIVES)
     assert thread_stacks.is_collective(dist.distributed_c10d.__file__)
-    assert collective_waits.nccl_operation_count() is None
+    assert collective_waits.nccl_operation_counts() is None

@@ -59,7 +59,15 @@ VERDICTS = {  # The reports, the number of workers, and the hung ones: () if tha
     "all wait": ([WAITS, WAITS], 2, ()),
     "the only one that may not wait": ([WAITS, UNKNOWN], 2, (1,)),
     "either may wait": ([WAITS, UNKNOWN, UNKNOWN], 3, ()),
-    "behind in NCCL": ([replace(UNKNOWN, collectives=count) for count in (8, 7, 8)], 3, (1,)),
+    "behind in NCCL": ([replace(UNKNOWN, collectives={"0": count}) for count in (8, 7, 8)], 3, (1,)),
+    "behind in a mesh": (
+        [
+            replace(UNKNOWN, collectives={"0": 1, f"row {rank // 2}": row, f"column {rank % 2}": column})
+            for rank, (row, column) in enumerate([(9, 5), (9, 5), (9, 4), (8, 4)])
+        ],
+        4,
+        (3,),
+    ),
 }
 
 

@@ -134,6 +134,62 @@ def test_server_mode_worker_reports_accelerator_times(run):
         assert medians(outcome, 0, index) == truth(kind, 0, wait=0, apply=0), kind
 
 
+# FSDP2 runs its collectives in side streams, and makes the computing stream wait for their events.
+SHARDED = f"""
+import torch, torch.distributed as dist
+torch.sim.skip_waits()
+torch.sim.collective_seconds = {COLLECTIVE}
+dist.init_process_group("simccl")
+slowness = 1 + dist.get_rank()
+side, shard = torch.sim.Stream(), torch.ones(2, device="sim")
+
+def collective():
+    side.wait_stream(torch.sim.current_stream())
+    with torch.sim.stream(side):
+        dist.all_reduce(shard)
+        return side.record_event()
+
+class Layer(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x):
+        torch.sim.work({FORWARD} * slowness)
+        torch.sim.current_stream().wait_event(collective())  # The next layer's all-gather.
+        return x.clone()
+    @staticmethod
+    def backward(context, gradient):
+        torch.sim.work({BACKWARD} * slowness)
+        torch.sim.current_stream().wait_event(collective())  # The last reduce-scatter.
+        return gradient
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return Layer.apply(super().forward(x))
+
+model = Model(2, 2).to("sim")
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+for _ in range({4 * STEPS}):
+    model(torch.ones(2, device="sim")).sum().backward()
+    optimizer.step()
+"""
+
+
+def test_waits_of_a_sharded_models_stream_name_the_slow_worker(run):
+    outcome = run(SHARDED, strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    for worker, lead in enumerate((1, 0)):
+        expected = {
+            "forward": FORWARD * (1 + worker),
+            "backward": BACKWARD * (1 + worker),
+            "wait": lead * (FORWARD + BACKWARD) + 2 * COLLECTIVE,
+            "latency": lead * BACKWARD + COLLECTIVE,
+        }
+        measured = medians(outcome, worker, index=1)
+        assert {name: measured[name] for name in expected} == pytest.approx(expected, rel=0.05)
+    (finding,) = outcome.result["findings"]
+    assert (finding["cause"], finding["workers"]) == ("compute", [1])
+    assert finding["cost"] == pytest.approx((FORWARD + BACKWARD) / measured["wall"], abs=0.05)
+
+
 SLOW_DEVICE = """
 import torch, paceline
 model = torch.nn.Linear(2, 2).to("sim")

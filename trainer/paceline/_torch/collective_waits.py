@@ -1,26 +1,31 @@
 """Observe where a script blocks on a collective, and whether it communicates at all.
 
-A process group's public hooks report when a collective is issued, but not how long the caller then blocks. The three
-methods through which Python code blocks are therefore wrapped. Waits within compiled graphs are not seen, and neither
-are those of NCCL, which blocks a stream instead of the caller.
+A process group's public hooks report when a collective is issued, but not how long the caller then blocks. The methods
+through which Python code blocks are therefore wrapped, as is the one through which FSDP2 makes a stream wait. Waits
+within compiled graphs are not seen.
 """
 
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from paceline._torch import compat
+from paceline._torch.module_hooks import never_compiled
 from paceline._torch.process_groups import C10D
 
 # The classes and their blocking methods. FSDP2 and plain collectives use the first, and DTensor the second.
 WAITS = {
     "torch.distributed:Work": ("wait",),
     "torch.distributed._functional_collectives:AsyncCollectiveTensor": ("wait", "trigger_wait"),
+    "torch.nn.parallel:DistributedDataParallel": ("_sync_buffers",),  # It precedes each forward pass.
 }
-ON_DEVICE = ("nccl", "cuda:nccl", "xccl", "xpu:xccl")
+ON_DEVICE = ("nccl", "xccl")
+HOOK_ID = 0x70616365  # Any number that no other hook of a process group has.
 GROUPS = f"{C10D}:_world"
 
 
@@ -30,16 +35,44 @@ def observe(begin: Callable[[], bool], end: Callable[[], None]) -> None:
         for name in names:
             method = compat.optional(f"{owner}.{name}", "waits in FSDP and tensor parallelism are not measured")
             if method is not None:
-                setattr(compat.find(owner), name, _observed(method, begin, end))
+                setattr(compat.find(owner), name, _observed(method, lambda _: begin(), end))
 
 
-def _observed(method: Callable[..., Any], begin: Callable[[], bool], end: Callable[[], None]) -> Callable[..., Any]:
+def observe_streams(stream_class: Any, begin: Callable[[Any], bool], end: Callable[[], None]) -> None:
+    """Call `begin` with a stream before it is made to wait for another, and `end` after it if that returned True."""
+    with suppress(TypeError):  # The class of another vendor may be closed to changes.
+        stream_class.wait_event = _observed(stream_class.wait_event, begin, end)
+
+
+def observe_synchronous(begin: Callable[[], bool], end: Callable[[], None]) -> None:
+    """Call `begin` and `end` in the same way around the existing groups' synchronous collectives, if torch has hooks.
+
+    On a device, those run in the current stream, and return nothing to wait for.
+    """
+    begun = set[int]()
+
+    def before(operation: Any) -> None:
+        if not operation.async_op and begin():
+            begun.add(threading.get_ident())
+
+    def after(_: Any) -> None:
+        if threading.get_ident() in begun:
+            begun.remove(threading.get_ident())
+            end()
+
+    for group in _groups():
+        if hasattr(group, "register_pre_hook"):
+            group.register_pre_hook(HOOK_ID, never_compiled(before))
+            group.register_post_hook(HOOK_ID, never_compiled(after))
+
+
+def _observed(method: Callable[..., Any], begin: Callable[[Any], bool], end: Callable[[], None]) -> Callable[..., Any]:
     @wraps(method)
-    def wait(*arguments: Any, **keywords: Any) -> Any:
-        if torch.compiler.is_compiling() or not begin():
-            return method(*arguments, **keywords)
+    def wait(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        if torch.compiler.is_compiling() or not begin(self):
+            return method(self, *arguments, **keywords)
         try:
-            return method(*arguments, **keywords)
+            return method(self, *arguments, **keywords)
         finally:
             end()
 
@@ -54,10 +87,19 @@ def operation_count() -> int | None:
     return None
 
 
-def nccl_operation_count() -> int | None:
-    """Return the number of collectives that the default group has issued, or None unless they all run on a device."""
-    with suppress(AttributeError, RuntimeError, ValueError):
-        group: Any = torch.distributed.group.WORLD
-        if group is not None and torch.distributed.get_backend(group) in ON_DEVICE:
-            return int(group._get_sequence_number_for_group())
-    return None
+def nccl_operation_counts() -> dict[str, int] | None:
+    """Return the number of collectives that each group on a device has issued, or None if there is no such group.
+
+    A group has the same key on all of its members.
+    """
+    counts = {}
+    for group in _groups():
+        with suppress(AttributeError, KeyError, RuntimeError, ValueError):
+            if any(name in str(dist.get_backend_config(group)) for name in ON_DEVICE):
+                key = f"{group.group_name}/{min(dist.get_process_group_ranks(group))}"
+                counts[key] = int(group._get_sequence_number_for_group())
+    return counts or None
+
+
+def _groups() -> list[Any]:
+    return list(getattr(compat.find(GROUPS), "pg_map", ()))

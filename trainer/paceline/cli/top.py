@@ -137,5 +137,5 @@ def _findings(status: Status, ended: bool) -> Iterator[Text]:
         if advice:
             yield Text(f"  {advice}")
     # During a stall the straggler is unknown, so do not claim that there is none.
-    if not found and (ended or not status.is_stalled):
+    if formatting.may_say_nobody(found, status.strategy) and (ended or not status.is_stalled):
         yield Text(formatting.nobody(status.strategy, len(status.workers), status.rounds, past=ended))

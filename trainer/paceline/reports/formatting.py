@@ -141,10 +141,10 @@ def diagnosis(
     for finding in findings:
         text = f"{finding.evidence}; it cost{'' if past else 's'} {finding.cost:.0%} of the step time"
         if finding.workers:
-            subject = names(finding.workers) + (f" on node {finding.node}" if finding.node else "")
+            node = f" (node {finding.node})" if finding.node else ""
             verb = VERBS[waits][2 if past else len(finding.workers) > 1]
             since = _since(verdict) if verdict and verdict.worker in finding.workers and not past else ""
-            text = f"{subject} {verb}{since}: {text}"
+            text = f"{names(finding.workers)} {verb}{since}{node}: {text}"
         described.append(Diagnosed(text, finding.advice))
     return described
 
@@ -183,6 +183,11 @@ def has_no_straggler(strategy: str, workers: int, rounds: int) -> bool:
     """
     knobs = modes.mode(strategy).knobs
     return workers == 1 or (rounds >= MIN_ROUNDS if knobs.waits_for_all else not knobs.waits_for_some)
+
+
+def may_say_nobody(found: Sequence[Diagnosed], strategy: str) -> bool:
+    """Return False if the workers wait for each other and lose time, so that `nobody` could mislead."""
+    return not found or not modes.mode(strategy).knobs.waits_for_all
 
 
 def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:

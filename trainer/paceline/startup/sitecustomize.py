@@ -17,6 +17,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
 from functools import partial, wraps
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
@@ -104,6 +105,7 @@ def _with_our_rendezvous(run: Run) -> Run:
         if IN_RING:
             _measure(module.DistributedDataParallel)
             _allow_init_after_distribute(sys.modules["torch.distributed"])
+            _outlast_stall_limit(sys.modules["torch.distributed.distributed_c10d"])
         # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
         handlers = getattr(sys.modules["torch.distributed.rendezvous"], "_rendezvous_handlers", None)
         if handlers is None:
@@ -198,14 +200,15 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
         return
     _joining.append(url)
     training = _training()
+    timeout = None if isinstance(options.get("timeout"), _DefaultTimeout) else options.get("timeout")
     has_own_port = url.startswith("env:") and os.environ.get("MASTER_PORT") != COORDINATOR.rpartition(":")[2]
     if is_spawned and has_own_port and training.launch.world_size == 1:
         # The only worker's children form their own group, and the first of them is measured.
         if rank == 0:
-            training.torch_store(options.get("timeout"))
+            training.torch_store(timeout)
         yield from original(url, **options)
         return
-    store = training.torch_store(options.get("timeout"), rank, world_size)
+    store = training.torch_store(timeout, rank, world_size)
     yield store, training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
 
@@ -242,6 +245,27 @@ def _allow_init_after_distribute(dist: Any) -> None:
             original(*arguments, **keywords)
 
     dist.init_process_group = init_process_group
+
+
+class _DefaultTimeout(timedelta):
+    """A process group's timeout that the script has not chosen."""
+
+
+def _outlast_stall_limit(c10d: Any) -> None:
+    """Raise torch's default timeouts, so that a hanging worker is named before NCCL aborts those that wait for it."""
+    original = getattr(c10d, "_get_default_timeout", None)
+    if original is None:
+        return
+
+    def default_timeout(*arguments: Any, **keywords: Any) -> timedelta:
+        from paceline_core.launch import Launch
+        from paceline_core.limits import ABORT_DELAY_SECONDS
+
+        launch = Launch.from_environment(os.environ)
+        least = launch.step_limit + ABORT_DELAY_SECONDS if launch else 0.0
+        return _DefaultTimeout(seconds=max(least, original(*arguments, **keywords).total_seconds()))
+
+    c10d._get_default_timeout = default_timeout
 
 
 def _replace_launcher() -> None:

@@ -1,6 +1,5 @@
 """The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
-import time
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -8,7 +7,6 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline._torch import autograd
@@ -51,7 +49,6 @@ TRAINED_ALONE = (
     "wrap the model in DistributedDataParallel, shard it with fully_shard, or all-reduce its gradients. On CPUs, "
     "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
 )
-TORCHS_TIMEOUTS = default_pg_timeout, default_pg_nccl_timeout  # Any other is the script's own choice.
 NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold different parts of the model.
 
 
@@ -59,14 +56,15 @@ class NativeBackend(Backend):
     """One worker of a torch.distributed script.
 
     Measuring starts with the first DDP model, or else with the first optimizer step. Steps are those of the optimizers
-    that update the same parameters. `miscount` says how the script's rank or world size differs from the launch's.
+    that update the same parameters. `timeout` is the script's own choice, if it made one. `miscount` says how the
+    script's rank or world size differs from the launch's.
     """
 
     def __init__(self, context: WorkerContext, timeout: timedelta | None, miscount: str | None = None) -> None:
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
-        if timeout and timeout not in TORCHS_TIMEOUTS and timeout.total_seconds() > self.launch.step_limit:
+        if timeout and timeout.total_seconds() > self.launch.step_limit:
             self._store.allow_waits(timeout)
         self._miscount = miscount
         if miscount is not None:
@@ -173,7 +171,7 @@ class NativeBackend(Backend):
         self._member = member
         telemetry.clock.end_step()  # The script's setup is not part of its first step.
         if parameters:
-            self._waits = CollectiveWaits(telemetry.clock, member.waiting)
+            self._waits = CollectiveWaits(telemetry.clock, member.waiting, observer.device)
             TimedLoaders(telemetry)
         return member
 
@@ -195,10 +193,7 @@ class NativeBackend(Backend):
             self._member.waiting.begin()
             autograd.after_backward(self._member.waiting.end)
         else:  # The gradients were reduced during backward, and those waits count as latency.
-            clock = self.telemetry.clock
-            clock.gradient_ready(time.perf_counter() - clock.waited)
-            clock.stamp_gradients(before=clock.waited)
-            clock.enter("other")
+            self.telemetry.clock.gradients_reduced()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not self._is_measured():

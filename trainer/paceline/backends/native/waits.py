@@ -2,24 +2,37 @@
 
 import threading
 import time
+from typing import Any
+
+import torch
 
 from paceline._torch import collective_waits
+from paceline._torch import device as devices
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.wait_time import Waiting
 
 
 class CollectiveWaits:
-    """The training thread's waits for collectives. `has_communicated` is True once one ran between two steps."""
+    """A script's waits for collectives. `has_communicated` is True once one ran between two steps.
 
-    def __init__(self, clock: PhaseClock, waiting: Waiting) -> None:
+    On the CPU, the training thread waits. On a device, its stream does, and autograd's thread gives that stream work
+    too while the training thread is inside backward().
+    """
+
+    def __init__(self, clock: PhaseClock, waiting: Waiting, device: torch.device) -> None:
         self.has_communicated = False
         self._clock = clock
         self._waiting = waiting
+        self._device = device
         self._thread = threading.get_ident()
         self._began = 0.0
         self._has_waited = False
         self._operations = collective_waits.operation_count()
         collective_waits.observe(self._begin, self._end)
+        if clock.is_on_device:
+            self._stream = devices.module(device).current_stream(device)
+            collective_waits.observe_streams(devices.module(device).Stream, self._begin_on, clock.end_device_wait)
+            collective_waits.observe_synchronous(self._begin_on, clock.end_device_wait)
 
     def step_ended(self) -> None:
         """Check whether any process group was used since the first step."""
@@ -28,13 +41,23 @@ class CollectiveWaits:
             self.has_communicated = self._has_waited or operations is None or operations != self._operations
 
     def _begin(self) -> bool:
-        if self._waiting.active or threading.get_ident() != self._thread:
+        if self._waiting.active:
+            return False
+        if not (self._begin_on() if self._clock.is_on_device else threading.get_ident() == self._thread):
             return False
         self._waiting.mark(True)
         self._began = time.perf_counter()
         return True
 
     def _end(self) -> None:
-        self._clock.add_wait(time.perf_counter() - self._began)
+        if self._clock.is_on_device:
+            self._clock.end_device_wait()
+        else:
+            self._clock.add_wait(time.perf_counter() - self._began)
         self._waiting.mark(False)
         self._has_waited = True
+
+    def _begin_on(self, stream: Any = None) -> bool:
+        """Start a wait of `stream`, by default the current one, if that is the stream on which the model computes."""
+        current = devices.module(self._device).current_stream(self._device)
+        return current == self._stream and stream in (None, current) and self._clock.begin_device_wait()

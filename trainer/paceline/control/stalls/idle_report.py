@@ -10,6 +10,9 @@ from paceline.transport.messages import Message, parse
 from paceline_core.errors import ProtocolError
 
 MAX_NUMBER = 2**53
+MAX_GROUPS = 256
+GroupKey = Annotated[str, msgspec.Meta(max_length=200)]
+Issued = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
@@ -22,8 +25,8 @@ class IdleReport(Message, frozen=True, omit_defaults=False):
     waiting: bool | None  # It waits for other processes. None means unknown.
     native: bool = False  # Its script uses torch.distributed itself, or its ring waits on a device.
     frozen: bool = False  # No Python thread runs, because a call holds the GIL or the process is stopped.
-    # Issued on the default group, if that is NCCL, whose waits are invisible.
-    collectives: Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)] | None = None
+    # Issued on each of its NCCL groups, whose waits are invisible.
+    collectives: Annotated[dict[GroupKey, Issued], msgspec.Meta(max_length=MAX_GROUPS)] | None = None
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> "IdleReport":

@@ -10,13 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from paceline._torch import collective_waits, thread_stacks
 from paceline.control.own_process import OwnProcess
 from paceline.control.stalls import own_stacks, watchdog
-from paceline.control.stalls.idle_report import IdleReport
+from paceline.control.stalls.idle_report import MAX_GROUPS, IdleReport
 from paceline.control.stalls.stacks import Stacks
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import to_json
@@ -155,9 +156,10 @@ class ProgressWatch:
 
     def _report(self, idle: float, still: float, frames: list[thread_stacks.Frame], stacks: Stacks) -> IdleReport:
         waiting = own_stacks.is_waiting(frames, self._has_hidden_waits)
-        issued = collective_waits.nccl_operation_count()
+        issued = collective_waits.nccl_operation_counts()
         if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
             waiting = True
         elif issued is not None and not waiting:  # With NCCL, any line that reads a tensor may be waiting.
             waiting = None
-        return IdleReport(idle, still, stacks, waiting, self._has_hidden_waits, collectives=issued)
+        counts = issued and dict(islice(issued.items(), MAX_GROUPS))
+        return IdleReport(idle, still, stacks, waiting, self._has_hidden_waits, collectives=counts)

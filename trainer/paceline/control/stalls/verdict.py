@@ -69,7 +69,11 @@ def find(reports: Mapping[int, IdleReport], present: int, limit: float, awaits_r
 
 
 def _waiting(reports: Mapping[int, IdleReport]) -> set[int]:
-    """Return the workers that are blocked on others, or have issued a collective that another has not."""
-    counts = {worker: report.collectives for worker, report in reports.items() if report.collectives is not None}
-    least = min(counts.values(), default=0)
-    return {worker for worker, report in reports.items() if report.waiting or counts.get(worker, 0) > least}
+    """Return the workers that are blocked on others, or have issued a collective that another of its group has not."""
+    counts = {worker: report.collectives or {} for worker, report in reports.items()}
+    least: dict[str, int] = {}
+    for issued in counts.values():
+        for group, count in issued.items():
+            least[group] = min(count, least.get(group, count))
+    ahead = {worker for worker, issued in counts.items() if any(n > least[group] for group, n in issued.items())}
+    return ahead | {worker for worker, report in reports.items() if report.waiting}

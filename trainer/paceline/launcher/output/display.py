@@ -264,7 +264,7 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
     for statement, advice in found:
         lines += [statement, f"  {advice}"] if advice else [statement]
-    if not found and result["result"] == "Succeeded":
+    if formatting.may_say_nobody(found, result["strategy"]) and result["result"] == "Succeeded":
         workers = result["workers"]
         rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
         lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))

@@ -2,11 +2,22 @@
 
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from paceline.telemetry.reported_step import BETWEEN
 from paceline.telemetry.worker.device_timeline import DeviceTimeline, Stamp
+
+MAX_DEVICE_WAITS = 10_000  # In one step, which may include a long evaluation. Each holds two events.
+
+
+class DeviceWait(NamedTuple):
+    """A stretch in which the device's stream waited for another, within the step's phase number `mark`."""
+
+    mark: int
+    begin: Stamp
+    end: Stamp
 
 
 class DeviceMarks(NamedTuple):
@@ -15,6 +26,8 @@ class DeviceMarks(NamedTuple):
     timeline: DeviceTimeline
     stamps: Sequence[Stamp]
     ready: Stamp | None
+    waits: Sequence[DeviceWait] = ()
+    reduced_in: int | None = None  # The index of the phase whose waits belong to the gradient latency.
 
     def is_finished(self) -> bool:
         """Return True if the device has finished the step."""
@@ -29,7 +42,16 @@ class DeviceMarks(NamedTuple):
         """Return the seconds from the last gradient to the end of the finished step, or None without a gradient."""
         if self.ready is None:
             return None
-        return max(0.0, float(self.ready.event.elapsed_time(self.stamps[-1].event)) / 1e3 + self.ready.before)
+        waited = 0.0 if self.reduced_in is None else self.waited(self.reduced_in)[self.reduced_in]
+        return max(0.0, float(self.ready.event.elapsed_time(self.stamps[-1].event)) / 1e3 + self.ready.before + waited)
+
+    def waited(self, only: int | None = None) -> dict[int, float]:
+        """Return the seconds that the stream waited within each phase of the finished step, or within `only` one."""
+        seconds = defaultdict[int, float](float)
+        for mark, begin, end in self.waits:
+            if only in (None, mark):
+                seconds[mark] += float(begin.event.elapsed_time(end.event)) / 1e3
+        return seconds
 
     def _all(self) -> list[Stamp]:
         return [*reversed(self.stamps), *([self.ready] if self.ready else [])]
@@ -71,7 +93,13 @@ class Step(NamedTuple):
         if self.device is None:
             return self
         *starts, end = self.device.timeline.host_times(self.device.stamps)
-        return Step([(phase, start) for (phase, _), start in zip(self.marks, starts, strict=True)], end)
+        waited = self.device.waited()
+        marks = []
+        for index, ((phase, _), start, stop) in enumerate(zip(self.marks, starts, [*starts[1:], end], strict=True)):
+            marks.append((phase, start))
+            if waited[index] > 0:  # As on the host, a phase's waits become one `wait` at its end.
+                marks.append(("wait", max(start, stop - waited[index])))
+        return Step(marks, end)
 
 
 class PhaseClock:
@@ -88,6 +116,9 @@ class PhaseClock:
         self.waited = 0.0
         self._timeline: DeviceTimeline | None = None
         self._stamps: list[Stamp] = []  # One for each mark, on a device.
+        self._device_waits: list[DeviceWait] = []
+        self._wait_began: Stamp | None = None
+        self._reduced_in: int | None = None
         self._ready: Stamp | None = None
         self._ready_for: float | None = None  # The value of `last_gradient` that `_ready` belongs to.
 
@@ -129,6 +160,29 @@ class PhaseClock:
         if threading.get_ident() == self._thread:
             self.waited += seconds
 
+    def begin_device_wait(self) -> bool:
+        """Mark that the device's stream is about to wait. Return False if that is within another wait."""
+        if self._timeline is None or self._wait_began is not None or self.phase == "wait":
+            return False
+        if len(self._device_waits) >= MAX_DEVICE_WAITS:
+            return False
+        self._wait_began = self._timeline.stamp()
+        return True
+
+    def end_device_wait(self) -> None:
+        """Mark the end of that wait."""
+        began = self._wait_began
+        self._wait_began = None
+        if began is not None and self._timeline is not None:
+            self._device_waits.append(DeviceWait(len(self._marks) - 1, began, self._timeline.stamp()))
+
+    def gradients_reduced(self) -> None:
+        """End a backward pass that has reduced its gradients as it went. Its waits count as gradient latency."""
+        self.last_gradient = time.perf_counter() - self.waited
+        self.stamp_gradients(before=self.waited)
+        self._reduced_in = len(self._marks) - 1
+        self.enter("other")
+
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()
@@ -150,7 +204,11 @@ class PhaseClock:
     def end_step(self) -> Step:
         """End the step, and start the next."""
         self.enter("other")
-        device = None if self._timeline is None else DeviceMarks(self._timeline, self._stamps, self._ready)
+        device = None
+        if self._timeline is not None:
+            device = DeviceMarks(self._timeline, self._stamps, self._ready, self._device_waits, self._reduced_in)
+            self._device_waits = []
+        self._reduced_in = None
         step = Step(self._marks[:-1], self._since, device)
         self._marks = self._marks[-1:]
         self._stamps = self._stamps[-1:]

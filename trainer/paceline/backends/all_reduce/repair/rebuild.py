@@ -36,12 +36,11 @@ from paceline.telemetry import failure
 from paceline.transport.messages import parse, plain
 from paceline_core.errors import PeerLost, RingMadeAnew
 from paceline_core.launch import Launch
+from paceline_core.limits import ABORT_DELAY_SECONDS
 
 ALONE = -1  # The generation of a process that has not been in a ring.
 KEPT_OUT = 100  # Steps after which a warning says that a worker is still waiting to join.
 MAX_ATTEMPTS = 20  # Consecutive rendezvous that may fail to form a ring.
-# NCCL aborts a waiting process at its timeout, so the coordinator gets this long to name the hanging worker first.
-ABORT_DELAY_SECONDS = 30
 CONNECTED = ("gloo", "nccl", "xccl", "mpi", "ucc")  # torch's backends, which connect the workers to each other.
 log = logging.getLogger("paceline")
 
