@@ -8,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from benchmarks import (
+    analysis,
     attacks,
     chaos,
     cost,
@@ -54,6 +55,7 @@ PARTS = {
     "cost": cost,
     "observing": observing,
     "diagnosis": diagnosis,
+    "analysis": analysis,
     "watching": watching,
     "scale": scale,
     "many workers": many_workers,

@@ -2,13 +2,11 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import tempfile
 import textwrap
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -42,25 +40,6 @@ def train(
     command = [*inside, *_command(folder, *arguments)]
     subprocess.run(command, env=environment(), check=True, stdout=subprocess.PIPE, timeout=600)
     return last_json((folder / "run/logs/worker-0.log").read_text()), folder / "run"
-
-
-def watch(
-    script: str, workers: int, *arguments: str, strategy: str = "Synchronous"
-) -> Iterator[tuple[float, dict[str, Any]]]:
-    """What `/status` tells while the script runs, until the caller has seen enough, and how many seconds after all workers had begun to train."""
-    command = _command(_prepare(script, workers, 1, strategy, tls=False), *arguments, "-o", "json")
-    began = None
-    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as running:
-        assert running.stdout is not None, "a pipe was asked for"
-        try:
-            for line in running.stdout:
-                status = json.loads(line)
-                if status["event"] == "progress" and not status["missing"]:
-                    began = began or time.monotonic()
-                    yield time.monotonic() - began, status
-        finally:  # who has seen enough need not wait for the end
-            running.send_signal(signal.SIGINT)
-            running.stdout.read()
 
 
 def begin(script: str, workers: int) -> tuple["subprocess.Popen[str]", Path]:

@@ -33,6 +33,48 @@ def test_status_from_an_older_trainer_is_parsed() -> None:
     assert progress.time_spent == TimeSpent(None, 3, AT)
 
 
+def a_finding(cause, workers, **more):
+    return {"cause": cause, "workers": workers, "node": None, "cost": 0.314, "evidence": "e", "advice": "a"} | more
+
+
+def test_findings_reach_the_status_at_a_bounded_size():
+    findings = [
+        a_finding("compute", list(range(0, 10_000, 2)), node="gpu-7", evidence="\x1b" + "e" * 5000),
+        a_finding("a newer cause", []),
+        a_finding("uneven_batches", []),
+        a_finding("data", []),
+    ]
+    progress = TrainingProgress.from_status(a_response() | {"findings": findings}, AT)
+    assert status_of(Scene().running(), progress)["findings"] == [
+        a_finding("compute", "5,000 workers", node="gpu-7", cost=0.31, evidence="e" * 299),
+        {"cause": "uneven_batches", "cost": 0.31, "evidence": "e", "advice": "a"},
+    ]
+
+
+@pytest.mark.parametrize(
+    "findings", [None, "text", [None], [{}], [a_finding("data", [-1])], [a_finding("data", [], cost=7)]]
+)
+def test_invalid_findings_are_left_out(findings):
+    assert TrainingProgress.from_status(a_response() | {"findings": findings}, AT).findings == ()
+
+
+@pytest.mark.parametrize(
+    ("findings", "rank"),
+    [
+        ([a_finding("compute", [1])], 1),
+        ([a_finding("send", [1])], 1),
+        ([a_finding("between_steps", [0])], None),
+        ([a_finding("uneven_stages", [2, 3])], None),
+        ([a_finding("garbage_collection", [1]), a_finding("data", [])], None),
+        ([a_finding("between_steps", [0]), a_finding("compute", [3])], 3),
+    ],
+)
+def test_only_causes_of_a_machine_get_a_worker_replaced(findings, rank):
+    verdict = FOUND | {"worker": findings[0]["workers"][0], "cause": findings[0]["cause"]}
+    progress = TrainingProgress.from_status(a_response() | {"verdict": verdict, "findings": findings}, AT)
+    assert progress.slowest_rank == rank
+
+
 def test_straggler_and_goodput_are_parsed() -> None:
     progress = TrainingProgress.from_status(a_response() | {"verdict": FOUND, "goodput": GOODPUT}, AT)
     assert progress.straggler == Straggler("worker-1", 0.9, 0.03, 0.05, 0.4, Cause.DATA, 9.0)

@@ -1,5 +1,6 @@
 """The live page states only what is known about a training in an unusual state."""
 
+import re
 from collections import Counter
 from collections.abc import ValuesView
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 from paceline.control import status as documents
 from paceline.reports import live, status_answer
 from paceline.reports.step_history import StepHistory
+from paceline.telemetry.reported_step import ReportedStep
 from paceline_core.attribution import Tally
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import DistributedTraining
@@ -104,3 +106,42 @@ def test_status_does_not_sum_lags_per_worker() -> None:
     plane.statistics.lags.recent.lag = Summed(dict.fromkeys(range(100), 1))
     assert {worker["lag_share"] for worker in documents.current(plane)["workers"]} == {0.01}
     assert Summed.times < 10
+
+
+FINDINGS = [
+    {
+        "cause": "compute",
+        "workers": [1, 3],
+        "node": "<b>n</b>",
+        "cost": 0.3,
+        "evidence": "it is slow",
+        "advice": "Move.",
+    },
+    {"cause": "data", "workers": [], "node": None, "cost": 0.1, "evidence": "all wait for data", "advice": "Prefetch."},
+]
+
+
+def test_findings_lead_the_page_with_their_advice() -> None:
+    text = visible_text(a_status(workers(4, last_arrivals=5), findings=FINDINGS))
+    assert (
+        "Running. worker-1 and worker-3 make the others wait (node <b>n</b>): it is slow; it costs 30% of the step "
+        "time. Move. All wait for data; it costs 10% of the step time. Prefetch."
+    ) in text
+    assert "Nobody makes" not in text
+
+
+def test_heat_map_shades_the_slow_steps_of_a_worker() -> None:
+    history = StepHistory(2)
+    for worker in range(2):
+        seconds = [0.4 if worker == 1 and 1100 <= step < 1120 else 0.1 for step in range(1000, 1200)]
+        rows = [
+            ReportedStep(1000 + index, 0, 0.0, 0.0, 0.5, {"forward": own, "wait": 0.5 - own}, 0, True, "")
+            for index, own in enumerate(seconds)
+        ]
+        history.report(worker, rows, {})
+    training = DistributedTraining.model_validate(manifest(["python", "train.py"], "Synchronous", workers=2))
+    with history.drawn() as drawn:
+        page = live.page(training.spec, status_answer.read(a_status(workers(2)), "x"), drawn, ())
+    cells = re.findall(r'<rect class="h(\d)"[^>]*><title>steps ([\d,]+) to', page)
+    assert len(cells) == 2 * 50
+    assert [cell for cell in cells if cell[0] != "0"] == [("5", f"{step:,}") for step in range(1100, 1120, 4)]

@@ -1,0 +1,163 @@
+"""From a worker's measurements to the findings of a real run."""
+
+import gc
+import json
+import time
+from types import SimpleNamespace
+
+import pynvml
+import pytest
+import torch
+
+from benchmarks.slowed_scripts import script
+from paceline.control import status
+from paceline.control.plane import ControlPlane
+from paceline.telemetry import metrics
+from paceline.telemetry.reported_step import ReportedStep
+from paceline.telemetry.worker import collector_pauses, machine_state
+from paceline.telemetry.worker.phase_clock import Step
+from paceline.telemetry.worker.step_load import elements_in
+from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.launch import Role
+from tests.support.inprocess import launch
+
+
+def a_row(step=1, phases=None, **more):
+    phases = phases or {"forward": 0.1}
+    return ReportedStep(step, step, 0.0, 0.0, sum(phases.values()), phases, 0, True, "", **more)
+
+
+def test_pauses_and_work_between_steps_are_taken_out_of_their_phases():
+    marks = [("other", 0.0), ("data", 1.0), ("other", 3.0), ("forward", 4.0), ("wait", 8.0), ("other", 13.0)]
+    step = Step(marks, end=15.0)
+    paused = collector_pauses.by_phase(step, [(-2.0, -1.0), (0.5, 1.5), (5.0, 6.0), (9.0, 10.0), (16.0, 17.0)])
+    assert paused == {"between": 0.5, "data": 0.5, "forward": 1.0, "wait": 1.0}
+    work = a_row(phases=step.phases(), between=2.0, paused=dict(paused)).work()
+    assert work[:6] == (5.0, 1.5, 2.0, 1.5, 0.0, 5.0)
+
+
+def test_step_without_a_forward_pass_has_no_work_between_steps():
+    assert Step([("other", 0.0), ("apply", 1.0)], end=2.0).intervals() == [("other", 0.0, 1.0), ("apply", 1.0, 2.0)]
+
+
+def test_collection_is_recorded_as_a_pause():
+    pauses = collector_pauses.of_process()
+    began = time.perf_counter()
+    gc.collect()
+    start, end = pauses.recent()[-1]
+    assert began <= start < end <= time.perf_counter()
+
+
+def test_input_size_counts_the_elements_of_nested_tensors():
+    assert elements_in(((torch.ones(2, 3), "text"), {"mask": torch.ones(4), "more": [torch.ones(5), None]})) == 15
+
+
+def feed(strategy, steps, phases_of, late=0.0):
+    """Return the control plane of three workers after these steps. Worker 1's gradient arrives `late` seconds late."""
+    server = launch(Role.SERVER, strategy=strategy, workers=3)
+    plane = ControlPlane(server, metrics.of_server("test", 0, metrics.DETAILED))
+    for step in range(1, steps + 1):
+        phases = [phases_of(step, worker) for worker in range(3)]
+        arrivals = {worker: step + phases[worker]["forward"] + late * (worker == 1) for worker in range(3)}
+        plane.statistics.applied(step, dict.fromkeys(range(3), 0), arrivals if strategy == "Synchronous" else None)
+        for worker in range(3):
+            row = a_row(step, phases[worker], is_warm_up=step <= 2)
+            plane.statistics.report(worker, [row], {}, WorkerFacts(node=f"node-{worker}"))
+    return plane
+
+
+def named(findings):
+    return {finding["cause"]: list(finding["workers"]) for finding in findings}
+
+
+def test_verdict_and_summary_follow_from_the_findings():
+    plane = feed("Synchronous", 30, lambda _, worker: {"forward": 0.3, "wait": 0.0} if worker else FAST)
+    current = status.current(plane)
+    assert named(current["findings"]) == named(current["overall_findings"]) == {"compute": [1, 2]}
+    assert (current["verdict"]["worker"], current["verdict"]["cause"]) == (1, "compute")
+    assert current["verdict"]["cost"] == pytest.approx(2 / 3)
+    assert [worker["verdicts"] for worker in current["workers"]] == [[], *[["makes the others wait"]] * 2]
+    assert status.summary(plane)["findings"][0]["workers"] == "worker-1 and worker-2"
+
+
+FAST = {"forward": 0.1, "wait": 0.2}
+
+
+def test_late_arrival_without_more_work_is_a_slow_link():
+    (finding,) = status.current(feed("Synchronous", 30, lambda *_: FAST, late=0.2))["findings"]
+    assert (finding["cause"], finding["workers"], finding["node"]) == ("send", (1,), "node-1")
+
+
+def test_slow_start_is_no_finding():
+    plane = feed("Synchronous", 30, lambda step, worker: {"forward": 60.0 if step == 1 else 0.1, "wait": 0.0})
+    assert status.current(plane)["overall_findings"] == []
+
+
+def test_slow_asynchronous_worker_has_a_finding_but_no_verdict():
+    plane = feed("Asynchronous", 30, lambda _, worker: {"forward": 0.1, "data": 0.2 * (worker == 2)})
+    current = status.current(plane)
+    assert (named(current["findings"]), current["verdict"]) == ({"data": [2]}, None)
+    assert (current["workers"][2]["verdicts"], current["workers"][2]["cause"]) == (["slow"], "data")
+
+
+@pytest.mark.parametrize("value", [1e308, -1e308, 0.0])
+def test_absurd_measurements_keep_the_findings_finite(value):
+    plane = feed("Synchronous", 1, lambda *_: FAST)
+    for step in range(2, 60):
+        for worker in range(3):
+            numbers = {"between": value, "paused": {"data": value}, "server": value, "size": worker * 2**61}
+            plane.statistics.report(worker, [a_row(step, {"data": value * (worker == 1)}, **numbers)], {})
+    assert json.dumps(status.current(plane)["overall_findings"], allow_nan=False)
+
+
+@pytest.mark.parametrize(
+    ("own", "folder", "periods", "expected"),
+    [
+        ("0::/", ".", 50, (50, 40)),
+        ("0::/pods/a", "pods/a", 50, (50, 40)),
+        ("5:memory:/pods/a\n4:cpu,cpuacct:/pods/a\n0::/", "cpu,cpuacct", 50, (50, 40)),
+        ("0::/", ".", 0, None),
+        ("4:cpuset:/", "cpuset", 50, None),
+    ],
+)
+def test_throttling_is_read_from_either_version_of_cgroups(tmp_path, own, folder, periods, expected):
+    (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+    (tmp_path / folder / "cpu.stat").write_text(f"usage_usec 7\nnr_periods {periods}\nnr_throttled 40\n")
+    (tmp_path / "own").write_text(own)
+    assert machine_state.cpu_periods(tmp_path, tmp_path / "own") == expected
+
+
+def test_gpu_clock_and_its_limits_come_from_nvml(monkeypatch):
+    reasons = pynvml.nvmlClocksEventReasonHwThermalSlowdown | pynvml.nvmlClocksEventReasonSwThermalSlowdown
+    gpus = {"GPU-1234": SimpleNamespace(clock=705, reasons=reasons | pynvml.nvmlClocksEventReasonGpuIdle)}
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="1234"))
+    monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetHandleByUUID", gpus.__getitem__)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetClockInfo", lambda gpu, _: gpu.clock)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetCurrentClocksEventReasons", lambda gpu: gpu.reasons)
+    assert machine_state.gpu_state(torch.device("cuda", 99)) == (705, ("heat",))
+    assert machine_state.gpu_state(torch.device("cpu")) == (None, ())
+
+
+REAL_RUNS = {
+    "DDP": ("one loader", {"data": [1]}),
+    "Trainer": ("one loader", {"data": [1]}),
+    "plain loop": ("saving", {"between_steps": [0]}),
+    "Lightning": ("lengths", {"uneven_batches": []}),
+    "FSDP2": ("collector", {"garbage_collection": []}),
+    "pipeline": ("stage", {"uneven_stages": [1]}),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", REAL_RUNS)
+@pytest.mark.sweep_except("DDP")
+def test_real_run_leads_with_its_slowdown(run, tmp_path, kind):
+    scenario, expected = REAL_RUNS[kind]
+    (tmp_path / "go").touch()
+    outcome = run(script(kind, scenario, workers=2, steps=36), strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    findings = outcome.result["findings"]
+    assert expected.items() <= named(findings).items(), findings
+    assert all(finding["advice"] in outcome.output for finding in findings)
+    assert all(worker["samples_a_second"] and worker["input_size"] for worker in outcome.result["workers"])
