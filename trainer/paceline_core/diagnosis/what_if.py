@@ -65,7 +65,7 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
         costs = _shares_of_delay(late)
         exchange = link + seconds - max(work.own for work in works)
     else:
-        seconds = statistics.harmonic_mean([work.wall for work in works])
+        seconds = len(works) / sum(1 / work.wall for work in works)
         costs = [max(0.0, own) / work.wall * seconds / len(works) for own, work in zip(late, works, strict=True)]
         exchange = link + min(work.wait for work in works)
     if len(stages) == 1:  # A pipeline's stages also wait for it to fill and to drain.

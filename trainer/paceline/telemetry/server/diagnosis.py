@@ -1,6 +1,7 @@
 """The current diagnosis of a training: its findings, and the verdicts on single workers that follow from them."""
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -48,6 +49,7 @@ class Diagnosis:
             for step in steps:
                 if step.is_typical:
                     self._analysis.add(step.number, step.work)
+                    time.sleep(0)  # A report may hold hundreds of steps, and updates need the GIL.
 
     def export(self, now: float) -> None:
         """Update the metrics with the findings for the recent steps. `now` is Unix time."""
