@@ -267,6 +267,14 @@ MORE = (
         runbook="PacelineWorkerStraggling",
     ),
     lines(
+        "CPU throttling",
+        "Fraction of the scheduler's periods in which a worker's container reached its CPU limit, for the ten slowest "
+        "workers.",
+        "percentunit",
+        Target(f"max by (worker) ({of('paceline_worker_cpu_throttled_ratio', SLOWEST)})", "worker {{worker}}"),
+        presence=Presence.TROUBLE,
+    ),
+    lines(
         "Waiting for data",
         "Seconds per step spent waiting for data, for the ten slowest workers.",
         "s",

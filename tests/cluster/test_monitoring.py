@@ -22,6 +22,7 @@ from tests.cluster.conftest import (
     SETTINGS,
     SYSTEM,
     Trainings,
+    container_of,
     inside,
     install,
     kubectl,
@@ -214,6 +215,48 @@ def test_rules_are_healthy_and_record_series(watched: Watched) -> None:
     assert [rule for rule in rules if rule["health"] != "ok"] == []
     samples_of = lambda record: watched.api.ask(f'{record}{{namespace="{watched.trainings.namespace}"}}')  # noqa: E731
     assert {record for record in RECORDED if not samples_of(record)} <= UNSEEN
+
+
+COMPUTES = """
+import time, torch, paceline
+model = torch.nn.Linear(2, 2)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.0))
+while True:
+    loss = model(torch.ones(2)).sum()
+    until = time.thread_time() + 0.015
+    while time.thread_time() < until:
+        pass
+    time.sleep(0.05)
+    loss.backward()
+    optimizer.step()
+"""
+
+
+def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watched) -> None:
+    trainings = watched.trainings
+    manifest = training("throttled", ["python", "-c", COMPUTES], workers=2, strategy="AllReduce")
+    manifest["spec"]["workers"]["processesPerReplica"] = 2
+    container_of(manifest)["resources"] = {"requests": {"cpu": "100m"}, "limits": {"cpu": "2"}}
+    trainings.apply(manifest)
+    wait_for(lambda: _steps(trainings, "throttled"), "the first steps", 600)
+    limit = {"spec": {"containers": [{"name": "trainer", "resources": {"limits": {"cpu": "100m"}}}]}}
+    trainings.kubectl("patch", "pod", "throttled-worker-1", "--subresource", "resize", "-p", json.dumps(limit))
+
+    def finding() -> dict[str, Any] | None:
+        findings = trainings.status("throttled").get("findings", ())
+        return next((f for f in findings if f["cause"] == "compute" and "CPU limit" in f["evidence"]), None)
+
+    wait_for(lambda: (finding() or {}).get("workers") == "worker-2 and worker-3", "both processes to be named", 300)
+    named = wait_for(finding, "the finding")
+    assert named["node"] == trainings.pods("throttled")[0]["spec"]["nodeName"]
+    assert "Raise the pod's CPU limit" in named["advice"]
+
+    def seen(metric: str, label: str) -> set[str]:
+        return {labels[label] for labels, _ in watched.api.ask(f'{metric}{{training="throttled"}} > 0.25')}
+
+    wait_for(lambda: seen("paceline_worker_cpu_throttled_ratio", "worker") == {"2", "3"}, "their throttling")
+    wait_for(lambda: "compute" in seen("paceline_server_slowdown_cost_ratio", "cause"), "the cost")
+    wait_for(lambda: seen("paceline_server_straggler_cost_ratio", "worker") & {"2", "3"}, "the straggler")
 
 
 def test_prometheus_logs_no_permission_errors(watched: Watched) -> None:

@@ -49,6 +49,13 @@ STEP = Metric("paceline_worker_step", G, "Number of the last step.", level=STAND
 LAST_STEP = Metric(
     "paceline_worker_last_step_timestamp_seconds", G, "When the last step ended, in Unix time.", level=STANDARD
 )
+THROTTLED = Metric(
+    "paceline_worker_cpu_throttled_ratio",
+    G,
+    "Fraction of the scheduler's periods in the last 20 s in which the worker's container reached its CPU limit.",
+    level=STANDARD,
+    only="workers with a CPU limit",
+)
 SAMPLES = Metric("paceline_worker_samples_total", C, "Samples that the script has loaded.", level=DETAILED)
 BYTES = Metric(
     "paceline_worker_gradient_bytes_total",
@@ -109,6 +116,7 @@ WORKER = (
     STEPS,
     STEP,
     LAST_STEP,
+    THROTTLED,
     SAMPLES,
     BYTES,
     RAW_BYTES,

@@ -11,6 +11,7 @@ from paceline._torch import device as devices
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.process_trace import ProcessTrace
+from paceline.telemetry.reported_step import ReportedWorker
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.machine_state import MachineState
 from paceline.telemetry.worker.phase_clock import PhaseClock
@@ -47,7 +48,13 @@ class WorkerTelemetry:
     def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
         """Create the queue for the steps of a model on `device`."""
         step_metrics = StepMetrics(self.metrics, device, gradient_bytes)
-        return Reporter(step_metrics, self.metrics.level, total_steps, partial(self.machine.read, device))
+        return Reporter(step_metrics, self.metrics.level, total_steps, partial(self._read_machine, device))
+
+    def _read_machine(self, device: torch.device) -> ReportedWorker:
+        state = self.machine.read(device)
+        if state.throttled is not None:
+            self.metrics.set(metrics.THROTTLED, state.throttled)
+        return state
 
     def count_samples(self, count: int) -> None:
         """Record the size of a batch that the script receives."""
