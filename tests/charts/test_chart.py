@@ -30,7 +30,7 @@ def test_every_rendered_object_is_valid(version: str, values: dict[str, Any]) ->
 
 def test_default_render_matches_the_snapshot() -> None:
     shown = [o for o in render() if o["kind"] != "CustomResourceDefinition"]
-    assert shown == list(yaml.safe_load_all(SNAPSHOT.read_text())), "python -m tests.charts.test_chart writes it anew"
+    assert shown == list(yaml.safe_load_all(SNAPSHOT.read_text())), "python -m tests.charts.test_chart rewrites it"
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["default", "all"])

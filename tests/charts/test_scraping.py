@@ -69,7 +69,7 @@ def is_selected(pod: Object, selector: str) -> bool:
 
 
 def discovered(pod: Object) -> list[dict[str, Any]]:
-    """What Prometheus discovers of a pod: a target for each port of a container, one without for one that has none."""
+    """Return a pod's scrape targets: one for each port, and one without a port for a container that has none."""
     about = {
         "namespace": pod["metadata"]["namespace"],
         "pod_name": pod["metadata"]["name"],

@@ -13,7 +13,7 @@ Right = tuple[str, str, str]  # group, resource with subresource, verb
 
 
 def asked(account: str, objects: list[Object]) -> tuple[set[Right], list[str]]:
-    """What an operator with this account asked for, and what was forbidden while these objects gave it its rights."""
+    """An operator account's requests, and those that were forbidden while these objects granted its rights."""
     used: set[Right] = set()
     forbidden = []
     *lines, _unfinished = Path(HOME / "state/log/audit.log").read_text().split("\n")

@@ -42,7 +42,7 @@ def inside(*command: str) -> list[str]:
 
 
 def kubectl(*arguments: str, check: bool = True, text: str | None = None, limit: float = WAIT_SECONDS) -> str:
-    """What kubectl prints; both streams."""
+    """Run kubectl, and return its standard output and error."""
     done = subprocess.run(inside("kubectl", *arguments), input=text, capture_output=True, text=True, timeout=limit)
     if check and done.returncode:
         raise AssertionError(f"kubectl {' '.join(arguments)}: {done.stdout}{done.stderr}")
@@ -50,7 +50,7 @@ def kubectl(*arguments: str, check: bool = True, text: str | None = None, limit:
 
 
 def helm(*command: str, namespace: str = SYSTEM) -> str:
-    """What Helm prints about the release in a namespace."""
+    """Run Helm on the release in a namespace, and return its output."""
     called = inside("helm", *command, "-n", namespace)
     done = subprocess.run(called, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -197,7 +197,7 @@ class Trainings:
         return API.get(f"/api/v1/namespaces/{self.namespace}/pods?labelSelector={selector}")["items"]
 
     def told(self, pod: str) -> dict[str, Any]:
-        """What /status answers in this pod of server 0 or the coordinator."""
+        """Return the /status of server 0 or the coordinator in this pod."""
         ask = "import urllib.request as u; print(u.urlopen('http://localhost:9090/status').read().decode())"
         return json.loads(self.kubectl("exec", pod, "--", "python", "-c", ask))
 

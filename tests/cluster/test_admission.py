@@ -1,4 +1,4 @@
-"""What `kubectl apply` rejects, and its error messages."""
+"""Manifests that `kubectl apply` rejects, and its error messages."""
 
 import re
 from collections.abc import Iterator

@@ -287,7 +287,7 @@ def test_training_continues_while_replacement_is_unschedulable(trainings: Traini
     try:
         trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--grace-period=1", "--wait=false")
         message = "the others continue without it until its replacement joins"
-        wait_for(lambda: message in trainings.kubectl("logs", first), "the others to go on")
+        wait_for(lambda: message in trainings.kubectl("logs", first), "the others to continue")
         before = wait_for(lambda: trainings.updates(first), "an answer")
         wait_for(lambda: trainings.updates(first) > before + 20, "updates without it")
         wait_for(lambda: trainings.status(NAME)["reason"] == "Unschedulable", "the reason")
@@ -311,7 +311,7 @@ def test_recreated_training_resumes_unless_resume_is_never(trainings: Trainings,
     trainings.apply(manifest)
     first = trainings.wait(NAME)
     assert first["phase"] == "Succeeded", first
-    assert "resumedFrom" not in first["checkpoint"], "there was nothing to go on from"
+    assert "resumedFrom" not in first["checkpoint"], "there was nothing to resume from"
     wanted = undisturbed(manifest, tmp_path)
     assert sha(trainings) == wanted
     again(trainings, a_training(epochs=3, steps=50, resume="Never"))

@@ -85,7 +85,7 @@ def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
 
 
 def run_in_a_pod(trainings: Trainings, manifest: dict[str, Any]) -> str:
-    """What `paceline run` prints in a pod of the same image."""
+    """Return the output of `paceline run` in a pod of the same image."""
     trainings.kubectl("create", "configmap", "manifest", f"--from-literal=local.yaml={yaml.safe_dump(manifest)}")
     container = {
         "name": "run",

@@ -1,1 +1,1 @@
-"""What ordinary scripts do, in every mode: the table behind docs/compatibility.md."""
+"""Ordinary scripts in every mode: the table behind docs/compatibility.md."""

@@ -27,13 +27,13 @@ from tests.support.inprocess import end_at_once
 from tests.support.runs import SERVER_WITH_GPU
 
 WORKERS = 2
-START_SECONDS, LIMIT_SECONDS = 90, 100  # on a busy machine a host that is started anew is long in loading PyTorch
+START_SECONDS, LIMIT_SECONDS = 90, 100  # A restarted host is slow to load PyTorch on a busy machine.
 Weights = list[dict[str, torch.Tensor]]  # of each model
 
 
 @dataclass
 class Ran:
-    """What came of a row in a mode."""
+    """The result of a row in one mode."""
 
     answers: list[dict[str, Any]]
     of_workers: list[Weights]
@@ -42,13 +42,13 @@ class Ran:
 
     @property
     def errors(self) -> list[str]:
-        """Of the workers and the server."""
+        """Return the errors of the workers and the server."""
         found = [a["error"] for a in self.answers if a["error"]]
         return found + ([self.failure] if self.failure else [])
 
 
 class Host:
-    """A process for scripts, started anew when it has ended."""
+    """A process for scripts, which is restarted if it exits."""
 
     def __init__(self, device: str) -> None:
         self._device = device
@@ -71,7 +71,7 @@ class Host:
         self._process.stdin.flush()
 
     def answer(self) -> dict[str, Any]:
-        """What came of the script."""
+        """Run the script, and return its result."""
         assert self._process is not None
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
@@ -150,7 +150,7 @@ class Server:
         self._thread.start()
 
     def worker(self, rank: int) -> Launch:
-        """What a worker is told."""
+        """Return a worker's settings."""
         address = self.service.acceptor.address
         return Launch(Role.WORKER, rank, "test", self._id, self._spec, (address,), output=str(self._folder))
 

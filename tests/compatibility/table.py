@@ -59,7 +59,7 @@ class Row:
     tolerance: float = 1e-6  # of the largest weight
 
     def same(self, mode: str) -> bool:
-        """Whether one process has the same weights."""
+        """Return True if one process ends with the same weights."""
         return self.compared.get(mode, True)
 
 

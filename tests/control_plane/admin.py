@@ -58,7 +58,7 @@ class Admin:
             return dict(json.loads(text))
 
     async def text(self, path: str) -> str:
-        """What is there as a text, as metrics are."""
+        """Return a plain-text response, such as metrics."""
         async with self._session.get(path) as response:
             return await response.text()
 

@@ -64,7 +64,7 @@ class ControlPlane:
 
     @property
     def url(self) -> str:
-        """Where the API server is."""
+        """Return the API server's address."""
         return f"https://127.0.0.1:{self._port}"
 
     def admin(self) -> Admin:

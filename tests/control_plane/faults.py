@@ -146,7 +146,7 @@ def delay_events(chosen: Chosen, seconds: float) -> EventFault:
 
 
 def expire_watches(chosen: Chosen) -> EventFault:
-    """In the place of some events it is said that the watch must begin anew, with a list."""
+    """Replace some events with a notice that the watch must restart with a list."""
     numbers = itertools.count(1)
 
     async def fault(_: Call, event: Object) -> Object | None:

@@ -133,7 +133,7 @@ class Kubelet:
 
 
 def path(pod: Object) -> str:
-    """Where a pod is."""
+    """Return a pod's path in the API."""
     return f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"
 
 

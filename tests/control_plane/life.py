@@ -28,7 +28,7 @@ UNLIKE = ("uid", "incarnation", "until", "time", "goodput", "observedGeneration"
 
 @dataclass(frozen=True)
 class Outcome:
-    """What is left of a training's life, but for times and uids."""
+    """A training's final state, without times and UIDs."""
 
     status: Any
     owned: Mapping[str, int]  # its objects beside the pods, by kind
@@ -90,7 +90,7 @@ class Life:
         await self._until_it_trains(0)
 
     async def lose_all(self) -> None:
-        """Every pod is evicted: the server first, without which all begins anew, whatever is seen of the others.
+        """Every pod is evicted: the server first, whose loss restarts all, whatever happens to the others.
 
         In a ring it depends on what is seen first, so there it happens while the operator is away.
         """
@@ -129,7 +129,7 @@ class Life:
         await until(self._nothing_is_left, f"the objects of {self.namespace} to go")
 
     async def outcome(self) -> Outcome:
-        """What there is now."""
+        """Return the current state."""
         owned = Counter[str]()
         for folder in OWNED:
             owned[folder.rpartition("/")[2]] = len(await self.owned(folder))
@@ -150,12 +150,12 @@ class Life:
         return self.kubelet.pods[self.namespace, f"{self.name}-{replica}"]
 
     async def objects(self) -> Mapping[str, Any]:
-        """What its objects beside the pods say, by name."""
+        """Return the contents of its objects other than pods, by name."""
         items = [(folder, item) for folder in OWNED for item in await self.owned(folder)]
         return {f"{folder}/{item['metadata']['name']}": item.get("spec", item.get("data")) for folder, item in items}
 
     async def is_whole(self, objects: Mapping[str, Any]) -> bool:
-        """Whether it trains with all of its pods, and these objects."""
+        """Return True if it trains with all of its pods, and has these objects."""
         status, pods = await self.status(), self.pods()
         right = [
             labels_of(pod)
@@ -175,7 +175,7 @@ class Life:
         await until(holds, f"{what} in {self.namespace}/{self.name}")
 
     def _is_own(self, pod: Object) -> bool:
-        """Whether it was made for this training, whatever its labels say now."""
+        """Return True if it was created for this training, whatever its labels say now."""
         return (pod["metadata"]["namespace"], pod["spec"]["subdomain"]) == (self.namespace, self.name)
 
     async def _until_it_trains(self, attempt: int) -> None:

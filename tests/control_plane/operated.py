@@ -73,7 +73,7 @@ async def nodes(plane: ControlPlane, folder: Path) -> AsyncIterator[Nodes]:
 
 
 async def beside(work: Mapping[str, Callable[[], Awaitable[T]]], at_once: int = AT_ONCE) -> dict[str, T]:
-    """What each gives; a few at a time. Raises an ExceptionGroup of all that went wrong, each with its name."""
+    """Run them a few at a time, and return their results. Raises an ExceptionGroup of all failures, by name."""
     limit, wrong = asyncio.Semaphore(at_once), list[Exception]()
 
     async def one(name: str, what: Callable[[], Awaitable[T]]) -> tuple[str, T] | None:

@@ -28,7 +28,7 @@ QUICK = {"WEB": "127.0.0.1:0", "POLL_SECONDS": "0.2", "RESYNC_SECONDS": "1", "FO
 
 
 class OperatorProcess:
-    """What `python -m paceline_operator` is, with settings as in its environment; ends with the tests.
+    """A `python -m paceline_operator` process with these settings, which ends with the tests.
 
     `notes_stops`: it writes to its log what holds up its event loop, which takes a sixth of its time.
     """
@@ -58,7 +58,7 @@ class OperatorProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process that runs."""
+        """Return the ID of the running process."""
         assert self._process is not None, "it was started"
         return int(self._process.pid or 0)
 

@@ -40,7 +40,7 @@ class ConnectionBroken(Exception):
 
 @dataclass(frozen=True)
 class Call:
-    """What the operator asks for."""
+    """One request of the operator."""
 
     method: str
     path: str
@@ -50,12 +50,12 @@ class Call:
 
     @property
     def is_write(self) -> bool:
-        """Whether it may change something."""
+        """Return True if the request may change something."""
         return self.method != "GET" and "dryRun" not in self.query
 
     @property
     def is_watch(self) -> bool:
-        """Whether it is answered by events."""
+        """Return True if the request is a watch."""
         return self.query.get("watch") == "true"
 
     @cached_property
@@ -69,7 +69,7 @@ class Call:
 
 @dataclass
 class Answer:
-    """Of the API server, or of a fault."""
+    """A response from the API server, or from an injected fault."""
 
     status: int
     body: bytes
@@ -77,7 +77,7 @@ class Answer:
 
     @property
     def ok(self) -> bool:
-        """Whether it was done."""
+        """Return True if the request succeeded."""
         return self.status < BAD_REQUEST
 
     @classmethod
@@ -106,7 +106,7 @@ class Proxy:
 
     @property
     def url(self) -> str:
-        """Where it is."""
+        """Return the proxy's address."""
         return f"http://127.0.0.1:{self.port}"
 
     @asynccontextmanager

@@ -1,4 +1,4 @@
-"""What a healthy training reports: its /status response and server 0's termination message."""
+"""The reports of a healthy training: its /status response and server 0's termination message."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ CHUNK = 1 << 16  # of a page that is large
 
 
 def launch(pod: Object) -> Launch:
-    """What the operator tells the processes of a pod."""
+    """Return the launch settings that the operator gives a pod's processes."""
     return _launch(tuple((e["name"], e["value"]) for c in pod["spec"]["containers"] for e in c["env"] if "value" in e))
 
 
@@ -32,7 +32,7 @@ def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
 
 
 def tells(pod: Object) -> bool:
-    """Whether it is server 0 or the coordinator."""
+    """Return True for server 0 or the coordinator."""
     return bool(pod["metadata"]["name"].endswith((f"-{Role.SERVER}-0", f"-{Role.COORDINATOR}-0")))
 
 

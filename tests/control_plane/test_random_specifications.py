@@ -102,7 +102,7 @@ async def apply(operated: Operated, path: str, step: Step) -> Object:
 
 
 async def is_alone(operated: Operated, training: Object) -> bool:
-    """Whether there are all of its objects, and no others of its name."""
+    """Return True if all of its objects exist, and no others with its name."""
     name, spec = training["metadata"]["name"], TrainingSpec.model_validate(training["spec"])
     pods = await operated.admin.items(f"/api/v1/namespaces/{operated.namespace}/pods", labels.selector(name))
     others = [

@@ -41,7 +41,7 @@ def a_good_run(folder: Path, **files: Any) -> None:
 
 @dataclass(frozen=True)
 class Hostile:
-    """How to make it, which commands look at it, and a part of what they say (nothing: they show what there is)."""
+    """A hostile folder: its builder, the commands that read it, and part of their error, if they have one."""
 
     make: Callable[[Path], object]
     commands: tuple[str, ...] = ("report",)

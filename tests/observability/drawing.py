@@ -44,17 +44,17 @@ class Page:
 
     @cached_property
     def values(self) -> dict[str, str]:
-        """Of the variables, those of Grafana too."""
+        """Return the values of the variables, including Grafana's own."""
         seconds = f"{self.until - self.viewer.since:.0f}s"
         return {**self.viewer.values, "__rate_interval": RATE, "__range": seconds}
 
     def curves(self, title: str) -> Curves:
-        """What the graph of this title shows."""
+        """Return the curves of the graph with this title."""
         (panel,) = (panel for row in self.viewer.dashboard.rows for panel in row.panels if panel.title == title)
         return self._curves(panel)
 
     def marks(self) -> dict[str, float]:
-        """What happened, by its text, and after how many seconds it was seen first."""
+        """Return each annotation's text, with the seconds until it first appeared."""
         times = {}
         for mark in self.viewer.dashboard.marks:
             for labels, points in self._asked(mark.target.expr):

@@ -47,7 +47,7 @@ class Api:
         return answer["data"]
 
     def ask(self, expr: str) -> list[Sample]:
-        """What an expression is now: labels and value of each series, without those that are not finite numbers."""
+        """Evaluate an expression now, and return the labels and value of each series that is finite."""
         data = self.get("query", query=expr)
         results = [data["result"]] if data["resultType"] == "scalar" else [s["value"] for s in data["result"]]
         labels = [{}] if data["resultType"] == "scalar" else [s["metric"] for s in data["result"]]
@@ -55,7 +55,7 @@ class Api:
         return [(label, value) for label, value in zip(labels, values, strict=True) if math.isfinite(value)]
 
     def graph(self, expr: str, since: float) -> list[Sample]:
-        """What an expression was since then, in Unix time: labels and last finite value of each series."""
+        """Evaluate an expression since a Unix time, and return each series' labels and last finite value."""
         return [(labels, values[-1][1]) for labels, values in self.curves(expr, since, time.time(), STEP_SECONDS)]
 
     def curves(self, expr: str, since: float, until: float, step: float) -> list[Curve]:
@@ -66,14 +66,14 @@ class Api:
         return [(labels, values) for labels, values in finite if values]
 
     def ready(self) -> bool:
-        """Whether it answers at all."""
+        """Return True if Prometheus responds."""
         try:
             return self.fetch("/-/ready")[0] == http.HTTPStatus.OK
         except OSError:
             return False
 
     def all_up(self, count: int) -> bool:
-        """Whether so many targets are there, and the last scrape of each succeeded."""
+        """Return True if there are this many targets, and the last scrape of each succeeded."""
         return [value for _, value in self.ask("up")] == [1.0] * count
 
 

@@ -77,14 +77,14 @@ class Training:
 
     @property
     def metrics(self) -> dict[str, str]:
-        """Where its processes serve their metrics, by name; nothing before they begin."""
+        """Return each process's metrics address by name, or nothing before they start."""
         self._runs()
         file = self._folder / "run/endpoints.json"
         return json.loads(file.read_text())["metrics"] if file.exists() else {}
 
     @property
     def ready(self) -> bool:
-        """Whether all its workers are at the point from which they begin together."""
+        """Return True once all workers wait for the common start."""
         self._runs()
         return len(list(self._folder.glob("ready-*"))) == WORKERS
 

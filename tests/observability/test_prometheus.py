@@ -37,7 +37,7 @@ RECORDED_IN = {
 
 
 def local(presence: Presence) -> bool:
-    """Whether some training without an operator has an answer."""
+    """Return True if the query has data for some training without an operator."""
     return bool(presence.modes) and presence is not Presence.OPERATOR
 
 

@@ -340,7 +340,7 @@ def test_watches_survive_api_server_errors(watched: Watched) -> None:
 
 def test_backoff_is_capped_and_never_gives_up() -> None:
     pauses = list(itertools.islice(handlers.Backoff(), 1000))
-    assert pauses == list(itertools.islice(handlers.Backoff(), 1000)), "each call begins anew"
+    assert pauses == list(itertools.islice(handlers.Backoff(), 1000)), "each call restarts the backoff"
     assert (pauses[0], max(pauses)) == (1, handlers.LONGEST_PAUSE_SECONDS)
 
 

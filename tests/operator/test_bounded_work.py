@@ -220,7 +220,7 @@ def test_new_training_is_polled_first_in_the_next_round(monkeypatch: pytest.Monk
     polled, server = asyncio.Queue[str](), observe.Pod("ps-0", "1", Role.SERVER, 0, 0, "Running", 0.0, ip="127.0.0.1")
 
     async def ask(poller: StatusPoller, _session: object, key: Key, _asked: object) -> None:
-        poller.follow(Key("team", "new"), server, 1)  # while the first round goes on
+        poller.follow(Key("team", "new"), server, 1)  # during the first round
         polled.put_nowait(key.name)
 
     async def main() -> list[str]:

@@ -1,4 +1,4 @@
-"""How the operator decides that a training has finished, and which pods it then cleans up."""
+"""The decision that a training has finished, and the clean-up of its pods."""
 
 from dataclasses import replace
 from typing import Any
@@ -98,7 +98,7 @@ def test_unreachable_servers_get_the_long_exit_timeout() -> None:
 
 def test_suspend_is_ignored_after_workers_finish() -> None:
     scene = finishing_scene(spec=a_spec(runPolicy={"suspend": True}))
-    assert settle(scene).delete == (), "begun anew, all of it would be made again"
+    assert settle(scene).delete == (), "a restart would recreate all of it"
     scene.succeed("ps-0")
     settle(scene)
     assert scene.state.result == "Succeeded"
@@ -138,7 +138,7 @@ def test_server_failure_while_saving_fails_the_attempt() -> None:
     assert (scene.state.restarts, names(settle(scene))) == (1, ["ps-0", "worker-0", "worker-1"])
     scene.pods.clear()
     scene.now += 10
-    assert len(settle(scene).create) == 3, "everything begins anew"
+    assert len(settle(scene).create) == 3, "everything restarts"
     last = finishing_scene(spec=a_spec(runPolicy={"backoffLimit": 0})).fail("ps-0", details=FULL)
     settle(last)
     assert (last.state.result, last.state.reason) == ("Failed", "ScriptFailed")
@@ -160,7 +160,7 @@ def test_late_server_eviction_restarts_only_if_saving(saves: bool, result: str |
     scene = finishing_scene(spec=spec)
     scene.change("ps-0", disruption=Trouble("Evicted", "a drain"), terminating=scene.now + 30, taken=scene.now)
     settle(scene)
-    assert scene.state.result is None, "it may still end in its time of grace"
+    assert scene.state.result is None, "it may still exit within its grace period"
     scene.fail("ps-0", code=137)
     settle(scene)
     assert scene.state.result == result

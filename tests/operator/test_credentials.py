@@ -1,4 +1,4 @@
-"""Which certificates a training gets, and which processes each one identifies."""
+"""A training's certificates, and the processes that each one identifies."""
 
 import base64
 from typing import Any

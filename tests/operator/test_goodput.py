@@ -194,7 +194,7 @@ def test_ledger_adds_up_to_the_wall_time(data: st.DataObject) -> None:
             stage, paused_since = STOPPED, now
         before = ledger
         ledger = account(ledger, stage, now, report)
-        if data.draw(st.booleans()):  # the operator is started anew, or forgets what it did not write
+        if data.draw(st.booleans()):  # the operator restarts, or forgets what it did not write
             ledger = Ledger.from_status(json.loads(json.dumps(ledger.to_status())))
         assert all(ledger.seconds.get(r, 0.0) >= s - 1e-9 for r, s in before.seconds.items()), (
             "time is never taken back"

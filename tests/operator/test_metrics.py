@@ -99,7 +99,7 @@ def test_restarted_operator_exports_the_same_series() -> None:
         await old.reconcile()
         restarts = ("restarts_total", {"role": "worker", "reason": "crash"})
         assert value(old.metrics, TRAINING + restarts[0], **OF, **restarts[1]) == 1
-        assert api.pods == {}, "it waits before it begins anew"
+        assert api.pods == {}, "it waits before it restarts"
         api.age(10)
         await running(api, old, step=5)
         await finished(api, old)

@@ -276,7 +276,7 @@ def test_stuck_pod_of_earlier_training_does_not_block_start() -> None:
         operator = Operator(api_client)
         api.create()
         await running(api, operator)
-        api.create()  # deleted, and applied anew
+        api.create()  # deleted, and applied again
         old = api.pods["digits-worker-1"]
         api.pods = {"digits-worker-1": old}
         api.others.clear()

@@ -1,4 +1,4 @@
-"""When a lost worker is replaced alone, and when the whole training restarts."""
+"""The choice between replacing a lost worker and restarting the whole training."""
 
 import json
 from dataclasses import replace

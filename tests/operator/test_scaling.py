@@ -39,7 +39,7 @@ def phase(scene: Scene) -> dict[str, Any]:
 def test_scaling_restarts_all_pods_at_the_new_size(before: int, after: int) -> None:
     scene = scaled(running(before), after)
     decision = settle(scene)
-    assert names(decision) == sorted(scene.pods), "each may save in its time of grace"
+    assert names(decision) == sorted(scene.pods), "each may save within its grace period"
     assert decision.kill == ()
     new_status = phase(scene)
     assert (new_status["phase"], new_status["reason"]) == ("Restarting", "Scaling")

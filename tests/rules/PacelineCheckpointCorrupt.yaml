@@ -2,7 +2,7 @@ rule_files: [../../charts/paceline/rules/paceline.yaml]
 evaluation_interval: 30s
 group_eval_order: [paceline.recording, paceline.alerts]
 tests:
-  - name: a restart goes on from the third newest checkpoint; another training's disk is full, which is another matter
+  - name: a restart resumes from the third newest checkpoint; another training's disk is full, which is another matter
     interval: 30s
     input_series:
       - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x100}

@@ -51,7 +51,7 @@ tests:
               description: *first
               runbook_url: *page
 
-  - name: counters that were there before go on, of one worker two and of another its server's
+  - name: existing counters increase, two on one worker and the server's for another
     interval: 30s
     input_series:
       - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x160}

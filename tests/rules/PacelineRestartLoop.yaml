@@ -34,7 +34,7 @@ tests:
       - {eval_time: 101m, alertname: PacelineRestartLoop, exp_alerts: []}
       - {eval_time: 110m, alertname: PacelineRestartLoop, exp_alerts: []}
 
-  - name: the operator begins anew, as another pod, and counts on from the 9 restarts that the resource remembers
+  - name: the operator restarts as another pod, and continues from the 9 restarts that the resource remembers
     interval: 30s
     input_series:
       - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x400}

@@ -2,7 +2,7 @@ rule_files: [../../charts/paceline/rules/paceline.yaml]
 evaluation_interval: 30s
 group_eval_order: [paceline.recording, paceline.alerts]
 tests:
-  - name: no step from 20 minutes on; another training goes on
+  - name: no step from 20 minutes on; another training continues
     interval: 30s
     input_series:
       - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x80}

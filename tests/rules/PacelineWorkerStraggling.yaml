@@ -85,7 +85,7 @@ tests:
       - {eval_time: 20m30s, alertname: PacelineWorkerStraggling, exp_alerts: []}
       - {eval_time: 24m, alertname: PacelineWorkerStraggling, exp_alerts: []}
 
-  - name: the server begins anew after 20 minutes, as another pod; the other worker is the slow one now
+  - name: the server restarts as another pod after 20 minutes; the other worker is the slow one now
     interval: 30s
     input_series:
       - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x80}

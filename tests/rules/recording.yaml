@@ -146,7 +146,7 @@ tests:
           - {labels: '{namespace="ml",training="a"}', value: 0.5}
           - {labels: '{namespace="ml",training="b"}', value: 2}
 
-  - name: a counter that begins anew within the range, because its server did
+  - name: a counter that resets within the range, because its server restarted
     interval: 30s
     input_series:
       - {series: 'paceline_server_worker_lag_seconds_total{namespace="ml",training="a",server="0",worker="0"}', values: 0+3x25 3+3x20}

@@ -99,6 +99,6 @@ def answers(channel: Channel) -> bool:
 
 
 def counted(instruments: Instruments) -> dict[str, float]:
-    """How many connections were refused, by reason."""
+    """Return the number of refused connections, by reason."""
     samples: Iterator[object] = (s for family in instruments.collect() for s in family.samples)
     return {s.labels["reason"]: s.value for s in samples if s.name == metrics.PEERS_REJECTED.name}  # type: ignore[attr-defined]

@@ -47,7 +47,7 @@ from tests.support.runs import eventually
 from tests.support.trainer.messages import reported_step
 
 SOURCE = Path(__file__).parents[2] / "trainer/paceline"
-RAISED, LOGGED = "the worker ends with the error's text", "the training goes on"
+RAISED, LOGGED = "the worker ends with the error's text", "the training continues"
 NOTICED_SECONDS = 60
 Patch = pytest.MonkeyPatch
 

@@ -1,4 +1,4 @@
-"""What the three scripts share: a global batch that does not depend on the workers, a kill, and the results."""
+"""Shared by the three scripts: a global batch that does not depend on the workers, a kill, and the results."""
 
 import json
 import os

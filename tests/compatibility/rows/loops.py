@@ -1,4 +1,4 @@
-"""How training loops are written."""
+"""Ways to write a training loop."""
 
 from tests.compatibility.table import Row
 

@@ -1,4 +1,4 @@
-"""How models are built and used."""
+"""Ways to build and use a model."""
 
 from tests.compatibility.table import SERVERS, Row, refused
 

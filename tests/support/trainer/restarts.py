@@ -73,7 +73,7 @@ def process_of(runner: int, name: str) -> int | None:
 
 
 def steps_of(tmp_path: Path, worker: int = 0) -> int:
-    """How many batches a worker has seen, in all attempts."""
+    """Return the number of batches that a worker has seen in all attempts."""
     file = tmp_path / f"seen-{worker}"
     return len(file.read_text().splitlines()) if file.exists() else 0
 

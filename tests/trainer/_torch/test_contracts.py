@@ -1,4 +1,4 @@
-"""What Paceline assumes about torch's internals, and what happens if one of them is missing."""
+"""Paceline's assumptions about torch's internals, and what happens if one of them is missing."""
 
 import subprocess
 import sys

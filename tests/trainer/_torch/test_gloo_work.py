@@ -68,7 +68,7 @@ here = dist.FileStore(f"{file}-here", 2)  # one may take longer to import torch 
 here.set(str(rank), "")
 here.wait([str(1 - rank)])
 dist.init_process_group("gloo", f"file://{file}", rank=rank, world_size=2, timeout=first_timeout(timedelta(seconds=1), timedelta(seconds=40)))
-set_timeout(timedelta(seconds=40))  # as when a ring is made anew
+set_timeout(timedelta(seconds=40))  # as when a ring is rebuilt
 has_ended = lambda: ends is not None and time.monotonic() > ends
 group, ends = RingGroup(dist.distributed_c10d._get_default_group(), None, timedelta(seconds=40), has_ended), None
 total = torch.ones(3)

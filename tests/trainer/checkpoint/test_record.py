@@ -125,7 +125,7 @@ def plane(more: dict[str, object] | None) -> ControlPlane:
 
 def test_termination_message_includes_last_checkpoint(tmp_path: Path) -> None:
     control = plane({})
-    assert status.at_failure(control) == {}, "what it goes on from is told by whoever saved it"
+    assert status.at_failure(control) == {}, "the attempt that saved it reports that checkpoint"
     control.checkpoints.saved(MANIFEST, 1.0)
     control.statistics.applied(162, {0: 0}, None)
     file = tmp_path / "termination-log"
@@ -175,4 +175,4 @@ def test_local_auto_resume_reports_damaged_checkpoint(tmp_path: Path, capsys: py
     found = a_checkpoint(tmp_path / "to" / "test")
     (found / manifest.FILE).write_text("{")
     assert cli.main(["run", str(a_file(tmp_path, checkpoint=checkpoint))]) != 0
-    assert str(found) in capsys.readouterr().err, "it does go on from there, which is damaged"
+    assert str(found) in capsys.readouterr().err, "it resumes from the damaged one"

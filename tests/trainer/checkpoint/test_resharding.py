@@ -216,7 +216,7 @@ def test_resharded_position_skips_consumed_samples() -> None:
 
 
 def test_uneven_resharding_keeps_unconsumed_samples() -> None:
-    """Of three workers, one has finished epoch 0, one is at its second batch, and one is in epoch 1."""
+    """Return three positions: one worker has finished epoch 0, one is at its second batch, and one is in epoch 1."""
     order, at = list(range(24)), DataPosition(0, 1, {}, 2)
     place = at.for_uneven_resharding([(0, None), (0, 1), (1, 3)])
     assert (place.epoch, place.given) == (0, 0)

@@ -1,4 +1,4 @@
-"""When checkpoints are due, how often workers poll, and how a ring's coordinator decides to save."""
+"""The schedule of checkpoints, the workers' polling, and the coordinator's decision to save."""
 
 import itertools
 from collections.abc import Iterator, Sequence

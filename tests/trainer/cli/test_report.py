@@ -34,7 +34,7 @@ def a_synchronous_run(folder: Path) -> run_folders.Run:
 
 
 def an_asynchronous_run(folder: Path) -> run_folders.Run:
-    """Of four workers worker-3 is slow, and every tenth gradient of it is rejected."""
+    """Write a run of four workers. worker-3 is slow, and every tenth gradient of it is rejected."""
     workers = [a_worker(w, lag_seconds=None, lag_share=None) for w in range(3)]
     slow = a_worker(3, lag_seconds=None, lag_share=None, verdicts=["slow", "stale"], rejected=10)
     run_status = a_status([*workers, slow], strategy="Asynchronous")

@@ -236,7 +236,7 @@ def test_default_run_is_the_newest_or_newest_active(tmp_path: Path, monkeypatch:
             os.utime(f"runs/{name}/manifest.yaml", (age, age))
         assert selection.find(None, None, active_first=True).name == "runs/a"
         assert selection.find(None, None).name == "runs/c"
-    assert selection.find(None, None, active_first=True).name == "runs/c"  # none goes on any more
+    assert selection.find(None, None, active_first=True).name == "runs/c"  # none is running any more
     assert selection.find("b", None).name == "runs/b"
     assert selection.find("runs/b", None).name == "runs/b"
 

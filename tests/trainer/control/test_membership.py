@@ -199,7 +199,7 @@ def test_shards_serve_replacement_until_it_finishes(shards: list[Served]) -> Non
     first, second = two_workers(shards)
     for each in (first, second):
         each.steps(range(2))
-    second.weights()  # its script ended well, but its pod was evicted, say, and is made anew
+    second.weights()  # its script ended well, but its pod was evicted, say, and is recreated
     third = a_worker(shards, 1, incarnation=9)
     third.steps(range(2))
     first.weights()
@@ -447,4 +447,4 @@ def test_nonzero_sys_exit_fails_the_run(run: Run, script: str, strategy: str, co
     outcome = run(script.replace("CODE", code), strategy=strategy)
     assert outcome.code == 1, outcome.output
     assert message in outcome.output
-    assert outcome.result["version"] <= 3, "the others went on without it"
+    assert outcome.result["version"] <= 3, "the others continued without it"

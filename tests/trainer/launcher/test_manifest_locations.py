@@ -1,4 +1,4 @@
-"""Where a manifest can come from, and where its command is searched for."""
+"""The sources of a manifest, and the search for its command."""
 
 import subprocess
 import sys

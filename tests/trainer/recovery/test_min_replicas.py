@@ -144,7 +144,7 @@ def test_lost_workers_are_dropped_down_to_min_replicas(monkeypatch: pytest.Monke
     assert sorted(membership.overdue()) == [1, 2]
     assert membership.drop_lost(3, 60) == [], "for a minute another is waited for"
     now[0] += 60
-    assert membership.drop_lost(3, 60) == [(1, 1)], "three are left, and with two they would not go on"
+    assert membership.drop_lost(3, 60) == [(1, 1)], "three are left, and with two they would not continue"
     assert membership.not_waited_for() == {1}
     now[0] += 600
     assert membership.not_replaced() == [2], "who is waited for too long ends the training"

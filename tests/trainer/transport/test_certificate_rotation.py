@@ -122,7 +122,7 @@ def test_rotation_with_cut_connections_keeps_weights(tmp_path: Path, workers: in
     try:
         changes = [rotation.announce, rotation.renew, rotation.forget]
         found = trained(relay.address, worker_options, lambda step: changes[step % 3]())
-        assert relay.done > 5, "connections were made anew"
+        assert relay.done > 5, "connections were reopened"
         assert equal(found, expected)
         assert server.error is None
         listener = Listener(rotation.tls("ps-0"))  # the server itself may have ended by now

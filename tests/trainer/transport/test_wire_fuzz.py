@@ -60,7 +60,7 @@ def credentials(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def recorded() -> dict[str, list[Sequence_]]:
-    """What honest processes send, by kind of connection: HELLO, then the frames."""
+    """Return what honest processes send, by kind of connection: HELLO, then the frames."""
     first = Served(shards=2, gradients={"maxNorm": 1.0})
     relay = Cutting(first.address, random.Random(0), cuts=0)
     more: dict[str, Any] = {"shards": 2, "gradients": {"maxNorm": 1.0}}

@@ -80,7 +80,7 @@ def attacked(credentials: Path, expected: dict[str, torch.Tensor]) -> Iterator[A
 
 
 def ends(channel: Channel) -> bool:
-    """Whether the server ends the connection instead of answering."""
+    """Return True if the server closes the connection instead of answering."""
     try:
         channel.header()
     except (PacelineError, EOFError):

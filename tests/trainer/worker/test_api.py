@@ -1,4 +1,4 @@
-"""What the functions of the API do in the processes that a training script starts."""
+"""The API's functions in the processes that a training script starts."""
 
 import os
 import subprocess

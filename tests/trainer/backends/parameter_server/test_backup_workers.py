@@ -1,4 +1,4 @@
-"""Which worker's learning rate BackupWorkers uses for an update."""
+"""The learning rate that BackupWorkers uses for an update."""
 
 import threading
 from pathlib import Path

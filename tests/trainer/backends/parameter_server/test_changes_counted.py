@@ -1,4 +1,4 @@
-"""Which worker's changes between steps take effect, and when."""
+"""The changes between steps that take effect, and their timing."""
 
 import threading
 from collections import defaultdict

@@ -59,7 +59,7 @@ def test_data_is_resharded_after_the_interrupted_step() -> None:
     joined = replace(WELL, shares=Shares(True, [0, 2], 3, True, []))
     assert Agreement({0: joined, 1: None, 2: joined}).resharding() == Resharding(5, [0, 1, 2], [0, 2], {})
     replaced = Agreement({0: UNDER_WAY, 1: None, 2: UNDER_WAY}).resharding()
-    assert replaced == Resharding(5, [0, 1, 2], [0, 1, 2], {1: 6}), "who comes goes on from another's place"
+    assert replaced == Resharding(5, [0, 1, 2], [0, 1, 2], {1: 6}), "it resumes from another rank's position"
 
 
 def test_resharding_waits_for_a_batch_in_progress() -> None:
@@ -79,7 +79,7 @@ def test_resharding_remembers_earlier_lost_workers() -> None:
 def test_no_resharding_when_impossible_or_unneeded() -> None:
     cannot = replace(WELL, shares=Shares(False, [0, 1, 2], 0, False, []))
     replaced = Agreement({0: cannot, 1: None, 2: cannot})
-    assert (replaced.resharding(), replaced.obstacle()) == (None, None), "who comes goes on where the lost one was"
+    assert (replaced.resharding(), replaced.obstacle()) == (None, None), "a replacement resumes at the lost position"
     without = replace(cannot, shares=Shares(False, [0, 2], 0, False, []))
     assert "cannot be resharded" in (Agreement({0: without, 1: None, 2: without}).obstacle() or "")
     assert Agreement({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).resharding() is None

@@ -271,7 +271,7 @@ def test_ring_shrinks_until_a_replacement_joins() -> None:
     assert together.ended()["2"]["members"].keys() == {"1", "2", "3"}
     assert (membership.dropped, regrouping.has_replacement()) == ({0}, False)
     assert [regrouping.snapshot_source(worker) for worker in (1, 2, 3)] == [1, 3, 3], (
-        "who comes goes on from another's place, and not the first's, whose script may do more than the others'"
+        "a joining worker resumes from another rank's position, but not rank 0's, whose script may do more"
     )
 
 

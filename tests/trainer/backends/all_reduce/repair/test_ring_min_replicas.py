@@ -130,12 +130,12 @@ DIES_DURING_REJOIN = (
     """
 import os, time
 from paceline.backends.all_reduce import process_group
-died, newcomer = os.environ["SEEN"] + "-died", os.environ["PACELINE_INCARNATION"] != "0"
-if newcomer and os.path.exists(died): time.sleep(1000)
+died, is_replacement = os.environ["SEEN"] + "-died", os.environ["PACELINE_INCARNATION"] != "0"
+if is_replacement and os.path.exists(died): time.sleep(1000)
 kind, name = os.environ["WHILE"].split(".")
 kind = getattr(process_group, kind)
 def dies(self, *given, does=getattr(kind, name), **named):
-    if newcomer:
+    if is_replacement:
         open(died, "w").close()
         os.kill(os.getpid(), 9)
     return does(self, *given, **named)
