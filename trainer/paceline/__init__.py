@@ -34,6 +34,7 @@ from paceline_core.errors import (
 )
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
 
     from paceline.telemetry.worker.step_metrics import LastStep
@@ -112,7 +113,12 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     return model, optimizer
 
 
-def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
+def shard(
+    loader: Iterable[Any],
+    *,
+    presharded: bool | None = None,
+    lengths: "Sequence[float] | torch.Tensor | np.ndarray[Any, Any] | None" = None,
+) -> Any:
     """Return this worker's share of a loader's batches, to iterate once per epoch.
 
     Call this on every worker with the same unsharded loaders in the same order, either once or in each epoch. Iterate
@@ -140,6 +146,9 @@ def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
             share is shorter reads it again until the longest ends. False if it is the same data on every worker,
             which is then neither compared nor split by shards. By default, a warning reports a dataset, or a
             stream's first batch, that differs between workers.
+        lengths: The size of each sample of a map-style dataset, such as its number of tokens. The samples of one step
+            then have similar lengths, so that the workers have equal work. Only the order changes, within windows of
+            50 batches per worker. All workers must pass the same lengths and batch size.
 
     Returns:
         An iterable with the loader's `dataset`, `sampler`, `batch_size` and `len`. A standalone run gets the loader.
@@ -148,14 +157,15 @@ def shard(loader: Iterable[Any], *, presharded: bool | None = None) -> Any:
         UsageError: The input cannot be sharded: a dataset without a loader, a data pipe, an iterator that is read
             twice, a sampler whose order differs between workers, another rank's DistributedSampler, or an
             epoch without a full batch. Some of these are detected when iteration starts. It is also raised when a
-            library builds a new DataLoader from the result.
+            library builds a new DataLoader from the result, and for `lengths` that are invalid or that the loader
+            cannot follow.
         PeerLost: Worker 0 did not shard this dataset.
 
     Example:
         batches = paceline.shard(DataLoader(dataset, batch_size=32, shuffle=True))
     """
     training = _training()
-    return loader if training is None else training.shard(loader, presharded)
+    return loader if training is None else training.shard(loader, presharded, lengths)
 
 
 def epochs(batches: Any, count: int) -> Sequence[int]:

@@ -96,8 +96,8 @@ class Script(ResumeHost):
         self.script_state.register(objects)
         self.own.object_added()
 
-    def shard(self, loader: Any) -> Any:
-        return self.worker.shard(loader)
+    def shard(self, loader: Any, lengths: Any = None) -> Any:
+        return self.worker.shard(loader, lengths=lengths)
 
     def step(self, *batches: Any) -> None:
         """Record these batches, the learning rate and a random number, as dropout would draw one."""

@@ -92,8 +92,8 @@ class Worker:
         self.sets, self.training = DataSets(Told(rank, world_size, store), on_position_reached, SAVES), Nothing()
         self.training.sets = self.sets
 
-    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
-        source = batch_source(loader, self.sets, self.rank, self.world_size, presharded)
+    def shard(self, loader: Any, presharded: bool | None = None, lengths: Any = None) -> ShardedLoader:
+        source = batch_source(loader, self.sets, self.rank, self.world_size, presharded, lengths)
         return ShardedLoader(loader, source, self.training)
 
     def step(self) -> None:

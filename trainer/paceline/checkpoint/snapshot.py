@@ -1,7 +1,7 @@
 """A worker's snapshot: everything but the model that it needs to resume. It is captured between optimizer steps."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Self
 
 import torch
@@ -61,7 +61,7 @@ class WorkerSnapshot:
     def encode(self) -> bytes:
         """Serialize the snapshot. Raises TypeError if a registered object's state is not plain data."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
-        values["positions"] = {number: asdict(position) for number, position in self.positions.items()}
+        values["positions"] = {number: position.to_stored() for number, position in self.positions.items()}
         return state_values.encode({STORED_KEYS[name]: value for name, value in values.items() if value is not None})
 
     def without_local_state(self) -> Self:

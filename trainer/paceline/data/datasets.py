@@ -6,7 +6,7 @@ import weakref
 import zlib
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -161,14 +161,15 @@ class DataSet:
         self._compared = epoch
         return self._store.differs_from(f"data/{self.number}/{epoch}", text)
 
-    def check_order(self, epoch: int, text: str) -> None:
+    def check_order(self, epoch: int, text: str, has_lengths: bool = False) -> None:
         """Compare the start of the order. Raises UsageError if it differs between workers."""
         other = self.differs_from(epoch, text)
         if other is not None:
+            lengths = "pass the same lengths and batch size on every worker; also, " if has_lengths else ""
             raise UsageError(
-                f"worker-{self.rank} and worker-{other} draw different orders of {self._about} in epoch {epoch}; a "
-                "sampler must use the global generator of torch, NumPy or Python, or one in its own attributes, and "
-                "depend on nothing else that differs between workers"
+                f"worker-{self.rank} and worker-{other} draw different orders of {self._about} in epoch {epoch}; "
+                f"{lengths}a sampler must use the global generator of torch, NumPy or Python, or one in its own "
+                "attributes, and depend on nothing else that differs between workers"
             )
 
     def check_stream(self, epoch: int, text: str) -> None:
@@ -263,7 +264,7 @@ class DataSets:
             position = self._epochs.pop(number).position()
             del self._loader_states[number]
             if position is not None:
-                add_discarded(self.ended, number, asdict(position))
+                add_discarded(self.ended, number, position.to_stored())
             if number in self._read:
                 self._read.remove(number)
 

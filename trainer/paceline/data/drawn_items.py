@@ -8,15 +8,25 @@ from typing import Any
 from torch.utils.data import BatchSampler, Sampler
 
 from paceline.data.datasets import DataSet
+from paceline.data.lengths import Lengths
 from paceline.data.random_state import owners_of
 from paceline.data.remainder import WHOLE, Remainder
 from paceline.data.sampling import batched, batches_length, fingerprint, share, share_length
+from paceline.terminal import script_warnings
 
 AHEAD = 256  # Items that are drawn at a time.
 LEFT_OUT = 1 << 16  # The same for items that are skipped: swapping the random state costs as much as hundreds of draws.
 # The number of recent parts that are kept.
 KEPT_PARTS = 1024
 KEPT_PARTS_OF_BATCHES = 4
+KEEPS_ORDER = (
+    "epoch %d was started without lengths, or with another batch size or number of workers; it keeps its order so that "
+    "no sample is repeated or lost, and paceline.shard(lengths=...) takes full effect in the next epoch"
+)
+LENGTHS_REMOVED = (
+    "epoch %d was started with paceline.shard(lengths=...), so without them some of its samples are repeated and "
+    "others skipped; pass the same lengths until this epoch ends"
+)
 
 
 class Order:
@@ -48,16 +58,19 @@ class DrawnItems(Sampler[Any]):
 
     The indices of a torch BatchSampler are sharded and then batched. For any other sampler, its items are sharded,
     whether they are indices or whole batches. If a resharded epoch ends with a batch of one sample, which BatchNorm
-    refuses, the sample is doubled.
+    refuses, the sample is doubled. With `lengths`, the indices are grouped by length before they are sharded.
     """
 
-    def __init__(self, drawn: Any, data_set: DataSet) -> None:
+    def __init__(self, drawn: Any, data_set: DataSet, lengths: Lengths | None = None) -> None:
         batch = drawn if type(drawn) is BatchSampler else None
         self._source = drawn if batch is None else batch.sampler
         self._size = None if batch is None else batch.batch_size
         self._drop = bool(getattr(drawn, "drop_last", False))
         self._data_set = data_set
         self._owners = owners_of(drawn)
+        self._lengths = lengths
+        self._wanted_group_size = 0 if lengths is None else self.size * data_set.world_size
+        self._group_size = 0  # That of the selected epoch.
         self.epoch = 0
         self.before = 0  # Items to skip at the start.
         self.rest = WHOLE  # The part of the order that is sharded.
@@ -70,6 +83,9 @@ class DrawnItems(Sampler[Any]):
         self.epoch = epoch
         self.before = before
         self.rest = rest
+        self._group_size = self._data_set.epochs.choose_group_size(self._wanted_group_size)
+        if self._group_size != self._wanted_group_size and self._data_set.rank == 0:
+            script_warnings.warn(LENGTHS_REMOVED if self._lengths is None else KEEPS_ORDER, epoch)
 
     @property
     def size(self) -> int:
@@ -94,7 +110,7 @@ class DrawnItems(Sampler[Any]):
     def __iter__(self) -> Iterator[Any]:
         is_resharded = self._order.epoch == self.epoch and self.rest != self._started_with
         if not is_resharded or self.rest.first < self._order.first:
-            self._order = Order(self.epoch, self._draw(self.epoch, self.rest.first))
+            self._order = Order(self.epoch, self._grouped(self._draw(self.epoch, self.rest.first)))
         self._started_with = self.rest
         rest = self.rest.of(self._order, self._order.first)
         division = self._data_set.division
@@ -106,13 +122,20 @@ class DrawnItems(Sampler[Any]):
             batches = (batch if len(batch) > 1 else batch * 2 for batch in batches)
         return islice(batches, self.before, None)
 
+    def _grouped(self, parts: Iterator[list[Any]]) -> Iterator[list[Any]]:
+        """Return the parts of an order after grouping its samples by length, if this epoch does that."""
+        if self._lengths is None or not self._group_size:
+            return parts
+        return batched(self._lengths.grouped(chain.from_iterable(parts), self._group_size), AHEAD, drop_last=False)
+
     def _draw(self, epoch: int, left_out: int) -> Iterator[list[Any]]:
         """Yield the order in parts. The first `left_out` items are only skipped."""
         common = self._data_set.random(epoch, self._owners)
         with common.drawing():
             source = iter(self._source)
             part = list(islice(source, AHEAD))
-        self._data_set.check_order(epoch, fingerprint(part))
+        grouping = [] if self._lengths is None else [self._lengths.digest, self._wanted_group_size]
+        self._data_set.check_order(epoch, fingerprint([*part, *grouping]), has_lengths=bool(grouping))
         # Other items are whole batches.
         drawn = 0
         most = LEFT_OUT if part and isinstance(part[0], int) else AHEAD

@@ -42,6 +42,7 @@ class Epochs:
         self._ahead: int | None = None  # The prefetch depth; see DataPosition.
         self._awaits_first_batch = False  # While seeking, the script has called iter() but requested no batch yet.
         self._abandoned = False  # No iteration will reach the position.
+        self._group_size = 0  # That of the newest epoch that was trained on; see Iteration.
 
     def begin(self) -> Iteration:
         """Start an iteration."""
@@ -155,9 +156,11 @@ class Epochs:
                 is_drawn,
                 is_late,
                 iteration.turned,
+                self._group_size,
             )
         looks = self._looks | {iteration.epoch: self._started[iteration.epoch]}
-        return DataPosition(iteration.epoch, 0, looks, uneven=self._uneven_from(iteration.epoch))  # The next epoch.
+        uneven = self._uneven_from(iteration.epoch)
+        return DataPosition(iteration.epoch, 0, looks, uneven=uneven, group_size=self._group_size)  # The next epoch.
 
     def seek(self, position: DataPosition) -> None:
         """Skip epochs and batches from now on, until `position` is reached."""
@@ -165,6 +168,7 @@ class Epochs:
         self._looks = dict(position.looks)
         self._uneven = position.uneven
         self._ahead = position.ahead
+        self._group_size = position.group_size
 
     def draw_after(self, epoch: int) -> None:
         """Continue after this epoch, for a script that does not loop over the earlier ones."""
@@ -234,6 +238,7 @@ class Epochs:
         goal = self._goal
         if goal is None or iteration.epoch > goal.epoch:
             iteration.rest = Remainder(uneven=self._uneven.get(iteration.epoch))
+            iteration.group_size = self._group_size if iteration.rest else None
             return 0
         if iteration.number < goal.looks.get(iteration.epoch, 0):
             return 0
@@ -242,7 +247,21 @@ class Epochs:
         self._trains = iteration.is_resumed = True
         iteration.steps = 1
         iteration.rest = goal.rest if iteration.epoch == goal.epoch else WHOLE
-        return None if iteration.epoch < goal.epoch else goal.given
+        if iteration.epoch < goal.epoch:
+            return None
+        iteration.group_size = goal.group_size if goal.given != 0 or goal.rest else None
+        return goal.given
+
+    def choose_group_size(self, wanted: int) -> int:
+        """Return the current iteration's group size, which is `wanted` unless an earlier run has started its epoch.
+
+        Another size would change the epoch's order, so that some samples would be used twice and others not at all.
+        """
+        iteration = self._current
+        assert iteration is not None, "an iteration has begun"
+        if iteration.group_size is None:
+            iteration.group_size = wanted
+        return iteration.group_size
 
     def may_be_cycled(self, iteration: Iteration) -> bool:
         """Return True if the script may keep using this iteration's batches after it ends."""
@@ -307,6 +326,8 @@ class Epochs:
 
     def _note(self, trained: Iteration) -> None:
         """Record that this is the iteration of its epoch that is trained on."""
+        if trained.group_size is not None:
+            self._group_size = trained.group_size
         self._looks.pop(trained.epoch, None)
         if trained.number:
             self._looks[trained.epoch] = trained.number

@@ -23,6 +23,7 @@ from paceline._torch.introspection import copy_loader
 from paceline.data import digests, hugging_face
 from paceline.data.datasets import DataSet, DataSets
 from paceline.data.drawn_items import DrawnItems
+from paceline.data.lengths import ARGUMENT, Lengths
 from paceline.data.loader_processes import surviving_sigterm
 from paceline.data.loader_state import LoaderStates, is_stateful
 from paceline.data.policy import DataPolicy
@@ -80,11 +81,13 @@ class BatchSource(Protocol):
 
 
 def batch_source(
-    loader: Any, sets: DataSets, rank: int, world_size: int, presharded: bool | None = None
+    loader: Any, sets: DataSets, rank: int, world_size: int, presharded: bool | None = None, lengths: Any = None
 ) -> BatchSource:
-    """Choose how to shard a loader; see paceline.shard for `presharded`. Raises UsageError if it cannot be sharded."""
+    """Choose how to shard a loader; see paceline.shard for the options. Raises UsageError if it cannot be sharded."""
     if presharded not in (None, True, False):
         raise UsageError(f"paceline.shard(presharded=...) takes True, False or None, not {presharded!r}")
+    if lengths is not None and (problem := _why_not_by_length(loader, presharded)):
+        raise UsageError(f"{ARGUMENT} {problem}, or remove lengths")
     if is_stateful(loader):
         sets.add_stateful_loader(loader)
     if not isinstance(loader, DataLoader):
@@ -96,8 +99,7 @@ def batch_source(
             "paceline.shard() cannot shard a torch data pipe, because DataLoader shards it too in some modes; make "
             "it a Dataset or an IterableDataset"
         )
-    samplers = owners_of(_drawn_by(loader))
-    divided = next((s for s in samplers if hasattr(s, "num_replicas") and hasattr(s, "rank")), None)
+    divided = _distributed_sampler(loader)
     apart = (
         None if isinstance(loader.sampler, SequentialSampler) and _is_weakly_referenceable(loader.dataset) else loader
     )
@@ -105,10 +107,35 @@ def batch_source(
     if divided is not None:
         _check_division(divided, rank, world_size)
         return Divided(loader, data_set, compares=presharded is None)
-    is_custom = type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
-    if presharded or is_custom or isinstance(loader.dataset, IterableDataset):
+    if presharded or _is_custom(loader) or isinstance(loader.dataset, IterableDataset):
         return _stream_source(loader, data_set, sets.policy, presharded)
-    return Indexed(loader, data_set, compares=presharded is None)
+    checked = None if lengths is None else Lengths(lengths, loader.dataset)
+    return Indexed(loader, data_set, compares=presharded is None, lengths=checked)
+
+
+def _why_not_by_length(loader: Any, presharded: bool | None) -> str | None:
+    """Return why a loader's samples cannot be grouped by length and how to fix that, or None if they can."""
+    if not isinstance(loader, DataLoader) or _is_custom(loader):
+        return f"cannot choose the samples that a {_name(loader)} reads; pass a plain DataLoader"
+    if isinstance(loader.dataset, IterableDataset):
+        return "cannot reorder an iterable dataset; use a map-style dataset"
+    if presharded:
+        return "cannot move samples between workers with presharded=True; give every worker the whole dataset"
+    if (sampler := _distributed_sampler(loader)) is not None:
+        return f"cannot move samples between the shares of a {_name(sampler)}; replace it with shuffle=True"
+    if loader.batch_sampler is not None and type(loader.batch_sampler) is not BatchSampler:
+        return f"cannot regroup the batches of a {_name(loader.batch_sampler)}; give the loader a batch_size instead"
+    return None
+
+
+def _distributed_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the sampler with which the script shards the data itself, or None."""
+    return next((s for s in owners_of(_drawn_by(loader)) if hasattr(s, "num_replicas") and hasattr(s, "rank")), None)
+
+
+def _is_custom(loader: DataLoader[Any]) -> bool:
+    """Return True if a loader iterates in its own way."""
+    return type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
 
 
 def _stream_source(loader: Any, data_set: DataSet, policy: DataPolicy, presharded: bool | None) -> BatchSource:
@@ -125,11 +152,13 @@ class Indexed:
     If `compares` is True, the dataset is compared between workers.
     """
 
-    def __init__(self, loader: DataLoader[Any], data_set: DataSet, compares: bool = True) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], data_set: DataSet, compares: bool = True, lengths: Lengths | None = None
+    ) -> None:
         self._compares = compares
         self.data_set = data_set
         self.is_rereadable = True
-        self._drawn = DrawnItems(_drawn_by(loader), data_set)
+        self._drawn = DrawnItems(_drawn_by(loader), data_set, lengths)
         self._loader = copy_loader(
             loader, **{"sampler" if loader.batch_sampler is None else "batch_sampler": self._drawn}
         )
@@ -309,9 +338,7 @@ class Stream:
                 "paceline.shard() cannot shard a stream from a DataLoader with in_order=False, because each worker "
                 "would see a different order; set in_order=True"
             )
-        plain = (
-            isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__ and not is_stateful(loader)
-        )
+        plain = isinstance(loader, DataLoader) and not _is_custom(loader)
         # Persistent worker processes would keep the random state of the previous iteration.
         self._loader = copy_loader(loader, persistent_workers=False) if plain else loader
         self._once = _is_iterator(loader)

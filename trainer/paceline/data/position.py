@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from paceline.data.remainder import WHOLE, Remainder, Uneven
@@ -30,6 +30,7 @@ class Iteration:
     computed: int = 0  # The batches that were followed by a gradient before the next was yielded.
     number: int = 0  # Its index among the iterations that started in this epoch.
     size: int | None = None  # Items per batch; None if the script shards the data itself.
+    group_size: int | None = None  # Samples per group of similar lengths; 0 without groups, None until it is chosen.
     is_rereadable: bool = True  # The data can be read again from its beginning.
     rest: Remainder = WHOLE  # The part of the epoch that an earlier set of workers has left.
     computes: bool = False  # A batch was yielded with gradients enabled, so this is not an evaluation.
@@ -68,12 +69,17 @@ class DataPosition:
     is_drawn: bool = False  # The iteration was left before its first step, as with next(iter(loader)).
     is_kept: bool = False  # Steps followed the iteration's end, before the script started another.
     turned: int = 0  # The next batch of a cycle over that iteration.
+    group_size: int = 0  # As in Iteration, for the epochs that have been started.
 
     @classmethod
     def from_stored(cls, saved: Mapping[str, Any]) -> "DataPosition":
-        """Parse the result of `dataclasses.asdict`."""
+        """Parse the result of `to_stored`."""
         uneven = {epoch: Uneven.from_stored(uneven_state) for epoch, uneven_state in saved.get("uneven", {}).items()}
         return cls(**{**saved, "uneven": uneven})
+
+    def to_stored(self) -> dict[str, Any]:
+        """Return the fields as plain data. An unused `group_size` is left out, because earlier releases refuse it."""
+        return {name: value for name, value in asdict(self).items() if value or name != "group_size"}
 
     @property
     def rest(self) -> Remainder:
@@ -113,7 +119,7 @@ class DataPosition:
                 uneven[epoch] = Uneven(rest, given_in(epoch))
         if self.given is None and min(first_epochs) == self.epoch + 1:
             return replace(self, uneven=uneven)
-        return DataPosition(min(first_epochs), 0, self.looks, self.size, uneven=uneven)
+        return DataPosition(min(first_epochs), 0, self.looks, self.size, uneven=uneven, group_size=self.group_size)
 
     def _check_reshardable(self, is_divided: bool) -> None:
         if is_divided and self.size is None:

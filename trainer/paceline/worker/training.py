@@ -69,6 +69,10 @@ NOT_SHARDED = (
     "paceline.steps() takes the result of paceline.shard(), not a {kind}; put any wrapper, such as tqdm, around "
     "paceline.steps() instead"
 )
+ALREADY_SHARDED = (
+    "paceline.shard(lengths=...) was given a loader that is already sharded; pass lengths together with the original "
+    "DataLoader"
+)
 NEVER_DISTRIBUTED = (
     "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
     "call paceline.distribute(model, optimizer) before the training loop"
@@ -226,13 +230,17 @@ class Training:
         if self.trainer and self.trainer.rounds and self.trainer.rounds.end_round():
             self.resume.request_snapshot()
 
-    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
+    def shard(self, loader: Any, presharded: bool | None = None, lengths: Any = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
+            if lengths is not None:
+                raise UsageError(ALREADY_SHARDED)
             return loader
         framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.resume.restored_steps(0) > 0)
         make_source = (
-            legacy_batch_source if is_legacy_replay(self.launch) else partial(batch_source, presharded=presharded)
+            legacy_batch_source
+            if is_legacy_replay(self.launch)
+            else partial(batch_source, presharded=presharded, lengths=lengths)
         )
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
