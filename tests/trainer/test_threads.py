@@ -108,6 +108,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),
     ("control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
+    ("worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),

@@ -230,6 +230,13 @@ class Workers(Strict):
         description="Replace a lasting straggler, preferably on another node. Requires `checkpoint`, and does not "
         "count against `backoffLimit`. Default: off.",
     )
+    collect_garbage_every_steps: int | None = Field(
+        default=None,
+        ge=1,
+        le=MAX_COUNT,
+        description="Run Python's full garbage collection after every Nth optimizer step, on all workers together, "
+        "instead of automatically on each in turn. Default: none, automatic.",
+    )
     template: Annotated[PodTemplate, AfterValidator(trains)] = Field(
         description="Pod template; its container `trainer` runs the training script."
     )

@@ -11,7 +11,7 @@ from paceline.manifest.scripts import Script
 from paceline_core import modes
 from paceline_core.errors import SpecError
 
-OPTIONS = ("workers", "strategy", "gpus", "cpus", "memory", "env")
+OPTIONS = ("workers", "strategy", "gpus", "cpus", "memory", "env", "collect_garbage_every")
 QUANTITY = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(m|k|[KMGTPE]i|[MGTPE])?")
 
 
@@ -36,6 +36,8 @@ def add(parser: argparse.ArgumentParser, in_cluster: bool) -> None:
     group.add_argument("--workers", type=count, metavar="N", help=workers)
     strategy = f"{modes.either()} (default: {scripts.DEFAULT_STRATEGY})"
     group.add_argument("--strategy", choices=modes.names(), metavar="NAME", help=strategy)
+    garbage = "collect garbage on all workers together, after every Nth step (default: automatically)"
+    group.add_argument("--collect-garbage-every", type=count, metavar="N", help=garbage)
     if in_cluster:
         group.add_argument("--gpus", type=count, metavar="N", help="NVIDIA GPUs per pod, each with its own process")
         group.add_argument("--cpus", type=_quantity, metavar="N", help="CPUs per pod")
@@ -51,7 +53,8 @@ def script_of(options: argparse.Namespace) -> Script | None:
     given = {name: value for name in OPTIONS if (value := getattr(options, name, None)) is not None}
     if not scripts.is_script(options.file):
         if given:
-            raise SpecError([f"--{next(iter(given))} applies only to a script (.py); set it in {options.file}"])
+            flag = next(iter(given)).replace("_", "-")
+            raise SpecError([f"--{flag} applies only to a script (.py); set it in {options.file}"])
         return None
     if not options.file.is_file():
         raise SpecError([f"{options.file}: there is no such script; check its path"])

@@ -45,6 +45,7 @@ class Script:
         cpus: CPUs per worker pod, as a Kubernetes quantity.
         memory: Memory per worker pod, as a Kubernetes quantity.
         env: The workers' environment variables.
+        collect_garbage_every: The steps between full garbage collections, or None to leave them automatic.
     """
 
     path: str | Path
@@ -55,6 +56,7 @@ class Script:
     cpus: str | None = None
     memory: str | None = None
     env: Mapping[str, str] = field(default_factory=dict)
+    collect_garbage_every: int | None = None
 
     def manifest(self) -> dict[str, Any]:
         """Return a DistributedTraining that is named after the script. Raises SpecError."""
@@ -62,7 +64,10 @@ class Script:
         spec: dict[str, Any] = {"topology": next(str(name) for name in MEMBERS if is_ring(name) == in_ring)}
         if not in_ring:
             spec[SERVERS_FIELD] = {"strategy": self.strategy}
-        spec["workers"] = {"replicas": self.workers, "template": {"spec": self._pod()}}
+        spec["workers"] = {"replicas": self.workers}
+        if self.collect_garbage_every is not None:
+            spec["workers"]["collectGarbageEverySteps"] = self.collect_garbage_every
+        spec["workers"]["template"] = {"spec": self._pod()}
         document = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": self._name()}, "spec": spec}
         validation.training(document)
         return document

@@ -5,7 +5,7 @@ import logging
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
@@ -45,6 +45,7 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.terminal import script_warnings
 from paceline.worker import final_weights, framework_recipes, script_end
+from paceline.worker.garbage_collection import ScheduledCollection
 from paceline.worker.gpu_check import GpuCheck
 from paceline.worker.preemption import Preemption
 from paceline.worker.step_recorder import StepRecorder
@@ -93,7 +94,12 @@ class Training:
 
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
-        self._telemetry = telemetry = WorkerTelemetry.of(launch)
+        after_step: list[Callable[[int], None]] = []
+        if every_steps := launch.spec.workers.collect_garbage_every_steps:
+            collection = ScheduledCollection(every_steps)
+            collection.start()
+            after_step.append(collection.step_ended)
+        self._telemetry = telemetry = WorkerTelemetry.of(launch, after_step)
         self.clock = telemetry.clock
         self.injected_delay = telemetry.injected_delay
         self.recomputes = launch.spec.knobs.repeats

@@ -25,6 +25,7 @@ class StepRecords:
         self._clock = telemetry.clock
         self._injected_delay = telemetry.injected_delay
         self._trace = telemetry.trace
+        self._after_step = telemetry.after_step
         self._reporter = reporter
         self._observer = observer
         self._norm_at = 0.0
@@ -50,6 +51,8 @@ class StepRecords:
         self._reporter.row(row)
         self._norm = None
         self._observer.step_ended()
+        for hook in self._after_step:
+            hook(number)
 
     def replayed(self, number: int) -> None:
         """Pass over a replayed step, which the lost worker has already reported."""

@@ -2,6 +2,7 @@
 
 import platform
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -26,15 +27,17 @@ class WorkerTelemetry:
     clock: PhaseClock
     injected_delay: InjectedDelay
     trace: ProcessTrace
+    after_step: Sequence[Callable[[int], None]] = ()  # The training thread calls these with each step's number.
 
     @classmethod
-    def of(cls, launch: Launch) -> "WorkerTelemetry":
+    def of(cls, launch: Launch, after_step: Sequence[Callable[[int], None]] = ()) -> "WorkerTelemetry":
         """Create the instruments for the worker that `launch` describes."""
         return cls(
             metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
             PhaseClock(),
             InjectedDelay(launch.slowdown),
             ProcessTrace(launch.name, time.perf_counter()),
+            after_step=after_step,
         )
 
     def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
