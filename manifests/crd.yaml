@@ -2094,6 +2094,12 @@ spec:
                         maximum: 2147483647
                         minimum: 1
                         type: integer
+                  collectGarbageEverySteps:
+                    maximum: 2147483647
+                    minimum: 1
+                    type: integer
+                    description: 'Run Python''s full garbage collection after every Nth optimizer step, on all workers together,
+                      instead of automatically on each in turn. Default: none, automatic.'
                   template:
                     type: object
                     properties:
@@ -2303,6 +2309,9 @@ spec:
                 - rule: has(self.processesPerReplica) == has(oldSelf.processesPerReplica) && (!has(self.processesPerReplica)
                     || self.processesPerReplica == oldSelf.processesPerReplica)
                   message: '`workers.processesPerReplica` cannot be changed: delete and recreate the training'
+                - rule: has(self.collectGarbageEverySteps) == has(oldSelf.collectGarbageEverySteps) && (!has(self.collectGarbageEverySteps)
+                    || self.collectGarbageEverySteps == oldSelf.collectGarbageEverySteps)
+                  message: '`workers.collectGarbageEverySteps` cannot be changed: delete and recreate the training'
               gradients:
                 description: Gradient handling.
                 type: object

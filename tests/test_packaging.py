@@ -42,6 +42,7 @@ CLIENT_COMMANDS = [
     ("paceline list", 2, "kubectl"),
     ("paceline logs digits", 2, "kubectl"),
     ("paceline stacks digits", 2, "kubectl"),
+    ("paceline profile digits", 2, "kubectl"),
     ("paceline run train.py", 2, "paceline[trainer]"),
     ("paceline doctor", 2, "paceline[trainer]"),
     ("paceline checkpoint export ../stored weights.safetensors", 2, "paceline[trainer]"),

@@ -21,6 +21,7 @@ from paceline._torch import (
     module_hooks,
     optimizer_hooks,
     process_groups,
+    profiler,
     tensors,
     thread_stacks,
 )
@@ -47,6 +48,9 @@ def an_optimizer(kind=torch.optim.SGD):
         autograd.WILL_EXECUTE,
         *process_groups.REBUILD_APIS,
         *module_hooks.SKIP_FRAME_APIS,
+        profiler.IS_ENABLED,
+        profiler.STEP_COUNTS,
+        profiler.ENABLE_RECORDING,
         collective_waits.GROUPS,
         *(f"{owner}.{name}" for owner, names in collective_waits.WAITS.items() for name in names),
         "torch:Tensor._version",

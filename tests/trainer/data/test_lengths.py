@@ -66,7 +66,8 @@ def padded(lengths):
 
 @pytest.mark.parametrize("distribution", DISTRIBUTIONS)
 @pytest.mark.parametrize(
-    ("world_size", "batch_size", "work"), [(4, 1, sum), (2, 1, sum), (16, 1, sum), (4, 8, sum), (4, 8, padded)]
+    ("world_size", "batch_size", "work"),
+    [(4, 1, sum), (2, 1, sum), pytest.param(16, 1, sum, marks=pytest.mark.sweep), (4, 8, sum), (4, 8, padded)],
 )
 def test_lengths_win_back_most_of_the_waiting(distribution, world_size, batch_size, work):
     samples = 100 * world_size * batch_size

@@ -92,7 +92,7 @@ def test_field_reaches_a_worker_only_if_it_is_set(every_steps):
 @pytest.mark.parametrize("every_steps", [0, -1, 1.5, "often"])
 def test_invalid_interval_is_refused(every_steps):
     (problem,) = validation.problems(document(every_steps))
-    assert "spec.workers.collectGarbageEverySteps" in problem
+    assert "spec.workers.collectGarbageEverySteps" in str(problem)
 
 
 def test_flag_sets_the_field_for_a_script(tmp_path, monkeypatch, capsys):

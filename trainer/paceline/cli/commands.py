@@ -16,6 +16,7 @@ from paceline.files import private_writing
 from paceline.manifest import scripts
 from paceline.terminal import slow_work, standard_streams
 from paceline.terminal.text import printable
+from paceline_core import profiling
 from paceline_core.errors import SpecError
 from paceline_core.timeouts import Timeouts
 
@@ -27,6 +28,7 @@ BAD_INPUT = 2
 INTERRUPTED = 130
 WRITE_HINT = "choose another folder with --run-dir"
 CHECKED_STEPS = 200
+PROFILE_TIMEOUT = 120
 LONGEST = 2000  # Characters printed per message.
 EXAMPLES = (
     "examples:\n"
@@ -163,6 +165,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     trace.set_defaults(command=_trace)
     stacks = commands.add_parser("stacks", parents=[selector], help="print the Python stacks of all workers")
     stacks.set_defaults(command=_stacks)
+    _add_profile(commands.add_parser("profile", parents=[selector], help="record a worker's next steps for Perfetto"))
     report = commands.add_parser("report", help="write an HTML report of a run, or compare several runs")
     report.add_argument(
         "runs",
@@ -200,6 +203,20 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     completion = commands.add_parser("completion", help="print the shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(command=_completion)
+
+
+def _add_profile(profile: argparse.ArgumentParser) -> None:
+    profile.add_argument(
+        "worker", nargs="?", default="worker-0", metavar="WORKER", help="a name or rank (default: worker-0)"
+    )
+    steps = f"optimizer steps to record, at most {profiling.MAX_STEPS} (default: {profiling.DEFAULT_STEPS})"
+    profile.add_argument("--steps", type=script_options.count, default=profiling.DEFAULT_STEPS, metavar="N", help=steps)
+    timeout = f"give up if the worker makes no step for this long (default: {PROFILE_TIMEOUT})"
+    profile.add_argument(
+        "--timeout", type=script_options.count, default=PROFILE_TIMEOUT, metavar="SECONDS", help=timeout
+    )
+    profile.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
+    profile.set_defaults(command=_profile)
 
 
 def _validate(options: argparse.Namespace) -> int:
@@ -312,6 +329,15 @@ def _stacks(options: argparse.Namespace) -> int:
     from paceline.client.selection import find
 
     print_stacks(find(options.training, options.namespace, active_first=True))
+    return 0
+
+
+def _profile(options: argparse.Namespace) -> int:
+    from paceline.cli.profile_command import profile
+    from paceline.client.selection import find
+
+    source = find(options.training, options.namespace, active_first=True)
+    profile(source, options.worker, options.steps, options.timeout, options.output)
     return 0
 
 

@@ -19,6 +19,7 @@ from paceline_core.errors import SpecError
 
 CONCURRENCY = 16  # Concurrent trace requests.
 SHOWN = 5  # Maximum number of problems to print.
+HOW_TO_OPEN = "open it in https://ui.perfetto.dev (the file stays on this machine) or in chrome://tracing"
 
 
 def trace(source: TrainingSource, output: Path | None) -> None:
@@ -35,7 +36,7 @@ def trace(source: TrainingSource, output: Path | None) -> None:
     path = output or source.trace_file
     size = write(merged, path, asked=output is not None)
     print(printable(f"{path}: {merged.summary()}, {size / 1e6:.1f} MB"))
-    print("open it in https://ui.perfetto.dev (the file stays on this machine) or in chrome://tracing")
+    print(HOW_TO_OPEN)
 
 
 def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]:
@@ -66,11 +67,15 @@ def _fetch(process: Process) -> TraceAnswer | str:
 
 
 def write(merged: Timeline, path: Path, asked: bool = True) -> int:
-    """Write the trace, gzipped if the path ends in .gz, and return its size in bytes. Raises SpecError.
+    """Write the merged trace with `write_data`."""
+    return write_data(json_text.dumps(merged.to_json(), separators=(",", ":")).encode(), path, asked)
+
+
+def write_data(data: bytes, path: Path, asked: bool) -> int:
+    """Write a trace, gzipped if the path ends in .gz, and return its size in bytes. Raises SpecError.
 
     `asked` means that the user chose the path.
     """
-    data = json_text.dumps(merged.to_json(), separators=(",", ":")).encode()
     data = gzip.compress(data, compresslevel=6) if path.suffix == ".gz" else data
     try:
         if asked:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -116,19 +117,19 @@ class ClusterTraining:
         return self._first_pod(self._get())
 
     def processes(self, page: str = "trace") -> Sequence[Process]:
-        """Return every process of the training, with its `trace` or `stacks` page."""
+        """Return every process of the training, with its `trace`, `stacks` or `profile` page."""
         body = self._get()
         resource = self._resource(body)
         if resource.phase in ENDED:
-            what = "traces" if page == "trace" else page
+            what = page.removesuffix("s") + "s"
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
         return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
 
-    def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[[], Any]:
+    def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[..., Any]:
         # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
         pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
-        return lambda: self._request(f"{self.training}-{role}-{pod}", process, page)
+        return partial(self._request, f"{self.training}-{role}-{pod}", process, page)
 
     def _first_pod(self, body: Mapping[str, Any]) -> str:
         ring = is_ring((body.get("spec") or {}).get("topology"))
@@ -159,25 +160,25 @@ class ClusterTraining:
         except ValidationError as error:
             raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
 
-    def _request(self, pod: str, process: int, page: str) -> Any:
+    def _request(self, pod: str, process: int, page: str, query: str = "") -> Any:
         port = METRICS_PORT + process
-        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}"
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}" + (f"?{query}" if query else "")
         try:
             if self._needs_forwarding:
-                return self._forwarded(pod, port, page)
+                return self._forwarded(pod, port, page, query)
             return kubectl.get(path, STATUS_SECONDS if page == "status" else None)
         except kubectl.KubectlError as error:
             if error.reason in UNREACHED and not self._needs_forwarding:
                 with suppress(kubectl.KubectlError):
-                    answer = self._forwarded(pod, port, page)
+                    answer = self._forwarded(pod, port, page, query)
                     self._needs_forwarding = True
                     return answer
             raise kubectl.KubectlError(error.reason, self._pod_trouble(pod, error)) from None
 
-    def _forwarded(self, pod: str, port: int, page: str) -> Any:
+    def _forwarded(self, pod: str, port: int, page: str, query: str) -> Any:
         with kubectl.Forwarding(self.namespace, pod, port, 0) as forwarding:
             try:
-                return local_process.get(f"http://127.0.0.1:{forwarding.port}/{page}", kubectl.SECONDS)
+                return local_process.get(f"http://127.0.0.1:{forwarding.port}/{page}", kubectl.SECONDS, query)
             except local_process.NoAnswer as error:
                 raise kubectl.KubectlError("", str(error)) from None
 

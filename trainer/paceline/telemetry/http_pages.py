@@ -1,7 +1,10 @@
-"""A process's read-only HTTP endpoints: /metrics for Prometheus, JSON pages such as /status, and an HTML page.
+"""A process's HTTP endpoints: /metrics for Prometheus, JSON pages such as /status, and an HTML page.
 
 `PATHS` lists all public paths. Anyone who can reach the port may request them, because they expose no secrets and
 change nothing. Any other request is rejected and its connection closed, and a server counts the rejection.
+
+A worker also has the *action* /profile, which starts work. It uses GET too, so that it needs the same rights in a
+cluster. It is never cached, and is refused to browsers, so that a web page cannot trigger it.
 
 Logs may contain secrets, so they are served under a path that only the run folder's owner knows
 (`reports/watch_page.py`). To prevent DNS rebinding, HTML pages and logs are served only if the Host header
@@ -44,6 +47,7 @@ SILENT_SECONDS = 10  # Timeout for an idle client.
 REST_FACTOR = 10  # A response that took 1 s to render is cached for 10 s.
 HTML_FACTOR = 100  # HTML pages stay open for long, so rendering them may use only 1% of the time.
 FORBIDDEN = 403
+BROWSER_HEADERS = ("Sec-Fetch-Site", "Origin", "Referer")
 OTHER_NAME = "This page is served only at an IP address or at a host name without a dot, such as localhost."
 FOR_PEOPLE = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 log = logging.getLogger("paceline")
@@ -59,6 +63,7 @@ class Html:
 
 Page = Callable[[], dict[str, Any] | Html]
 Texts = Callable[[str], bytes | None]  # Looks up a text by its path.
+Action = Callable[[str], dict[str, Any]]  # Answers a query string. Raises ValueError if that is invalid.
 
 
 class Server(ThreadingHTTPServer):
@@ -67,7 +72,12 @@ class Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(
-        self, listener: socket.socket, pages: Mapping[str, "_Answer"], texts: Texts, metrics: Instruments
+        self,
+        listener: socket.socket,
+        pages: Mapping[str, "_Answer"],
+        texts: Texts,
+        metrics: Instruments,
+        actions: Mapping[str, Action],
     ) -> None:
         super().__init__(("127.0.0.1", 0), PageRequest, bind_and_activate=False)
         self.socket.close()
@@ -75,6 +85,7 @@ class Server(ThreadingHTTPServer):
         self.server_address = listener.getsockname()
         self.pages = pages
         self.texts = texts
+        self.actions = actions
         self._metrics = metrics
         self._open = BoundedConnections(MAX_REQUESTS, REQUEST_SECONDS, lambda: self.refused("crowded"))
 
@@ -116,7 +127,8 @@ class PageRequest(BaseHTTPRequestHandler):
         try:
             self.raw_requestline = self.rfile.readline()
             if self.raw_requestline and self.parse_request():
-                self._answer(self.path.partition("?")[0])
+                path, _, query = self.path.partition("?")
+                self._answer(path, query)
         except _TooLongError:
             self.send_error(431)
         except TimeoutError:
@@ -133,16 +145,29 @@ class PageRequest(BaseHTTPRequestHandler):
     def log_message(self, *_: object) -> None:
         """Do nothing, to keep requests out of the training's log."""
 
-    def _answer(self, path: str) -> None:
+    def _answer(self, path: str, query: str) -> None:
         if self.command != METHOD:
             self.send_error(405)
         elif path in self.server.pages:
             head, body = self.server.pages[path].get()
             self._show(head, body)
+        elif path in self.server.actions:
+            self._act(self.server.actions[path], query)
         elif (text := self.server.texts(path)) is not None:
             self._show({"Content-Type": TEXT, **FOR_PEOPLE}, text)
         else:
             self.send_error(404)
+
+    def _act(self, action: Action, query: str) -> None:
+        if any(name in self.headers for name in BROWSER_HEADERS):
+            self.send_error(400)
+            return
+        try:
+            body = action(query)
+        except ValueError:
+            self.send_error(400)
+        else:
+            self._send(200, {"Content-Type": "application/json"}, json_text.dumps(body).encode())
 
     def _show(self, head: Mapping[str, str], body: bytes) -> None:
         if FOR_PEOPLE.keys() <= head.keys() and not is_own(self.headers.get("Host", "")):
@@ -214,11 +239,17 @@ class _BoundedReader:
         self._file.close()
 
 
-def serve(address: str, metrics: Instruments, pages: Mapping[str, Page], texts: Texts = lambda _: None) -> Server:
+def serve(
+    address: str,
+    metrics: Instruments,
+    pages: Mapping[str, Page],
+    texts: Texts = lambda _: None,
+    actions: Mapping[str, Action] | None = None,
+) -> Server:
     """Start serving in a background thread, on `host:port` or on an inherited socket `fd:N`.
 
-    `pages` is keyed by path. The `texts`, and pages that are not in `PATHS`, are unlisted: a client must know their
-    paths.
+    `pages` and `actions` are keyed by path. The `texts`, and pages that are not in `PATHS`, are unlisted: a client must
+    know their paths.
     """
     metrics_headers = {"Content-Type": PATHS["/metrics"]}
     responses = {"/metrics": _Answer(lambda: (metrics_headers, generate_latest(metrics)), REST_FACTOR)}
@@ -226,7 +257,7 @@ def serve(address: str, metrics: Instruments, pages: Mapping[str, Page], texts: 
         path: _Answer(_made(page), HTML_FACTOR if PATHS.get(path, HTML) == HTML else REST_FACTOR)
         for path, page in pages.items()
     }
-    server = Server(listen(address), responses, texts, metrics)
+    server = Server(listen(address), responses, texts, metrics, actions or {})
     threading.Thread(target=_serve, args=(server,), name="web", daemon=True).start()
     return server
 

@@ -5,7 +5,7 @@ import logging
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
@@ -48,8 +48,10 @@ from paceline.worker import final_weights, framework_recipes, script_end
 from paceline.worker.garbage_collection import ScheduledCollection
 from paceline.worker.gpu_check import GpuCheck
 from paceline.worker.preemption import Preemption
+from paceline.worker.step_profiler import StepProfiler
 from paceline.worker.step_recorder import StepRecorder
 from paceline.worker.undistributed_optimizers import UndistributedOptimizers
+from paceline_core import profiling
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.launch import Launch, Slowed
 from paceline_core.modes import WITHOUT_SERVERS
@@ -94,7 +96,8 @@ class Training:
 
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
-        after_step: list[Callable[[int], None]] = []
+        self._profiler = StepProfiler()
+        after_step = [self._profiler.step_ended]
         if every_steps := launch.spec.workers.collect_garbage_every_steps:
             collection = ScheduledCollection(every_steps)
             collection.start()
@@ -131,7 +134,8 @@ class Training:
         self._own = OwnProcess()
         self._progress = ProgressWatch(launch, self.clock)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
-        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages)
+        actions = {f"/{profiling.PAGE}": self._profiler.answer}
+        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages, actions=actions)
         self._excepthook = sys.excepthook
         sys.excepthook = self._crashed
         self._exits = Exits()
@@ -400,6 +404,7 @@ class Training:
         if self._has_ended or not self._own:
             return
         self._has_ended = True
+        self._profiler.close()
         self._dry_run.close()
         self._undistributed.close()
         if self._preemption is not None:

@@ -3,6 +3,7 @@
 import re
 import time
 import urllib.request
+from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse
 from typing import Any
 
@@ -34,16 +35,18 @@ class NoAnswer(SpecError):
         self.silent = silent
 
 
-def get(url: str, seconds: float | None = None) -> Any:
-    """Return the JSON at a loopback URL. Raises NoAnswer."""
+def get(url: str, seconds: float | None = None, query: str = "") -> Any:
+    """Return the JSON at a loopback URL, to which a `query` is added. Raises NoAnswer."""
     if not ADDRESS.fullmatch(url):
         raise NoAnswer(f"{printable(url)} is not the address of a process of a run", silent=False)
     seconds = seconds or SECONDS
     try:
-        with _OPENER.open(url, timeout=seconds) as answer:
+        with _OPENER.open(f"{url}?{query}" if query else url, timeout=seconds) as answer:
             return bounded_reading.json_value(_whole(answer, seconds), bounded_reading.MAX_TRACED)
     except (OSError, ValueError, HTTPException) as error:
         reason = getattr(error, "reason", None) or error
+        if query and getattr(error, "code", None) == HTTPStatus.NOT_FOUND:
+            reason = "there is no such page: the process runs an older version of Paceline"
         raise NoAnswer(f"{url}: {printable(str(reason))}", silent=isinstance(reason, TimeoutError)) from None
 
 

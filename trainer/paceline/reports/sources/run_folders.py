@@ -115,7 +115,8 @@ class Run:
             urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in self._endpoints().metrics.items()}
             return [Process(name, partial(local_process.get, url)) for name, url in urls.items()]
         if page != "trace":
-            raise SpecError([f"{self.name}: is not running, so it has no {page}; its logs show those of any stall"])
+            hint = "; its logs show those of any stall" if page == "stacks" else ""
+            raise SpecError([f"{self.name}: is not running, so it has no {page}{hint}"])
         files = sorted((self.folder / TRACES).glob("*.json"))
         if not files:
             raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they exit"])

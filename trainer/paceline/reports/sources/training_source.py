@@ -22,10 +22,10 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Process:
-    """A process and one of its pages. Calling `fetch` can raise SpecError."""
+    """A process and one of its pages. Calling `fetch` can raise SpecError; while it runs, `fetch` takes a `query`."""
 
     replica: str
-    fetch: Callable[[], Any]
+    fetch: Callable[..., Any]
 
 
 class TrainingSource(Protocol):
@@ -45,4 +45,4 @@ class TrainingSource(Protocol):
         """Return the current state. Raises SpecError if it cannot be determined."""
 
     def processes(self, page: str = "trace") -> Sequence[Process]:
-        """Return the processes with their `trace` or `stacks` page. Raises SpecError if there are none."""
+        """Return the processes with their `trace`, `stacks` or `profile` page. Raises SpecError if there are none."""
