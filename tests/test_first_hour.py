@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from paceline.cli.commands import _parser
-from tests.support.runs import command, environment
+from tests.support.runs import command, environment, eventually
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -36,7 +36,7 @@ def test_documented_commands_and_make_targets_exist(page: Path) -> None:
 
 def test_every_page_with_commands_has_a_test() -> None:
     """The tests are below, in tests/cluster/test_documented_commands.py and in tests/test_packaging.py."""
-    here = {"README", "tutorial", "stragglers", "monitoring"}
+    here = {"README", "tutorial", "stragglers", "monitoring", "tuning"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     examples.add("gpus")  # In tests/trainer/doctor.
     on_cluster = {
@@ -90,6 +90,36 @@ def test_documented_commands_run_in_order(tmp_path: Path) -> None:
         how = [sys.executable, "-m", "paceline.cli", *arguments]
         done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=200)
         assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
+
+
+ENDLESS = """
+import pathlib, torch, paceline
+model = torch.nn.Linear(1, 1)
+paceline.distribute(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.0))
+while not paceline.mean(float(pathlib.Path("stop").exists())):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    pathlib.Path(f"stepping-{paceline.rank()}").touch()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_tuning_commands_profile_a_running_training(tmp_path: Path) -> None:
+    """The command for a cluster is covered by tests/trainer/cli/test_profile.py."""
+    (tmp_path / "train.py").write_text(ENDLESS)
+    local = [words for words in commands(ROOT / "docs/tuning.md") if "-n" not in words]
+    run, *profiles = ([sys.executable, "-m", "paceline.cli", *words[1:]] for words in local)
+    training = subprocess.Popen(run, cwd=tmp_path, env=environment())
+    try:
+        eventually((tmp_path / "stepping-0").exists)
+        for how in profiles:
+            subprocess.run(how, cwd=tmp_path, check=True, timeout=200)
+    finally:
+        (tmp_path / "stop").touch()
+        assert training.wait(200) == 0
+    assert list(tmp_path.glob("runs/*/profile-worker-0.json"))
+    assert (tmp_path / "profile.json.gz").exists()
 
 
 @pytest.mark.slow

@@ -367,7 +367,7 @@ def script_for(kind):
     return SCRIPT.format(setup=setup, mean=f"paceline.mean({STOP})")
 
 
-@pytest.mark.sweep_except("DDP")
+@pytest.mark.sweep_except("AllReduce")
 @pytest.mark.parametrize("kind", [*MODES, *NATIVE])
 def test_running_training_is_profiled_and_succeeds(tmp_path, kind):
     file = write(tmp_path, script_for(kind), manifest(["python", "train.py"], "AllReduce" if kind in NATIVE else kind))
