@@ -10,7 +10,7 @@ COMMON = """
 import atexit, gc, json, os, pathlib, random, time, torch, torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
-SCENARIO, STEPS, STEP, WIDTH = {scenario!r}, {steps}, 0.1, 8
+SCENARIO, IS_CURED, STEPS, STEP, WIDTH = {scenario!r}, {is_cured}, {steps}, 0.1, 8
 rank = int(os.environ.get("PACELINE_ORDINAL", 0))
 world = {workers}
 torch.manual_seed(0)
@@ -46,7 +46,13 @@ class Garbage:
     def __del__(self):
         time.sleep(1.5 * STEP)
 
+# Python collects once a quarter of the heap is new, so heaps of different sizes are collected in different steps.
+heap = [[[] for _ in range(20_000)] for _ in range(40 + 10 * rank)] if SCENARIO == "heap" else []
+
 def after_step(step):
+    if heap:
+        heap.append([[] for _ in range(20_000)])
+        del heap[0]
     if SCENARIO == "collector" and step % (3 * world) == 3 * rank:
         Garbage()
         gc.collect(1)
@@ -75,7 +81,9 @@ import paceline
 model = Model()
 optimizer = (torch.optim.NAdam if SCENARIO == "server" else torch.optim.SGD)(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
-loop(model, optimizer, paceline.shard(DataLoader(Tokens())))
+loader = DataLoader(Tokens(), num_workers=2 if IS_CURED and "loader" in SCENARIO else 0)
+lengths = Tokens.lengths if IS_CURED and SCENARIO == "lengths" else None
+loop(model, optimizer, paceline.shard(loader, lengths=lengths))
 """,
     "Trainer": """
 from transformers import TrainerCallback, TrainingArguments
@@ -160,6 +168,10 @@ for step, x in enumerate(DataLoader(Tokens(), sampler=range(STEPS))):
 EXTRA = {"link": "[250_000]", "all links": "[250_000]", "server": "[4] * 300", "many parameters": "[4] * 300"}
 
 
-def script(kind: str, scenario: str, workers: int, steps: int = STEPS) -> str:
-    """Return a script whose workers create the files `ready-RANK`, and start once a file `go` exists."""
-    return COMMON.format(scenario=scenario, steps=steps, workers=workers, extra=EXTRA.get(scenario, "[]")) + KINDS[kind]
+def script(kind: str, scenario: str, workers: int, steps: int = STEPS, is_cured: bool = False) -> str:
+    """Return a script whose workers create the files `ready-RANK`, and start once a file `go` exists.
+
+    If `is_cured` is True, the plain loop follows the advice for its scenario.
+    """
+    extra = EXTRA.get(scenario, "[]")
+    return COMMON.format(scenario=scenario, is_cured=is_cured, steps=steps, workers=workers, extra=extra) + KINDS[kind]

@@ -22,6 +22,7 @@ from paceline._torch import (
     module_hooks,
     optimizer_hooks,
     process_groups,
+    profiler,
     tensors,
     thread_stacks,
 )
@@ -48,6 +49,9 @@ def an_optimizer(kind=torch.optim.SGD):
         autograd.WILL_EXECUTE,
         *process_groups.REBUILD_APIS,
         *module_hooks.SKIP_FRAME_APIS,
+        profiler.IS_ENABLED,
+        profiler.STEP_COUNTS,
+        profiler.ENABLE_RECORDING,
         collective_waits.GROUPS,
         loader_hook.LOADER_ITERATOR,
         "torch.cuda:Stream.wait_event",

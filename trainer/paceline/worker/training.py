@@ -45,10 +45,13 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.terminal import script_warnings
 from paceline.worker import final_weights, framework_recipes, script_end
+from paceline.worker.garbage_collection import ScheduledCollection
 from paceline.worker.gpu_check import GpuCheck
 from paceline.worker.preemption import Preemption
+from paceline.worker.step_profiler import StepProfiler
 from paceline.worker.step_recorder import StepRecorder
 from paceline.worker.undistributed_optimizers import UndistributedOptimizers
+from paceline_core import profiling
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.launch import Launch, Slowed
 from paceline_core.modes import WITHOUT_SERVERS
@@ -68,6 +71,10 @@ RAN_OUT = (
 NOT_SHARDED = (
     "paceline.steps() takes the result of paceline.shard(), not a {kind}; put any wrapper, such as tqdm, around "
     "paceline.steps() instead"
+)
+ALREADY_SHARDED = (
+    "paceline.shard(lengths=...) was given a loader that is already sharded; pass lengths together with the original "
+    "DataLoader"
 )
 NEVER_DISTRIBUTED = (
     "the script made optimizer steps without joining the other workers, so each worker trained a model of its own; "
@@ -89,7 +96,13 @@ class Training:
 
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
-        self._telemetry = telemetry = WorkerTelemetry.of(launch)
+        self._profiler = StepProfiler()
+        after_step = [self._profiler.step_ended]
+        if every_steps := launch.spec.workers.collect_garbage_every_steps:
+            collection = ScheduledCollection(every_steps)
+            collection.start()
+            after_step.append(collection.step_ended)
+        self._telemetry = telemetry = WorkerTelemetry.of(launch, after_step)
         self.clock = telemetry.clock
         self.injected_delay = telemetry.injected_delay
         self.load = telemetry.load
@@ -123,7 +136,8 @@ class Training:
         self._own = OwnProcess()
         self._progress = ProgressWatch(launch, self.clock)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
-        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages)
+        actions = {f"/{profiling.PAGE}": self._profiler.answer}
+        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages, actions=actions)
         self._excepthook = sys.excepthook
         sys.excepthook = self._crashed
         self._exits = Exits()
@@ -228,13 +242,17 @@ class Training:
         if self.trainer and self.trainer.rounds and self.trainer.rounds.end_round():
             self.resume.request_snapshot()
 
-    def shard(self, loader: Any, presharded: bool | None = None) -> ShardedLoader:
+    def shard(self, loader: Any, presharded: bool | None = None, lengths: Any = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
         if isinstance(loader, ShardedLoader):
+            if lengths is not None:
+                raise UsageError(ALREADY_SHARDED)
             return loader
         framework_recipes.check_trainer_loader(loader, self.launch.ordinal, self.resume.restored_steps(0) > 0)
         make_source = (
-            legacy_batch_source if is_legacy_replay(self.launch) else partial(batch_source, presharded=presharded)
+            legacy_batch_source
+            if is_legacy_replay(self.launch)
+            else partial(batch_source, presharded=presharded, lengths=lengths)
         )
         source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
         return ShardedLoader(loader, source, self)
@@ -388,6 +406,7 @@ class Training:
         if self._has_ended or not self._own:
             return
         self._has_ended = True
+        self._profiler.close()
         self._dry_run.close()
         self._undistributed.close()
         if self._preemption is not None:

@@ -43,7 +43,9 @@ ADVICE = {
     Cause.SEND: "Check the node's network link, and what else uses it.",
     Cause.UNEVEN_BATCHES: "Give the workers equal work in each step with paceline.shard(loader, lengths=...).",
     Cause.UNEVEN_STAGES: "Move layers from this stage to the others.",
-    Cause.GARBAGE_COLLECTION: "Make all workers collect at the same step with workers.collectGarbageEverySteps.",
+    Cause.GARBAGE_COLLECTION: (
+        "Make all workers collect together and rarely, with workers.collectGarbageEverySteps instead of gc.collect()."
+    ),
     Cause.BETWEEN_STEPS: "Save, log and evaluate less often, or in the background.",
     Cause.COMMUNICATION: "Do more work per exchange, with larger batches or gradient accumulation.",
     Cause.SERVER: "Give the servers more CPUs, or raise parameterServer.replicas.",
