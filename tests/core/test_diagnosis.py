@@ -160,6 +160,17 @@ def test_slowdown_of_all_has_its_start_and_phase(parts, cause):
     assert analysis.overall_findings()[0].cost == pytest.approx(1 - train()[1] / seconds, abs=0.05)
 
 
+@pytest.mark.parametrize("hiccup", [{"exchange": 5}, {"compute": 6}])
+def test_one_hiccup_is_no_slowdown(hiccup):
+    analysis, _ = train(lambda step, worker, rng: {"exchange": 0.12} | (hiccup if step == 300 else {}), steps=320)
+    assert analysis.overall_findings() == analysis.recent_findings() == []
+
+
+def test_loading_stage_of_a_pipeline_is_no_slow_machine():
+    facts = [WorkerFacts(stage=worker // 2) for worker in range(4)]
+    assert found(train(on({0, 1}, data=0.5), facts=facts)[0].overall_findings()) == {"data": []}
+
+
 def test_growing_inputs_are_no_slowdown():
     analysis, _ = train(lambda step, worker, rng: {"size": 128, "compute": 2} if step >= 100 else {})
     assert analysis.overall_findings() == []

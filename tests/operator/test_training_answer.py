@@ -13,7 +13,7 @@ from paceline_operator.decisions import training_answer
 from paceline_operator.decisions.goodput import TimeSpent
 from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
 from tests.operator.builders import Scene
-from tests.support.operator_status import STRAGGLER, status_of
+from tests.support.operator_status import STRAGGLER, condition, status_of
 from tests.support.operator_training_answer import FOUND
 
 AT = 1_764_000_000.0
@@ -63,6 +63,7 @@ def test_invalid_findings_are_left_out(findings):
     [
         ([a_finding("compute", [1])], 1),
         ([a_finding("send", [1])], 1),
+        ([a_finding("compute", [1], cost=0.1)], None),
         ([a_finding("between_steps", [0])], None),
         ([a_finding("uneven_stages", [2, 3])], None),
         ([a_finding("garbage_collection", [1]), a_finding("data", [])], None),
@@ -73,6 +74,12 @@ def test_only_causes_of_a_machine_get_a_worker_replaced(findings, rank):
     verdict = FOUND | {"worker": findings[0]["workers"][0], "cause": findings[0]["cause"]}
     progress = TrainingProgress.from_status(a_response() | {"verdict": verdict, "findings": findings}, AT)
     assert progress.slowest_rank == rank
+
+
+def test_straggling_condition_quotes_the_finding():
+    answer = a_response() | {"verdict": FOUND | {"since": None}, "findings": [a_finding("data", [1, 3])]}
+    straggling = condition(status_of(Scene().running(), TrainingProgress.from_status(answer, AT)), "Straggling")
+    assert straggling["message"] == "worker-1 and worker-3 make the others wait: e; it costs 31% of the step time"
 
 
 def test_straggler_and_goodput_are_parsed() -> None:

@@ -56,6 +56,11 @@ class Knobs:
         """Return the ranks that push to the servers."""
         return range(0, world_size, self.learner)
 
+    def follows_slowest(self, world_size: int) -> bool:
+        """Return True if, over many steps, all workers advance at the pace of the slowest."""
+        needs_all = self.quorum is None or (self.local is not None and self.quorum >= len(self.members(world_size)))
+        return needs_all or self.clock_bound is not None
+
     @property
     def waits_for_all(self) -> bool:
         """Return True if each update needs all members, so that the last to arrive delays the others."""

@@ -135,7 +135,7 @@ def _straggling(state: PersistedState, progress: TrainingProgress | None, before
         return (
             True,
             SLOW.get(progress.straggler.cause or Cause.UNKNOWN, "SlowWorker"),
-            _straggler_message(progress.straggler),
+            _straggler_message(progress.straggler, progress.findings),
         )
     if progress.slow_worker is not None:
         return False, "NobodyWaits", _slow_worker_message(progress.slow_worker)
@@ -170,8 +170,12 @@ def _quarantined(state: PersistedState) -> Fact:
     return NOBODY_QUARANTINED if newest is None else (True, newest.reason, f"{text(newest.time)}: {newest.message}")
 
 
-def _straggler_message(straggler: Straggler) -> str:
+def _straggler_message(straggler: Straggler, findings: Sequence[FindingReport]) -> str:
     since = f" since {datetime.fromtimestamp(straggler.since, UTC):%H:%M:%S} UTC" if straggler.since else ""
+    if finding := next((each for each in findings if each.workers), None):
+        verb = "makes" if finding.workers == straggler.worker else "make"
+        cost = f"it costs {finding.cost:.0%} of the step time"
+        return f"{finding.workers} {verb} the others wait{since}: {finding.evidence}; {cost}"
     of_round = f" of {straggler.round * 1e3:.0f} ms" if straggler.round else ""
     cost = f"; it costs {straggler.cost:.0%} of the throughput" if straggler.cost is not None else ""
     lag = f"{straggler.share:.0%} of all waiting, {straggler.lag * 1e3:.0f} ms in each round{of_round}"

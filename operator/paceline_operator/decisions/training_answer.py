@@ -22,6 +22,7 @@ from paceline_operator.decisions.observe import Pod
 LOST_SECONDS = 5.0  # Once a worker has been lost this long, its running pod is not about to be reported as failed.
 PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, ArithmeticError)
 REPORTED = 20  # Maximum number of script-reported values.
+MOVING_COST = 0.15  # The least share of the step time that is worth moving a worker to another node.
 FINDINGS = 3  # Maximum number of findings.
 FINDING_LENGTH = 300  # characters of each text in a finding
 STALL_LENGTH = 1024  # characters; an event holds no more
@@ -106,12 +107,15 @@ class TrainingProgress:
     @property
     def slowest_rank(self) -> int | None:
         """Return the slowest rank among those that may be slow because of their machine, and not of the script."""
+        if self.straggler is not None and self.findings:
+            findings = (f for f in self.findings if f.workers and f.cause in MACHINE_CAUSES and f.cost >= MOVING_COST)
+            finding = next(findings, None)
+            if finding is None or finding.cause is not self.straggler.cause:
+                return None if finding is None else finding.first_rank
         slowest = self.straggler or self.slow_worker
-        if slowest is None:
+        if slowest is None or slowest.cause not in (None, *MACHINE_CAUSES):
             return None
-        if slowest.cause is None or slowest.cause in MACHINE_CAUSES:
-            return int(slowest.worker.removeprefix("worker-"))
-        return next((f.first_rank for f in self.findings if f.workers and f.cause in MACHINE_CAUSES), None)
+        return int(slowest.worker.removeprefix("worker-"))
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any], at: float) -> "TrainingProgress":

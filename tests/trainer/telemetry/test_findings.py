@@ -3,6 +3,7 @@
 import gc
 import json
 import time
+from itertools import islice
 from types import SimpleNamespace
 
 import pynvml
@@ -10,13 +11,17 @@ import pytest
 import torch
 
 from benchmarks.slowed_scripts import script
+from paceline._torch import compat, loader_hook
+from paceline.backends.native.loaders import TimedLoaders
 from paceline.control import status
 from paceline.control.plane import ControlPlane
 from paceline.telemetry import metrics
 from paceline.telemetry.reported_step import ReportedStep
 from paceline.telemetry.worker import collector_pauses, machine_state
 from paceline.telemetry.worker.phase_clock import Step
-from paceline.telemetry.worker.step_load import elements_in
+from paceline.telemetry.worker.phase_hooks import Observer
+from paceline.telemetry.worker.step_load import elements_in, samples_in
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.launch import Role
 from tests.support.inprocess import launch
@@ -56,6 +61,8 @@ def feed(strategy, steps, phases_of, late=0.0):
     """Return the control plane of three workers after these steps. Worker 1's gradient arrives `late` seconds late."""
     server = launch(Role.SERVER, strategy=strategy, workers=3)
     plane = ControlPlane(server, metrics.of_server("test", 0, metrics.DETAILED))
+    for worker in range(3):
+        plane.membership.joined(worker, None)
     for step in range(1, steps + 1):
         phases = [phases_of(step, worker) for worker in range(3)]
         arrivals = {worker: step + phases[worker]["forward"] + late * (worker == 1) for worker in range(3)}
@@ -98,6 +105,46 @@ def test_slow_asynchronous_worker_has_a_finding_but_no_verdict():
     current = status.current(plane)
     assert (named(current["findings"]), current["verdict"]) == ({"data": [2]}, None)
     assert (current["workers"][2]["verdicts"], current["workers"][2]["cause"]) == (["slow"], "data")
+
+
+def test_finished_asynchronous_worker_leaves_the_recent_findings():
+    plane = feed("Asynchronous", 30, lambda _, worker: {"forward": 0.3 if worker == 2 else 0.1})
+    plane.membership.script_ended(2, is_done=True)
+    for step in range(31, 500):
+        for worker in range(2):
+            plane.statistics.report(worker, [a_row(step)], {})
+    assert status.current(plane)["findings"] == []
+
+
+def test_slow_worker_costs_everybody_where_local_steps_wait_for_all():
+    plane = feed("LocalSteps", 30, lambda _, worker: {"forward": 0.3, "wait": 0.0} if worker == 2 else FAST)
+    (finding,) = status.current(plane)["findings"]
+    assert (finding["workers"], finding["cost"]) == ((2,), pytest.approx(2 / 3))
+
+
+def test_unmodified_scripts_evaluation_is_not_time_in_the_loader(monkeypatch):
+    iterator = compat.find(loader_hook.LOADER_ITERATOR)
+    monkeypatch.setattr(iterator, "__next__", iterator.__next__)  # This undoes the hook afterwards.
+    telemetry = WorkerTelemetry.of(launch(Role.WORKER))
+    model = torch.nn.Linear(1, 1)
+    Observer(model, list(model.parameters()), telemetry.clock, telemetry.injected_delay)
+    TimedLoaders(telemetry)
+    loader = torch.utils.data.DataLoader(torch.ones(5, 1))
+    for batch in loader:
+        with torch.no_grad():
+            model(batch)
+    for batch in list(islice(loader, 2)):  # Trainer fetches a step's batches before it accumulates their gradients.
+        model(batch)
+    phases = [phase for phase, _ in telemetry.clock.end_step().marks if phase != "other"]
+    assert phases == ["data", "data", "forward", "forward"]
+
+
+def test_batch_that_cannot_be_counted_has_no_samples():
+    class Refusing(dict):
+        def values(self):
+            raise RuntimeError("no")
+
+    assert samples_in([Refusing(a=1)]) == 0
 
 
 @pytest.mark.parametrize("value", [1e308, -1e308, 0.0])

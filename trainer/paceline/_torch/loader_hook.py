@@ -9,8 +9,8 @@ from paceline._torch import compat
 LOADER_ITERATOR = "torch.utils.data.dataloader:_BaseDataLoaderIter"
 
 
-def observe_batches(draw: Callable[[Callable[[], Any]], Any]) -> None:
-    """Make every DataLoader's iterator return `draw(next_batch)`, including those that exist already."""
+def observe_batches(draw: Callable[[Any, Callable[[], Any]], Any]) -> None:
+    """Make every DataLoader's iterator return `draw(iterator, next_batch)`, including those that exist already."""
     iterator = compat.optional(LOADER_ITERATOR, "the time in DataLoaders is not measured")
     if iterator is None:
         return
@@ -18,6 +18,6 @@ def observe_batches(draw: Callable[[Callable[[], Any]], Any]) -> None:
 
     @wraps(original)
     def next_batch(self: Any) -> Any:
-        return draw(lambda: original(self))
+        return draw(self, lambda: original(self))
 
     iterator.__next__ = next_batch

@@ -72,6 +72,10 @@ class Membership:
         """Return the workers whose process has replaced one that had started."""
         return {worker for worker, member in self.members.items() if member.is_replacement}
 
+    def is_training(self, worker: int) -> bool:
+        """Return True if the worker has joined, and has neither finished nor been lost."""
+        return self.members[worker].activity is Activity.TRAINING
+
     def all_train(self) -> bool:
         """Return True if every worker is training."""
         return self._training == self.world_size

@@ -163,13 +163,15 @@ def _with_watched_sync(run: Run) -> Run:
 def _with_known_stage(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         run(module)
+        if not hasattr(module, "_PipelineStageBase"):
+            return
         original_init = module._PipelineStageBase.__init__
 
         @wraps(original_init)
         def init(self: Any, *arguments: Any, **keywords: Any) -> None:
             original_init(self, *arguments, **keywords)
             if _joining and (training := _training()) is not None:
-                training.machine.set_stage(self.group_rank)  # One rank may hold several stages.
+                training.machine.set_stage(getattr(self, "group_rank", 0))  # One rank may hold several stages.
 
         module._PipelineStageBase.__init__ = init
 

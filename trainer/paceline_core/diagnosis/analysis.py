@@ -54,7 +54,8 @@ class Analysis:
 
     def overall_findings(self) -> list[Finding]:
         """Return the findings for all steps."""
-        return explanation.explain(self.whole, self._facts, self._slowdowns.past)
+        slowdowns = self._slowdowns.costing(explanation.MIN_COST * self.whole.seconds)
+        return explanation.explain(self.whole, self._facts, slowdowns)
 
     def _analyze(self, number: int, stages: Mapping[int, Mapping[int, Work]]) -> None:
         step = what_if.analyze(stages, self._baseline, self._in_lockstep)

@@ -2,7 +2,7 @@
 
 import math
 import statistics
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from paceline_core.diagnosis.baseline import lower_quartile
@@ -63,7 +63,7 @@ def explain(losses: Losses, facts: Sequence[WorkerFacts], slowdowns: Mapping[Cau
     findings = []
     remaining = Counter(losses.shared)
     for cause in PER_WORKER:
-        gaps = _at_fault(losses, cause)
+        gaps = _at_fault(losses, cause, facts)
         seconds = sum(losses.lost[cause][worker] for worker in gaps)
         if seconds >= MIN_COST * losses.seconds:
             findings.append(_of_workers(losses, cause, gaps, seconds, facts))
@@ -77,13 +77,16 @@ def explain(losses: Losses, facts: Sequence[WorkerFacts], slowdowns: Mapping[Cau
     return sorted(findings, key=lambda finding: -finding.cost)
 
 
-def main_cause(losses: Losses, worker: int) -> Cause:
-    """Return the cause through which a worker has cost the most time."""
-    cause = max(PER_WORKER, key=lambda each: losses.lost[each][worker])
-    return cause if losses.lost[cause][worker] > 0 else Cause.UNKNOWN
+def main_cause(worker: int, *periods: Losses) -> Cause:
+    """Return the cause through which a worker has cost the most time, in the first period in which it cost any."""
+    for losses in periods:
+        lost = {cause: losses.lost[cause][worker] for cause in PER_WORKER}
+        if max(lost.values()) > 0:
+            return max(lost, key=lost.__getitem__)
+    return Cause.UNKNOWN
 
 
-def _at_fault(losses: Losses, cause: Cause) -> dict[int, float]:
+def _at_fault(losses: Losses, cause: Cause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
     """Return the workers that have this cause more than the others, with their mean excess over those per step."""
     if cause is Cause.UNEVEN_BATCHES:
         return {}
@@ -91,15 +94,21 @@ def _at_fault(losses: Losses, cause: Cause) -> dict[int, float]:
     variances = [
         max(0.0, total / losses.steps - mean * mean) for total, mean in zip(losses.squares[cause], means, strict=True)
     ]
-    usual = lower_quartile(means)
+    # Only the first stage of a pipeline may load data, so a machine is compared with those of its own stage.
+    groups = [each.stage if cause in MACHINE_CAUSES else 0 for each in facts]
+    peers = defaultdict[int, list[float]](list)
+    for group, mean in zip(groups, means, strict=True):
+        peers[group].append(mean)
+    usual = {group: lower_quartile(values) for group, values in peers.items()}
+    gaps = [mean - usual[group] for group, mean in zip(groups, means, strict=True)]
     usual_variance = statistics.median(variances)
-    least = max(MIN_EXCESS, MIN_COST * losses.seconds / losses.steps, SHARE_OF_WORST * (max(means) - usual))
+    least = max(MIN_EXCESS, MIN_COST * losses.seconds / losses.steps, SHARE_OF_WORST * max(gaps))
     # The largest of n random gaps is about sqrt(2 ln n) standard errors. A script's own work is never chance.
     errors = 0.0 if cause is Cause.BETWEEN_STEPS else 1 + math.sqrt(2 * math.log(len(means)))
     return {
-        worker: mean - usual
-        for worker, (mean, variance) in enumerate(zip(means, variances, strict=True))
-        if mean - usual >= max(least, errors * math.sqrt((variance + usual_variance) / losses.steps))
+        worker: gap
+        for worker, (gap, variance) in enumerate(zip(gaps, variances, strict=True))
+        if gap >= max(least, errors * math.sqrt((variance + usual_variance) / losses.steps))
     }
 
 

@@ -37,7 +37,8 @@ class Slowdowns:
 
     def __init__(self) -> None:
         self.current: Slowdown | None = None
-        self.past: dict[Cause, Slowdown] = {}  # The latest of each cause, including the current one.
+        self._latest: dict[Cause, Slowdown] = {}
+        self._added = Counter[Cause]()  # The seconds that each cause's slowdowns have added to the run.
         self._block: list[_Sample] = []
         self._block_seconds = 0.0
         self._earlier = Counter[Cause]()
@@ -56,7 +57,8 @@ class Slowdowns:
         self._block_seconds = 0.0
         now = {cause: statistics.fmean(sample.parts[cause] for sample in block) for cause in PARTS}
         before = self._expected(statistics.fmean(sample.size for sample in block)) if self._earlier_steps else now
-        if sum(now.values()) <= SLOWER * sum(before.values()):
+        typical = statistics.median(sum(sample.parts.values()) for sample in block)  # One hiccup is no slowdown.
+        if min(typical, sum(now.values())) <= SLOWER * sum(before.values()):
             self._learn(block)
             return {}
         cause = max(PARTS, key=lambda part: now[part] - before[part])
@@ -65,9 +67,14 @@ class Slowdowns:
         else:
             halfway = (before[cause] + now[cause]) / 2
             start = next((sample.step for sample in block if sample.parts[cause] >= halfway), number)
-        self.current = self.past[cause] = Slowdown(cause, start, before[cause], now[cause])
+        self.current = self._latest[cause] = Slowdown(cause, start, before[cause], now[cause])
+        self._added[cause] += (now[cause] - before[cause]) * len(block)  # type: ignore[assignment]
         # The other parts count as lost in every step already.
         return {part: max(0.0, now[part] - before[part]) * len(block) for part in step.routine}
+
+    def costing(self, seconds: float) -> dict[Cause, Slowdown]:
+        """Return the latest slowdown of each cause whose slowdowns have added at least this much time to the run."""
+        return {cause: slowdown for cause, slowdown in self._latest.items() if self._added[cause] >= seconds}
 
     def _learn(self, block: list[_Sample]) -> None:
         self.current = None

@@ -7,6 +7,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline._torch import autograd
@@ -30,6 +31,7 @@ from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Slowed
+from paceline_core.spec import Gradients
 
 SAVES_ITSELF = (
     "spec.checkpoint and --resume cannot save or restore a model that torch.distributed trains, as with DDP or FSDP; "
@@ -64,7 +66,9 @@ class NativeBackend(Backend):
         super().__init__(context)
         self._store = RendezvousStore(self.launch)
         meet(self.launch, self._store, native=True)
-        if timeout and timeout.total_seconds() > self.launch.step_limit:
+        # Trainer and Lightning pass torch's 30 minutes unasked, so a timeout that the manifest has changed wins.
+        is_overruled = timeout == default_pg_timeout and self.launch.step_limit != Gradients().timeout_seconds
+        if timeout and not is_overruled and timeout.total_seconds() > self.launch.step_limit:
             self._store.allow_waits(timeout)
         self._miscount = miscount
         if miscount is not None:
@@ -74,6 +78,7 @@ class NativeBackend(Backend):
         self._other_sockets = sockets()
         self._member: RingMember | None = None
         self._waits: CollectiveWaits | None = None
+        self._loaders: TimedLoaders | None = None
         self._replicated: ReplicatedModel | None = None
         self._first_module = FirstTrainedModule()
         self._parameters: Sequence[torch.Tensor] = ()
@@ -172,7 +177,7 @@ class NativeBackend(Backend):
         telemetry.clock.end_step()  # The script's setup is not part of its first step.
         if parameters:
             self._waits = CollectiveWaits(telemetry.clock, member.waiting, observer.device)
-            TimedLoaders(telemetry)
+            self._loaders = TimedLoaders(telemetry)
         return member
 
     def _backward_started(self) -> None:
@@ -214,6 +219,8 @@ class NativeBackend(Backend):
         if not self._is_model_step(optimizer):
             return
         self._member.step_ended(self._gradient_bytes)
+        if self._loaders is not None:
+            self._loaders.step_ended()
         if self._replicated is not None:
             self._replicated.step_ended(self._member)
         self._inject_delay()

@@ -11,6 +11,8 @@ from paceline.control.own_process import OwnProcess
 from paceline.telemetry.worker.step_load import samples_in
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 
+MAX_DRAWS = 1000  # That are timed in one step. A pass over a dataset without any step would grow without bound.
+
 
 class TimedLoaders:
     """The timer of the batches that the training thread draws. Evaluation counts as the script's own work."""
@@ -19,14 +21,30 @@ class TimedLoaders:
         self._telemetry = telemetry
         self._thread = threading.get_ident()
         self._own = OwnProcess()
+        self._draws = 0  # In this step.
+        self._drawn_at = 0.0
+        self._latest = 0  # The ID of the latest draw's iterator.
         loader_hook.observe_batches(self._draw)
 
-    def _draw(self, next_batch: Callable[[], Any]) -> Any:
+    def step_ended(self) -> None:
+        """Start the count of draws again."""
+        self._draws = 0
+
+    def _draw(self, iterator: Any, next_batch: Callable[[], Any]) -> Any:
         clock = self._telemetry.clock
-        is_training = threading.get_ident() == self._thread and self._own and torch.is_grad_enabled()
-        if not is_training or clock.phase == "data":  # A loader within a timed one is timed already.
+        # A loader within a timed one is timed already.
+        if threading.get_ident() != self._thread or not self._own or clock.phase == "data":
             return next_batch()
+        # An iterator whose last batch was only evaluated stays untimed until the script trains again.
+        if self._draws and id(iterator) == self._latest and clock.has_only_evaluated(self._drawn_at):
+            clock.disown_data(self._drawn_at)
+            return next_batch()
+        if not torch.is_grad_enabled() or self._draws >= MAX_DRAWS:
+            return next_batch()
+        self._draws += 1
+        self._latest = id(iterator)
         clock.enter("data")
+        self._drawn_at = clock.since
         try:
             batch = next_batch()
         finally:

@@ -16,6 +16,7 @@ from paceline_core.diagnosis.analysis import Analysis
 from paceline_core.diagnosis.explanation import main_cause
 from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.knobs import Knobs
 
 # The smallest differences that count.
 SLOW_SECONDS = 0.002
@@ -32,12 +33,12 @@ class Diagnosis:
     Report connections' threads add steps, and HTTP threads read. It has its own lock, so that no update waits for it.
     """
 
-    def __init__(self, world_size: int, waits_for_all: bool, instruments: Instruments) -> None:
-        self._waits_for_all = waits_for_all
+    def __init__(self, world_size: int, knobs: Knobs, instruments: Instruments) -> None:
+        self._waits_for_all = knobs.waits_for_all
         self._metrics = instruments
         self._lock = threading.Lock()
         self._facts = [WorkerFacts()] * world_size
-        self._analysis = Analysis(self._facts, waits_for_all)
+        self._analysis = Analysis(self._facts, knobs.follows_slowest(world_size))
         self._straggler: int | None = None
         self._since = 0.0  # When it was named, in Unix time.
 
@@ -87,8 +88,8 @@ class Diagnosis:
             return {}
         stale = outstanding({worker: mean(stats.contended) for worker, stats in workers.items()}, STALE_UPDATES)
         with self._lock:
-            losses = self._analysis.recent()
-        return {w: ([SLOW, STALE] if w in stale else [SLOW], main_cause(losses, w)) for w in slow}
+            periods = self._analysis.recent(), self._analysis.whole
+            return {w: ([SLOW, STALE] if w in stale else [SLOW], main_cause(w, *periods)) for w in slow}
 
     def _recent_straggler(self, findings: Sequence[Finding], now: float) -> tuple[int, Finding] | None:
         named = self._worst(findings, self._straggler)

@@ -13,7 +13,7 @@ from paceline.telemetry.server.diagnosis import Diagnosis
 from paceline.telemetry.server.same_batches import SameBatches
 from paceline.telemetry.server.same_loss import STEPS, SameLoss
 from paceline.telemetry.server.step_log import StepLog
-from paceline.telemetry.server.step_matching import AverageMatching, LockstepMatching, MatchedStep
+from paceline.telemetry.server.step_matching import AverageMatching, LockstepMatching, MatchedStep, Roster
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.time_accounting import TimeAccounting
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, new_workers
@@ -26,18 +26,6 @@ ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodpu
 ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
 COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
 SAME_LOSS = "all workers have reported the same loss for %d steps: do they all read the same data? see paceline.shard"
-
-
-class Roster(Protocol):
-    """What the statistics read from the control plane's worker records. No call may take a lock."""
-
-    left_out: set[int]  # The lost workers that the others train without.
-
-    def all_train(self) -> bool:
-        """Return True if every worker is training."""
-
-    def total_steps(self) -> int | None:
-        """Return the sum of the workers' declared steps, or None if one has declared none."""
 
 
 class History(Protocol):
@@ -68,8 +56,11 @@ class TrainingStatistics:
         self.workers = new_workers(spec.world_size)
         self.lags = Lags()
         self._time = TimeAccounting(launch, instruments, self.workers.values(), self.lags, time.monotonic())
-        self._matching = (LockstepMatching if self._knobs.waits_for_all else AverageMatching)(spec.world_size)
-        self._diagnosis = Diagnosis(spec.world_size, self._knobs.waits_for_all, instruments)
+        self._matching: LockstepMatching | AverageMatching = LockstepMatching(spec.world_size, roster)
+        if not self._knobs.waits_for_all:
+            local = self._knobs.local
+            self._matching = AverageMatching(spec.world_size, roster, 1 if local is None else local.steps)
+        self._diagnosis = Diagnosis(spec.world_size, self._knobs, instruments)
         self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._same_loss = SameLoss(spec.world_size)
@@ -143,7 +134,7 @@ class TrainingStatistics:
                 if self._same_loss.add(worker, row.step, row.loss):
                     script_warnings.warn(SAME_LOSS, STEPS)
                 self._same_batches.add(worker, row.step, row.inputs)
-            matched = self._matching.add(worker, rows, self._roster.left_out)
+            matched = self._matching.add(worker, rows)
             if rows:
                 self._steps_arrived(worker, matched)
             is_export_due = self._export_due

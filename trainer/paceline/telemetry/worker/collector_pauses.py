@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from functools import cache
+from itertools import takewhile
 
 from paceline._torch.module_hooks import never_compiled
 from paceline.telemetry.worker.phase_clock import Step
@@ -45,10 +46,13 @@ def of_process() -> CollectorPauses:
 def by_phase(step: Step, pauses: Sequence[Pause]) -> Counter[str]:
     """Return the paused seconds in each of a step's `intervals`."""
     seconds = Counter[str]()
-    for start, end in pauses[bisect_right(pauses, step.marks[0][1], key=lambda pause: pause[1]) :]:
-        if start >= step.end:
-            break
-        for phase, begin, finish in step.intervals():
-            if (overlap := min(end, finish) - max(start, begin)) > 0:
-                seconds[phase] += overlap  # type: ignore[assignment]
+    first = bisect_right(pauses, step.marks[0][1], key=lambda pause: pause[1])
+    within = list(takewhile(lambda pause: pause[0] < step.end, pauses[first:]))
+    intervals = step.intervals() if within else []
+    for start, end in within:
+        index = bisect_right(intervals, start, key=lambda interval: interval[2])
+        while index < len(intervals) and intervals[index][1] < end:
+            phase, begin, finish = intervals[index]
+            seconds[phase] += min(end, finish) - max(start, begin)  # type: ignore[assignment]
+            index += 1
     return seconds

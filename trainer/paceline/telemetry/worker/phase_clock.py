@@ -2,6 +2,7 @@
 
 import threading
 import time
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -112,6 +113,7 @@ class PhaseClock:
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
         self.last_forward: float | None = None  # When a model was last called with gradients enabled.
+        self._last_evaluation = 0.0
         # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
         self.waited = 0.0
         self._timeline: DeviceTimeline | None = None
@@ -150,6 +152,20 @@ class PhaseClock:
     def forward_called(self) -> None:
         """Record that a model is called with gradients enabled."""
         self.last_forward = time.perf_counter()
+
+    def evaluation_called(self) -> None:
+        """Record that a model is called with gradients disabled."""
+        self._last_evaluation = time.perf_counter()
+
+    def has_only_evaluated(self, since: float) -> bool:
+        """Return True if models were called after this time.perf_counter value, but never with gradients enabled."""
+        return self._last_evaluation > since > (self.last_forward or 0.0)
+
+    def disown_data(self, since: float) -> None:
+        """Count the data phase that started at `since` as the script's own work, because it fed an evaluation."""
+        index = bisect_left(self._marks, since, key=lambda mark: mark[1])
+        if self._marks[index : index + 1] == [("data", since)]:
+            self._marks[index] = "other", since
 
     def gradient_ready(self, at: float | None) -> None:
         """Record when the newest gradient was ready, or with None that this step has none yet."""

@@ -94,6 +94,7 @@ class Observer:
 
     def _forward(self, _: torch.nn.Module, *arguments: Any) -> None:
         if not torch.is_grad_enabled():
+            self.clock.evaluation_called()
             return
         self.inputs.add(arguments)
         self.input_size += elements_in(arguments)

@@ -12,13 +12,13 @@ MAX_ITEMS = 256  # Of one list or mapping.
 
 def samples_in(batch: Any) -> int:
     """Return the length of a batch's first part, or 0 if it has none."""
-    while isinstance(batch, tuple | list) and batch:
-        batch = batch[0]
-    if isinstance(batch, Mapping) and batch:
-        batch = next(iter(batch.values()))
     try:
+        while isinstance(batch, tuple | list) and batch:
+            batch = batch[0]
+        if isinstance(batch, Mapping):
+            batch = next(iter(batch.values()), batch)
         return len(batch)
-    except TypeError:
+    except Exception:  # A batch may be any object of the script's, and counting must not end the training.
         return 0
 
 
