@@ -10,8 +10,9 @@ RUNNABLE := $(or $(wildcard $(READY)),$(VENV)/.runnable)
 CONSTRAINTS := .ci/constraints.txt
 PINS = $(addprefix --constraint ,$(CONSTRAINTS))
 LOWEST_TORCH := 2.8.0
-# Tests of what that version lacks: an optimizer, devices written in Python, and a separate timeout for connecting.
-LOWEST_LACKS := Muon or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
+# Tests of what that version lacks: an optimizer, a state of SWALR without functions, devices written in Python, and a
+# separate timeout for connecting.
+LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
 PARALLEL := -n $(JOBS) --dist worksteal

@@ -10,7 +10,7 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -70,7 +70,8 @@ SCENARIOS: dict[Setup, Sequence[str]] = {
 
 def rows() -> Iterator[str]:
     """Yield the table, one line at a time."""
-    healthy = [(setup, "healthy") for setup in islice(cycle(SCENARIOS), HEALTHY_RUNS)]
+    quick = cycle(setup for setup in SCENARIOS if setup.kind in ("plain loop", "DDP"))  # They start fastest.
+    healthy = [(setup, "healthy") for setup in islice(chain(SCENARIOS, SCENARIOS, quick), HEALTHY_RUNS)]
     outcomes = list(run_all(healthy))
     blaming = sum(any(finding["workers"] for finding in outcome.findings) for _, outcome in outcomes)
     found = [f"{case[0].kind}, {case[0].strategy}: {_words(each.findings)}" for case, each in outcomes if each.findings]

@@ -66,6 +66,7 @@ def test_table_covers_every_torch_scheduler() -> None:
     assert known - {"LRScheduler", "_LRScheduler"} <= MAKE.keys()
 
 
+@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # PyTorch 2.8's SequentialLR passes it itself.
 @pytest.mark.parametrize("name", MAKE)
 def test_scheduler_resumes_after_any_step(name: str) -> None:
     expected = rates(*build(MAKE[name]), range(STEPS))
