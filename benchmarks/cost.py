@@ -23,7 +23,7 @@ def only_when_measured(owner, name, otherwise=lambda *a, **k: None):
     setattr(owner, name, functools.wraps(original)(
         lambda *a, **k: original(*a, **k) if measured else otherwise(*a, **k)))
 
-def keep_last(self, number, last, *_):
+def keep_last(self, number, last, *_, **__):
     self.last = last
     self._observer.step_ended()
 

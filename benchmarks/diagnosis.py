@@ -38,6 +38,8 @@ EXPECTED: dict[str, dict[str, list[int]]] = {
     "all links": {"communication": []},
     "server": {"server": []},
 }
+# These have another model than the healthy runs, and compute more. Each runs alone, and so does its own baseline.
+OWN_BASELINES = {"link": "large parameter", "server": "many parameters"}
 
 
 class Setup(NamedTuple):
@@ -81,10 +83,7 @@ def rows() -> Iterator[str]:
     yield "|---|---|---|---|---|---|"
     slowed = [(setup, scenario) for setup, scenarios in SCENARIOS.items() for scenario in scenarios]
     right = 0
-    for (setup, scenario), outcome in run_all(slowed):
-        baseline = statistics.median(each.step for case, each in outcomes if case[0] == setup)
-        if scenario == "server":
-            baseline = next(run_all([(setup, "many parameters")]))[1].step
+    for (setup, scenario), outcome, baseline in with_baselines(slowed, outcomes):
         truth = 1 - baseline / outcome.step
         named = {finding["cause"]: finding["workers"] for finding in outcome.findings}
         cost = sum(finding["cost"] for finding in outcome.findings)
@@ -94,6 +93,20 @@ def rows() -> Iterator[str]:
         yield f"| {' | '.join(cells)} |"
     yield ""
     yield f"{right} of {len(slowed)} have the right workers and cause, and a cost within {100 * TOLERANCE:g} points."
+
+
+def with_baselines(
+    cases: Sequence[Case], healthy: Sequence[tuple[Case, Outcome]]
+) -> Iterator[tuple[Case, Outcome, float]]:
+    """Run the cases, and yield each with its outcome and the step time of its script without the slowdown."""
+    for case, outcome in run_all([case for case in cases if case[1] not in OWN_BASELINES]):
+        yield case, outcome, statistics.median(each.step for other, each in healthy if other[0] == case[0])
+    for setup, scenario in cases:
+        if scenario in OWN_BASELINES:
+            (_, outcome), (_, baseline) = (
+                next(run_all([(setup, name)])) for name in (scenario, OWN_BASELINES[scenario])
+            )
+            yield (setup, scenario), outcome, baseline.step
 
 
 def run_all(cases: Sequence[Case]) -> Iterator[tuple[Case, Outcome]]:

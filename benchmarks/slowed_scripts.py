@@ -165,7 +165,8 @@ for step, x in enumerate(DataLoader(Tokens(), sampler=range(STEPS))):
 """,
 }
 # Parameters beside the model's few, by scenario: 1 MB for a link to carry, or many for a server to update.
-EXTRA = {"link": "[250_000]", "all links": "[250_000]", "server": "[4] * 300", "many parameters": "[4] * 300"}
+EXTRA = dict.fromkeys(["link", "all links", "large parameter"], "[250_000]")
+EXTRA |= dict.fromkeys(["server", "many parameters"], "[4] * 300")
 
 
 def script(kind: str, scenario: str, workers: int, steps: int = STEPS, is_cured: bool = False) -> str:

@@ -95,6 +95,11 @@ def test_late_arrival_without_more_work_is_a_slow_link():
     assert (finding["cause"], finding["workers"], finding["node"]) == ("send", (1,), "node-1")
 
 
+def test_wait_in_an_earlier_collective_is_no_slow_link():
+    plane = feed("Synchronous", 30, lambda _, worker: {"forward": 0.1, "data" if worker else "wait": 0.2})
+    assert named(status.current(plane)["findings"]) == {"data": [1, 2]}
+
+
 def test_slow_start_is_no_finding():
     plane = feed("Synchronous", 30, lambda step, worker: {"forward": 60.0 if step == 1 else 0.1, "wait": 0.0})
     assert status.current(plane)["overall_findings"] == []

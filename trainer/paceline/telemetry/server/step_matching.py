@@ -83,9 +83,14 @@ class LockstepMatching:
 def _with_transit(step: Mapping[int, Work], arrivals: Mapping[int, float]) -> dict[int, Work]:
     """Charge a gradient that arrived later than its worker's own work explains to that worker's link."""
     delays = {worker: arrivals[worker] - work.own for worker, work in step.items()}
-    usual = statistics.median_low(delays.values())
-    transit = {worker: min(max(0.0, delays[worker] - usual), work.wait) for worker, work in step.items()}
-    return {w: work._replace(link=work.link + transit[w], wait=work.wait - transit[w]) for w, work in step.items()}
+    usual_delay = statistics.median_low(delays.values())
+    usual_arrival = statistics.median_low(arrivals.values())
+    charged = {}
+    for worker, work in step.items():
+        # A worker that has waited in an earlier collective has less work of its own, but does not arrive late.
+        transit = max(0.0, min(delays[worker] - usual_delay, arrivals[worker] - usual_arrival, work.wait))
+        charged[worker] = work._replace(link=work.link + transit, wait=work.wait - transit)
+    return charged
 
 
 class AverageMatching:
