@@ -1,6 +1,7 @@
 """Time the DataLoaders of a script that does not call paceline.shard."""
 
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -23,7 +24,7 @@ class TimedLoaders:
         self._own = OwnProcess()
         self._draws = 0  # In this step.
         self._drawn_at = 0.0
-        self._latest = 0  # The ID of the latest draw's iterator.
+        self._latest: Callable[[], Any] = lambda: None  # A weak reference to the latest draw's iterator.
         loader_hook.observe_batches(self._draw)
 
     def step_ended(self) -> None:
@@ -36,13 +37,13 @@ class TimedLoaders:
         if threading.get_ident() != self._thread or not self._own or clock.phase == "data":
             return next_batch()
         # An iterator whose last batch was only evaluated stays untimed until the script trains again.
-        if self._draws and id(iterator) == self._latest and clock.has_only_evaluated(self._drawn_at):
+        if self._draws and iterator is self._latest() and clock.has_only_evaluated(self._drawn_at):
             clock.disown_data(self._drawn_at)
             return next_batch()
         if not torch.is_grad_enabled() or self._draws >= MAX_DRAWS:
             return next_batch()
         self._draws += 1
-        self._latest = id(iterator)
+        self._latest = weakref.ref(iterator)
         clock.enter("data")
         self._drawn_at = clock.since
         try:
