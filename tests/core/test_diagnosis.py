@@ -171,6 +171,13 @@ def test_loading_stage_of_a_pipeline_is_no_slow_machine():
     assert found(train(on({0, 1}, data=0.5), facts=facts)[0].overall_findings()) == {"data": []}
 
 
+def test_slow_worker_that_finishes_last_is_no_slowdown_of_all():
+    analysis, _ = train(on({1}, compute=3), in_lockstep=False)
+    for step in range(200, 260):
+        analysis.add(step, {1: Work(0.3)})
+    assert [finding.workers for finding in analysis.overall_findings()] == [(1,)]
+
+
 def test_growing_inputs_are_no_slowdown():
     analysis, _ = train(lambda step, worker, rng: {"size": 128, "compute": 2} if step >= 100 else {})
     assert analysis.overall_findings() == []

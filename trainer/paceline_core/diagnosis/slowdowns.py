@@ -39,6 +39,11 @@ class Slowdowns:
         self.current: Slowdown | None = None
         self._latest: dict[Cause, Slowdown] = {}
         self._added = Counter[Cause]()  # The seconds that each cause's slowdowns have added to the run.
+        self._start_again(workers=0)
+
+    def _start_again(self, workers: int) -> None:
+        self.current = None
+        self._workers = workers
         self._block: list[_Sample] = []
         self._block_seconds = 0.0
         self._earlier = Counter[Cause]()
@@ -47,6 +52,8 @@ class Slowdowns:
 
     def add(self, number: int, step: StepLosses) -> dict[Cause, float]:
         """Add a step. If it ends a slow block, return the seconds by which the block's routine work has grown."""
+        if len(step.workers) != self._workers:  # Those that remain may always have been slower than the others.
+            self._start_again(len(step.workers))
         parts = {cause: step.routine.get(cause, step.shared.get(cause, 0.0)) for cause in PARTS}
         self._block.append(_Sample(number, step.size, parts))
         self._block_seconds += step.seconds
