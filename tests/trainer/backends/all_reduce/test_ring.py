@@ -153,7 +153,6 @@ def test_batched_step_reports_count_as_updates(coordinator: Coordinator) -> None
 
 
 def test_incomplete_step_reports_are_bounded(coordinator: Coordinator) -> None:
-    status = coordinator.statistics
-    for step in range(MAX_OPEN + 100):
-        status._ring(0, reported_step(step=step))
-    assert len(status._waits) == MAX_OPEN
+    matching = coordinator.statistics._matching
+    matching.add(0, [reported_step(step=step) for step in range(MAX_OPEN + 100)])
+    assert len(matching._open) == MAX_OPEN
