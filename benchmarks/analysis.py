@@ -1,4 +1,4 @@
-"""How long does the what-if analysis take for each worker's step, and for one list of findings?"""
+"""Time the what-if analysis, for each step and for one list of findings."""
 
 import random
 import statistics

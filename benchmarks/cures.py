@@ -1,4 +1,4 @@
-"""How much of a finding's predicted cost does following its advice win back? Each figure is from one run."""
+"""Measure the share of a predicted cost that following the advice wins back. Each figure is from one run."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Who arrives late in each round, and by how much. Times are seconds on one clock. This module is pure.
+"""The lag of each worker in each round. Times are seconds on one clock. This module is pure.
 
 A worker's *arrival lag* in a round is how long after the median arrival its gradient arrived. A ring has no receiver,
 so there the lag is how much less than the median the worker waited for the others in the same step. The package

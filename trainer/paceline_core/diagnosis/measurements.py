@@ -1,4 +1,4 @@
-"""What the diagnosis knows about each worker and its steps."""
+"""The inputs of the diagnosis: each worker's steps and facts."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -29,7 +29,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True)
 class WorkerFacts:
-    """Where a worker runs, and what its machine reports. None means that a value cannot be read."""
+    """A worker's node and stage, and the readings of its machine. None means that a value cannot be read."""
 
     node: str | None = None
     stage: int = 0  # Its pipeline stage.

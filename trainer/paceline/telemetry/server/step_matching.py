@@ -16,7 +16,7 @@ AVERAGED_ROUNDS = 4
 
 
 class Roster(Protocol):
-    """What the statistics read from the control plane's worker records. No call may take a lock."""
+    """The statistics' view of the control plane's worker records. No call may take a lock."""
 
     left_out: set[int]  # The lost workers that the others train without.
 

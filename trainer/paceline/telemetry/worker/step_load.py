@@ -34,7 +34,7 @@ def elements_in(value: Any, depth: int = MAX_DEPTH) -> int:
 
 
 class StepLoad:
-    """What the script has received from its loaders since the last step. Only the training thread uses it."""
+    """A count of the samples and elements loaded since the last step. Only the training thread uses it."""
 
     def __init__(self) -> None:
         self._samples = 0
