@@ -18,6 +18,7 @@ from benchmarks.runs import environment, last_json, launched
 from benchmarks.slowed_scripts import script
 
 AT_ONCE = 4
+ALONE = ("pipeline",)  # Its microbatches need the CPUs often, so other trainings would lengthen its steps.
 HEALTHY_RUNS = 40
 TOLERANCE = 0.05
 START_SECONDS = 300
@@ -111,8 +112,9 @@ def with_baselines(
 
 def run_all(cases: Sequence[Case]) -> Iterator[tuple[Case, Outcome]]:
     """Run the cases, a few at a time, and yield each with its outcome."""
-    for first in range(0, len(cases), AT_ONCE):
-        group = cases[first : first + AT_ONCE]
+    together = [case for case in cases if case[0].kind not in ALONE]
+    groups = [together[first : first + AT_ONCE] for first in range(0, len(together), AT_ONCE)]
+    for group in (*groups, *([case] for case in cases if case[0].kind in ALONE)):
         with ExitStack() as stack:
             runs = [_start(stack, *case) for case in group]
             deadline = time.monotonic() + START_SECONDS
