@@ -2398,6 +2398,10 @@ spec:
                     - Never
                     - Auto
                     type: string
+                  optional:
+                    description: 'Train without checkpoints if the script cannot have them, because it uses DDP or FSDP by
+                      itself, instead of failing. Default: false.'
+                    type: boolean
                 x-kubernetes-validations:
                 - rule: has(self.everySteps) || has(self.everySeconds)
                   message: 'has no interval: set everySteps, everySeconds or both'
@@ -2405,6 +2409,16 @@ spec:
                   message: '`to` is required in a cluster: use a folder, for example /checkpoints, on a volume that every
                     server mounts (`parameterServer.template`; in a ring, the coordinator and every worker), or an object
                     store URL, for example s3://BUCKET/PREFIX'
+              results:
+                description: 'Keep the final weights and the script''s files, in a cluster. Default: none are kept.'
+                type: object
+                properties:
+                  to:
+                    pattern: ^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)
+                    type: string
+                    description: 'Storage location, written like `checkpoint.to`, from which `paceline download` fetches the
+                      results. Every worker and server needs access to it. Default: none; each pod then waits up to 5 minutes
+                      for the client to fetch its results through the API server.'
               observability:
                 description: Exported metrics.
                 type: object
@@ -2502,9 +2516,10 @@ spec:
                     minimum: 0
                     type: integer
                   protectFromAutoscalers:
-                    description: 'Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Default:
-                      true.'
                     type: boolean
+                    description: 'Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter
+                      then also ignores a spot node''s warning, so no checkpoint is saved on it. Default: true without `checkpoint`,
+                      and false with it.'
             x-kubernetes-validations:
             - rule: '!has(self.parameterServer) || self.topology == ''ParameterServer'''
               message: '`parameterServer` is set but topology is AllReduce: remove it, or use `allReduce`'
@@ -2550,6 +2565,8 @@ spec:
               message: '`gradients` cannot be changed: delete and recreate the training'
             - rule: has(self.checkpoint) == has(oldSelf.checkpoint) && (!has(self.checkpoint) || self.checkpoint == oldSelf.checkpoint)
               message: '`checkpoint` cannot be changed: delete and recreate the training'
+            - rule: has(self.results) == has(oldSelf.results) && (!has(self.results) || self.results == oldSelf.results)
+              message: '`results` cannot be changed: delete and recreate the training'
             - rule: has(self.observability) == has(oldSelf.observability) && (!has(self.observability) || self.observability
                 == oldSelf.observability)
               message: '`observability` cannot be changed: delete and recreate the training'

@@ -18,6 +18,7 @@ from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.concurrent_calls import for_each
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
 from paceline_operator.objects import labels
+from paceline_operator.objects.pod_templates import ServerResources
 from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.scheduling.kueue.workloads import Queueing, Workloads
 from paceline_operator.scheduling.pod_groups import PodGroups
@@ -26,6 +27,7 @@ from paceline_operator.watches.training_cache import TrainingCache
 
 # The API server's words for requests that do not fit a LimitRange, or the default limit that it sets.
 LIMIT_RANGE = re.compile(r"usage per (Container|Pod)|limit to request ratio|must be less than or equal to \S+ limit")
+QUOTA_ON_LIMITS = re.compile(r"failed quota: .*must specify .*limits\.")
 
 
 class Applier:
@@ -98,13 +100,13 @@ class Applier:
         avoided = bad_nodes.avoided(observed)
 
         @functools.cache
-        def builder(role: Role, default_requests: bool) -> PodBuilder:
-            own = {**options, "in_place": role is in_place, "default_requests": default_requests}
-            return PodBuilder(subject, role, observed.state.attempt, avoided=avoided, **own)
+        def builder(role: Role, resources: ServerResources) -> PodBuilder:
+            own = {**options, "in_place": role is in_place}
+            return PodBuilder(subject, role, observed.state.attempt, avoided=avoided, resources=resources, **own)
 
-        def pod(role: Role, ordinal: int, default_requests: bool = True) -> Object:
+        def pod(role: Role, ordinal: int, resources: ServerResources = ServerResources.REQUESTS) -> Object:
             replica = labels.replica_name(role, ordinal)
-            built = builder(role, default_requests).pod(
+            built = builder(role, resources).pod(
                 ordinal, observed.state.incarnation(replica, observed.now), observed.state.in_a_row(replica)
             )
             for placement in (*admitted[role], *gang):
@@ -115,9 +117,11 @@ class Applier:
             try:
                 await self._create(subject, pod(*replica))
             except ObjectRefused as refusal:
-                if replica[0] is Role.WORKER or not LIMIT_RANGE.search(str(refusal)):
+                needs_limits = QUOTA_ON_LIMITS.search(str(refusal))
+                if replica[0] is Role.WORKER or not (needs_limits or LIMIT_RANGE.search(str(refusal))):
                     raise
-                await self._create(subject, pod(*replica, default_requests=False))  # The namespace's defaults apply.
+                resources = ServerResources.LIMITS if needs_limits else ServerResources.NONE
+                await self._create(subject, pod(*replica, resources))
 
         _, refused = await for_each(replicas, create, stops=True)
         if refused is not None:

@@ -313,3 +313,40 @@ def test_only_the_failed_worker_is_recreated() -> None:
     del scene.pods["worker-1"], scene.pods["worker-2"]
     scene.now += 10
     assert settle(scene).create == ((Role.WORKER, 1),)
+
+
+STORED = {"results": {"to": "s3://team"}}
+
+
+def test_failed_upload_fails_the_training():
+    scene = Scene(a_spec(**STORED)).running().succeed("worker-1", "ps-0")
+    scene.done = frozenset({0, 1})
+    scene.fail("worker-0", details={"kind": "ResultsNotSaved", "message": "no such bucket", "victim": False})
+    scene.now += 60
+    settle(scene)
+    assert (scene.state.result, scene.state.reason) == ("Failed", "ResultsNotSaved")
+    assert "worker-0: no such bucket" in scene.state.message
+
+
+def test_worker_that_is_lost_before_it_has_saved_its_results_restarts_the_training():
+    scene = Scene(a_spec(strategy="Asynchronous", **STORED)).running().succeed("worker-1", "ps-0")
+    scene.done = frozenset({0, 1})
+    scene.fail("worker-0", code=137)
+    scene.now += 60
+    settle(scene)
+    assert (scene.state.result, scene.state.broken.scope) == (None, TRAINING)
+
+
+@pytest.mark.parametrize(
+    ("code", "log", "ending"),
+    [
+        (1, "Traceback (most recent call last):\n  import x\nImportError: no x\nbye", "code 1: ImportError: no x. "),
+        (2, "python: can't open file 'a.py': [Errno 2]", "code 2: python: can't open file 'a.py': [Errno 2]. "),
+        (137, "ValueError: caught long ago", "code 137. "),
+    ],
+)
+def test_status_quotes_the_exception_of_a_script_that_wrote_no_failure_record(code, log, ending):
+    scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running().fail("worker-1", code, message=log)
+    scene.now += 60
+    settle(scene)
+    assert f"worker-1 ended with exit {ending}" in scene.state.message

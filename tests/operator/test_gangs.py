@@ -5,6 +5,7 @@ import pytest
 
 from paceline_core.launch import Role
 from paceline_core.spec import TrainingSpec
+from paceline_operator.objects import quantity
 from paceline_operator.scheduling.gangs import SCHEDULERS
 from paceline_operator.scheduling.gangs.interface import Group
 from tests.operator.api import Operator, finished, run, running
@@ -25,6 +26,7 @@ def test_native_pod_group_matches_its_openapi_schema(version, api_version):
     }
     pod = scheduler.placement(group).added_to(built_pod(a_subject(), Role.WORKER, 0, 0, 0))
     assert pod["spec"]["schedulingGroup"] == {"podGroupName": group.name}
+    assert pod["spec"]["priorityClassName"] == "high"
     for each in (item, pod):
         kubernetes_validate.validate(each, version, strict=True)
 
@@ -51,6 +53,24 @@ def test_pod_group_is_replaced_on_restart_and_deleted_at_end():
 def test_replacement_does_not_wait_for_finished_gang_members(finished):
     placement = SCHEDULERS["Coscheduling"].placement(Group("digits-1", 3, None, None, has_finished_members=finished))
     assert list(placement.labels.values()) == ([] if finished else ["digits-1"])
+
+
+def test_kai_keeps_the_templates_queue_and_evicts_no_survivors():
+    group = Group("digits-1", 3, None, None, labels={"kai.scheduler/queue": "team-a"})
+    spec = SCHEDULERS["KAI"].spec(group)
+    assert (spec["queue"], spec["stalenessGracePeriod"]) == ("team-a", "-1s")
+    assert SCHEDULERS["KAI"].placement(group).labels == group.labels
+
+
+def test_volcano_gets_the_sum_of_the_requests():
+    worker = {"containers": [{"resources": {"limits": {"nvidia.com/gpu": 2, "cpu": 4}, "requests": {"cpu": "1"}}}]}
+    server = {"containers": [{"resources": {"requests": {"cpu": "100m", "memory": "1Ki"}}}]}
+    group = Group("digits-1", 4, None, None, requests=quantity.total_requests([(worker, 3), (server, 1)]))
+    assert SCHEDULERS["Volcano"].spec(group)["minResources"] == {
+        "nvidia.com/gpu": "6",
+        "cpu": "3100m",
+        "memory": "1024",
+    }
 
 
 def test_template_scheduler_name_overrides_gang_default():

@@ -21,7 +21,7 @@ PREEMPTED = ADMITTED | {"Evicted": "Preempted"}
 
 def a_workload(conditions=None, **status):
     """Return a Workload. `conditions` has the reason of each condition that is true."""
-    item = request.workload(a_subject(), LABELS, priority=0)
+    item = request.workload(a_subject(), {"labels": LABELS}, priority=0)
     item["metadata"]["generation"] = 1
     status["conditions"] = [
         {"type": name, "status": "True", "reason": reason, "message": "why", "lastTransitionTime": text(NOW)}
@@ -152,7 +152,29 @@ def test_pods_get_their_flavors_and_admission_check_updates():
 def test_workload_omits_environment_variables():
     spec = a_spec()
     spec["workers"]["template"]["spec"]["containers"][0]["env"] = [{"name": "TOKEN", "value": "hunter2"}]
-    assert "hunter2" not in str(request.workload(a_subject(spec), LABELS, priority=0))
+    assert "hunter2" not in str(request.workload(a_subject(spec), {"labels": LABELS}, priority=0))
+
+
+def test_workload_carries_the_time_limit_provisioning_parameters_and_slices():
+    spec = a_spec()
+    slices = {"kueue.x-k8s.io/podset-slice-required-topology": "rack", "kueue.x-k8s.io/podset-slice-size": "2"}
+    spec["workers"]["template"]["metadata"] = {"annotations": slices}
+    parameter = {"provreq.kueue.x-k8s.io/maxRunDurationSeconds": "600"}
+    metadata = {"labels": LABELS | {request.TIME_LIMIT_LABEL: "90"}, "annotations": parameter | {"other": "x"}}
+    item = request.workload(a_subject(spec), metadata, priority=0)
+    assert item["spec"]["maximumExecutionTimeSeconds"] == 90
+    assert item["metadata"]["annotations"].keys() == {*parameter, request.DIGEST}
+    topology = item["spec"]["podSets"][-1]["topologyRequest"]
+    assert (topology["podSetSliceRequiredTopology"], topology["podSetSliceSize"]) == ("rack", 2)
+
+
+def test_missing_queue_and_deactivated_workload_have_their_own_reasons():
+    refused = {"type": "QuotaReserved", "status": "False", "message": "LocalQueue team doesn't exist"}
+    missing = Workload(a_workload().item | {"status": {"conditions": [refused]}})
+    assert admission.hold(observed("new"), REQUEST, missing).reason == "QueueUnavailable"
+    deactivated = a_workload({"Evicted": "Deactivated"})
+    deactivated.item["spec"]["active"] = False
+    assert admission.hold(observed("stopped"), REQUEST, deactivated).reason == "WorkloadDeactivated"
 
 
 def test_queued_training_waits_if_kueue_is_not_installed():

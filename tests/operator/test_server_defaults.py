@@ -93,6 +93,13 @@ def test_pods_are_protected_from_autoscalers_by_default(role: Role, protect: boo
     assert annotations.items() & DO_NOT_EVICT.items() == (DO_NOT_EVICT.items() if protect else set())
 
 
+@pytest.mark.parametrize(("policy", "is_protected"), [({}, False), ({"protectFromAutoscalers": True}, True)])
+def test_training_with_checkpoints_is_evicted_so_that_it_saves(policy, is_protected):
+    raw = a_spec(checkpoint={"everySteps": 5, "to": "s3://a"}, runPolicy=policy)
+    annotations = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["metadata"]["annotations"]
+    assert (DO_NOT_EVICT.items() <= annotations.items()) is is_protected
+
+
 def test_template_overrides_autoscaler_protection() -> None:
     own = {"karpenter.sh/do-not-disrupt": "false"}
     assert own.items() <= server({"annotations": own})["metadata"]["annotations"].items()

@@ -46,6 +46,11 @@ class Checkpoint(Strict):
         description="What a new training does if its folder already has checkpoints: Auto resumes from the latest, "
         "Never refuses to start. A restart always resumes from the training's own checkpoints. Default: Never.",
     )
+    optional: bool = Field(
+        default=False,
+        description="Train without checkpoints if the script cannot have them, because it uses DDP or FSDP by itself, "
+        "instead of failing. Default: false.",
+    )
 
     @model_validator(mode="after")
     def _check_schedule(self) -> Self:

@@ -46,6 +46,10 @@ class UsageError(PacelineError):
     """The training script uses the API in a way that cannot work."""
 
 
+class ResultsNotSaved(PacelineError):
+    """A script has succeeded, but its pod could not save the results."""
+
+
 class ModelMismatch(UsageError):
     """The model or optimizer differs from the one that the other workers train."""
 

@@ -84,6 +84,8 @@ class Launch:
     tls: str | None = None  # Folder with this process's ca.pem, cert.pem and key.pem; None with transport Insecure.
     output: str | None = None  # Folder for the weights, the arrival log and the step log.
     report: str | None = None  # Without `output`: a folder for the status and recent steps, which the pod saves.
+    results: str | None = None  # The folder or URL to which the pod saves its results.
+    weights: str | None = None  # Without `output`: a folder for the final weights, which the pod saves.
     termination_log: str | None = None  # File for the termination message, as in Kubernetes.
     replay: str | None = None  # Arrival log to replay.
     resume: str | None = None  # Checkpoint to resume from, or NEWEST.
@@ -155,6 +157,8 @@ class Launch:
             "TLS": self.tls,
             "OUTPUT": self.output,
             "REPORT": self.report,
+            "RESULTS": self.results,
+            "WEIGHTS": self.weights,
             "TERMINATION_LOG": self.termination_log,
             "REPLAY": self.replay,
             "RESUME": self.resume,
@@ -210,6 +214,8 @@ class Launch:
                 tls=get("TLS"),
                 output=get("OUTPUT"),
                 report=get("REPORT"),
+                results=get("RESULTS"),
+                weights=get("WEIGHTS"),
                 termination_log=get("TERMINATION_LOG"),
                 replay=get("REPLAY"),
                 resume=get("RESUME"),

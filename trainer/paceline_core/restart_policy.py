@@ -11,9 +11,10 @@ from paceline_core.spec import TrainingSpec
 QUARANTINED = errors.WorkerQuarantined.__name__
 BATCH_NEEDED = errors.BatchNeeded.__name__
 DECLARED_LOST = errors.PlaceTaken.__name__
+RESULTS_NOT_SAVED = errors.ResultsNotSaved.__name__
 NEEDS_REPLACEMENT = (QUARANTINED, BATCH_NEEDED, DECLARED_LOST)  # The worker exited in order to be replaced.
 # These recur in every attempt. StoreRefused does not, because credentials may become valid again.
-PERMANENT = ("ModelMismatch", "UsageError", "LaunchError", "WeightsDiffer", "NotFinite")
+PERMANENT = ("ModelMismatch", "UsageError", "LaunchError", "WeightsDiffer", "NotFinite", RESULTS_NOT_SAVED)
 ABORTED = 134  # The exit code for SIGABRT, with which NCCL ends a worker when another one is lost.
 
 

@@ -55,9 +55,11 @@ class RunPolicy(Strict):
         description="Most nodes that new pods avoid because pods failed, hung or were slow there; 0 avoids none. "
         "Default: 8.",
     )
-    protect_from_autoscalers: bool = Field(
-        default=True,
-        description="Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Default: true.",
+    protect_from_autoscalers: bool | None = Field(
+        default=None,
+        description="Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter then "
+        "also ignores a spot node's warning, so no checkpoint is saved on it. Default: true without `checkpoint`, and "
+        "false with it.",
     )
 
     def for_processes(self) -> "RunPolicy":

@@ -21,6 +21,7 @@ from paceline_core.pod_template import (
     trains,
 )
 from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Open, Strict
+from paceline_core.results_policy import Results
 from paceline_core.run_policy import RunPolicy
 from paceline_core.strategies import DEFAULT, STRATEGIES
 
@@ -351,6 +352,9 @@ class TrainingSpec(Strict):
     checkpoint: Checkpoint | None = Field(
         default=None, description="Periodic checkpoints to resume from. Default: none."
     )
+    results: Results | None = Field(
+        default=None, description="Keep the final weights and the script's files, in a cluster. Default: none are kept."
+    )
     observability: Observability = Field(default=Observability(), description="Exported metrics.")
     security: Security = Field(default=Security(), description="Connection security.")
     gang: Gang | None = Field(default=None, description="Schedule all pods together. Default: one by one.")
@@ -422,7 +426,8 @@ class TrainingSpec(Strict):
             update={"template": training_part(self.workers.template), "replace_stragglers": None}
         )
         run_policy = self.run_policy.for_processes()
-        return self.model_copy(update={**server, "workers": workers, "run_policy": run_policy, "gang": None})
+        unused = {"gang": None, "results": None}
+        return self.model_copy(update={**server, "workers": workers, "run_policy": run_policy, **unused})
 
     def _members(self) -> tuple[tuple[str, ParameterServer | AllReduce | None], ...]:
         return ("parameter_server", self.parameter_server), ("all_reduce", self.all_reduce)
@@ -485,6 +490,11 @@ class TrainingSpec(Strict):
     def replaces_coordinator(self) -> bool:
         """Return True if a lost coordinator is restarted while the workers continue."""
         return self.ring and self.run_policy.backoff_limit > 0
+
+    @property
+    def stores_results(self) -> bool:
+        """Return True if each pod saves its results to a volume or an object store before it exits."""
+        return self.results is not None and self.results.to is not None
 
     @property
     def replicated(self) -> bool:

@@ -452,6 +452,10 @@ groups:
             * on (namespace, training) group_left (reason) training_reason:paceline_training_reason:top5m
           or on (namespace, training)
           max by (namespace, training) (training_phase:paceline_training_phase:min15m{phase="Pending"})
+          or on (namespace, training)
+          max by (namespace, training) (training_phase:paceline_training_phase:min15m{phase="Suspended"})
+            * on (namespace, training) group_left (reason)
+            training_reason:paceline_training_reason:top5m{reason=~"QueueUnavailable|WorkloadDeactivated"}
         labels: {severity: warning}
         annotations:
           summary: >-

@@ -37,7 +37,7 @@ rules:
     verbs: [create, delete]
   {{- if $cluster }}
   - {apiGroups: [kueue.x-k8s.io], resources: [resourceflavors, workloadpriorityclasses], verbs: [get]}
-  - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [get]}
+  - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [get, list]}
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -67,6 +67,8 @@ class Observed:
         """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
             return self.spec.replaces_coordinator and not self.servers_end
+        if self.spec.stores_results and ordinal * self.spec.workers.processes in self.done:
+            return False  # Its results are lost with its pod, and only a new attempt writes them again.
         others = (p for p in self.current if p.is_worker and p.ordinal != ordinal and not p.stopped)
         return role is Role.WORKER and restart_policy.replaces_worker_alone(
             self.spec,
@@ -99,8 +101,10 @@ class Observed:
         """Return the workers whose processes have all reported the end of the script, whatever happens to them next.
 
         A replacement for such a worker has nothing to do and may not even find the servers. A worker that afterwards
-        fails by itself is excluded.
+        fails by itself is excluded, and so is one that still has to save its results.
         """
+        if self.spec.stores_results:
+            return frozenset()
         processes = self.spec.workers.processes
         failed = {p.ordinal for p in self.current if p.is_worker and failed_on_its_own(p)}
         candidates = {n // processes for n in self.done} - failed
@@ -125,6 +129,8 @@ class Observed:
 
     def _is_unneeded(self, pod: Pod) -> bool:
         """Return True if the pod is a replacement that still has not exited well after all servers have ended."""
+        if self.spec.results is not None:
+            return False  # It may be waiting for the client to fetch its results.
         return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + UNNEEDED_SECONDS
 
     @cached_property  # Read once for each pod.

@@ -1,11 +1,12 @@
 """Classify why a pod failed. The cases are tried in the order in which they appear. Pure."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
-from paceline_core.restart_policy import ABORTED, BATCH_NEEDED, DECLARED_LOST, QUARANTINED
+from paceline_core.restart_policy import ABORTED, BATCH_NEEDED, DECLARED_LOST, QUARANTINED, RESULTS_NOT_SAVED
 from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
@@ -13,7 +14,12 @@ STOPPED = "ProcessStopped"  # Reported by a pod's first process about another pr
 HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the worker that it killed.
 SLOW_START = "SlowStart"
 STRAGGLER_REPLACED = "StragglerReplaced"
+PYTHON_FAILED = (1, 2)  # Exit codes after an exception, and for a missing script.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
+# The last line of a traceback, or of Python's report of a script that it cannot parse or open.
+EXCEPTION = re.compile(
+    r"^(?:\[rank\d+\]: )?((?:[\w.]*(?:Error|Exception)\b|\S*python[\d.]*: can't open).*)", re.MULTILINE
+)
 # Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
     "OutOfMemory": "oom",
@@ -83,6 +89,8 @@ def _exited(pod: Pod, end: End) -> FailureCause:
             return FailureCause(kind, detail, counted)
         if kind == HUNG:
             return FailureCause(kind, message, counted, self_reported=True)
+        if kind == RESULTS_NOT_SAVED:
+            return FailureCause(kind, f"{pod.replica}: {message}", permanent=True, self_reported=True)
         if kind == DECLARED_LOST:
             why = "it was disconnected for so long that the other workers continued without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted)
@@ -94,7 +102,11 @@ def _exited(pod: Pod, end: End) -> FailureCause:
             permanent=restart_policy.is_permanent(kind, retry_errors=True),
             self_reported=kind != STOPPED,
         )
-    return FailureCause("ExitCode", f"{pod.replica} ended with exit code {end.code}", victim=end.code == ABORTED)
+    # Without a failure record, as after a failed import, the kubelet passes on the end of the log.
+    exceptions = EXCEPTION.findall(end.message) if end.code in PYTHON_FAILED else []
+    quoted = f": {exceptions[-1][:SHOWN].strip().rstrip('.')}" if exceptions else ""
+    message = f"{pod.replica} ended with exit code {end.code}{quoted}"
+    return FailureCause("ExitCode", message, victim=end.code == ABORTED)
 
 
 def _deleted(pod: Pod) -> FailureCause:

@@ -185,6 +185,11 @@ class Cluster:
         """Return an object of an optional API, such as Kueue's, or None if it or the API does not exist."""
         return await self._get(_extension_path(api_version, plural, namespace, name))
 
+    async def priority_classes(self) -> list[Object]:
+        """Return the cluster's PriorityClasses."""
+        listing = await self._get("/apis/scheduling.k8s.io/v1/priorityclasses")
+        return list(listing["items"]) if listing else []
+
     async def create_extension(self, plural: str, item: Object) -> None:
         """Create an object of an optional API, unless it exists. Without that API, the call fails with NOT_FOUND."""
         namespace = item["metadata"]["namespace"]

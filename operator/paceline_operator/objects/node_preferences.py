@@ -15,7 +15,10 @@ HIGHEST_WEIGHT = 100
 def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[str]) -> Mapping[str, Any]:
     """Return the template with protection from autoscalers, unless it overrides that, and with nodes to avoid."""
     metadata = template.get("metadata", {})
-    protection = DO_NOT_EVICT if spec.run_policy.protect_from_autoscalers else {}
+    protects = spec.run_policy.protect_from_autoscalers
+    if protects is None:  # Karpenter sends a protected pod no SIGTERM on a spot node's warning, so it would not save.
+        protects = spec.checkpoint is None
+    protection = DO_NOT_EVICT if protects else {}
     annotations = {**protection, **metadata.get("annotations", {})}
     pod = template["spec"]
     if avoided:

@@ -2,6 +2,7 @@
 
 import posixpath
 from collections.abc import Mapping
+from enum import Enum, auto
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -33,6 +34,14 @@ UNSAFE_VOLUMES = {
 }
 
 
+class ServerResources(Enum):
+    """The resources that a server gets where its template sets none."""
+
+    REQUESTS = auto()
+    NONE = auto()  # For a namespace whose LimitRange refuses those requests, and has defaults of its own.
+    LIMITS = auto()  # Also the workers' limits, for a namespace whose ResourceQuota requires limits.
+
+
 def without_nulls(value: Any) -> Any:
     """Return the value without its null fields, which Kubernetes treats as unset."""
     if isinstance(value, Mapping):
@@ -46,7 +55,7 @@ def named(pod: Raw, name: str) -> Raw:
     return container
 
 
-def of_role(spec: TrainingSpec, raw: Raw, role: Role, default_requests: bool = True) -> Raw:
+def of_role(spec: TrainingSpec, raw: Raw, role: Role, resources: ServerResources = ServerResources.REQUESTS) -> Raw:
     """Return the pod template for a role. `raw` is the resource's `spec`."""
     workers: Raw = raw["workers"]["template"]
     if role is Role.WORKER:
@@ -58,9 +67,11 @@ def of_role(spec: TrainingSpec, raw: Raw, role: Role, default_requests: bool = T
         template = {"spec": server_pod.default(workers["spec"], trainer)}
     pod = {**_always_inherited(workers["spec"]), **template["spec"]}
     # A container's requests must fit in the pod's own.
-    requests = REQUESTS[role] if default_requests and "resources" not in pod else {}
+    requests = REQUESTS[role] if resources is not ServerResources.NONE and "resources" not in pod else {}
+    limits = _default_limits(trainer, role) if resources is ServerResources.LIMITS else {}
     containers = [
-        _with_requests({**image, **c}, requests) if c["name"] == SERVER_CONTAINER else c for c in pod["containers"]
+        _with_resources({**image, **c}, requests, limits) if c["name"] == SERVER_CONTAINER else c
+        for c in pod["containers"]
     ]
     metadata = inherited_metadata.of_servers(workers, template)
     return {"metadata": metadata, "spec": {**pod, "containers": containers}}
@@ -72,11 +83,15 @@ def mounts(container: Raw) -> set[str]:
 
 
 def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
-    """Return why the checkpoint writers cannot use `checkpoint.to`, or None if they can or checkpoints are off.
+    """Return why the pods cannot write to `results.to` or `checkpoint.to`, or None if they can or need not.
 
     Servers write their own shards. In a ring, each worker writes a share and the coordinator completes the checkpoint.
     Only the pods themselves can check access to an object store.
     """
+    if spec.results is not None and spec.results.to is not None:
+        savers = [(Role.WORKER, "the workers"), *([] if spec.ring else _writers(spec))]
+        if problem := _location_problem(spec, raw, "spec.results.to", spec.results.to, savers):
+            return problem
     if spec.checkpoint is None:
         return None
     field = "spec.checkpoint.to"
@@ -88,6 +103,10 @@ def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
             f"{field}: is required in a cluster: use a folder on a volume that is mounted by {names}, or an object "
             "store URL such as s3://BUCKET/PREFIX"
         )
+    return _location_problem(spec, raw, field, to, writers)
+
+
+def _location_problem(spec: TrainingSpec, raw: Raw, field: str, to: str, writers: list[tuple[Role, str]]) -> str | None:
     if is_in_object_store(to):
         return None
     for role, name in writers:
@@ -156,11 +175,11 @@ def _normal(mount: Raw) -> str:
 
 
 def saves(spec: TrainingSpec) -> bool:
-    """Return True if the servers write the final weights to a volume."""
+    """Return True if the servers write the final weights to a volume or an object store."""
     if spec.ring or spec.server.template is None:
-        return False
+        return spec.stores_results and not spec.ring
     servers = [c for c in spec.server.template.spec.containers if c.name == SERVER_CONTAINER]
-    return any(OUTPUT_FOLDER in mounts(c.model_extra or {}) for c in servers)
+    return spec.stores_results or any(OUTPUT_FOLDER in mounts(c.model_extra or {}) for c in servers)
 
 
 def _always_inherited(workers: Raw) -> Raw:
@@ -168,9 +187,16 @@ def _always_inherited(workers: Raw) -> Raw:
     return server_pod.only(workers, (*INHERITED_ALWAYS, "dnsPolicy") if has_own_resolver else INHERITED_ALWAYS)
 
 
-def _with_requests(container: Raw, defaults: Raw) -> Raw:
-    """Return the container with a request for each of these resources for which it has neither request nor limit."""
-    resources = container.get("resources", {})
-    missing = {name: amount for name, amount in defaults.items() if name not in resources.get("limits", {})}
-    requests = {**missing, **resources.get("requests", {})}
-    return {**container, "resources": {**resources, "requests": requests}} if requests else container
+def _default_limits(trainer: Raw, role: Role) -> Raw:
+    """Return the workers' limits for a server, which holds their model. The coordinator needs only one CPU."""
+    limits = server_pod.only(trainer.get("resources", {}).get("limits", {}), ("cpu", "memory", "ephemeral-storage"))
+    return limits | ({"cpu": "1"} if role is Role.COORDINATOR else {})
+
+
+def _with_resources(container: Raw, requests: Raw, limits: Raw) -> Raw:
+    """Return the container with these limits where it has none, and these requests where it has neither."""
+    own = container.get("resources", {})
+    missing = {name: amount for name, amount in requests.items() if name not in own.get("limits", {})}
+    filled = {"requests": {**missing, **own.get("requests", {})}, "limits": {**limits, **own.get("limits", {})}}
+    resources = {**own, **{kind: amounts for kind, amounts in filled.items() if amounts}}
+    return {**container, "resources": resources} if resources else container

@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline_core import command_variables, devices, metric_series, validation
+from paceline_core import command_variables, devices, metric_series, results_policy, validation
 from paceline_core.launch import NEWEST, PREFIX, Launch, Role
 from paceline_core.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_core.spec import Level, TrainingSpec, Transport
 from paceline_operator.decisions.decision import servers_of
 from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity
-from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, named
+from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, ServerResources, named
 
 Object = dict[str, Any]
 WIRE_PORT = 7070
@@ -22,6 +22,8 @@ TLS_FOLDER = "/var/run/paceline/tls"
 SHARED_MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - private to the pod
 TLS_VOLUME = "paceline-tls"
 SHARED_MEMORY_VOLUME = "paceline-shm"
+RESULTS_VOLUME = "paceline-results"
+EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}}
 TERMINATION_LOG = "/dev/termination-log"
 ROOT = 0  # user ID
 # For a Prometheus that discovers pods by annotation.
@@ -73,7 +75,7 @@ class PodBuilder:
 
     If `resumes` is True, the pods resume from the newest checkpoint, if there is one. `in_place` means that this
     coordinator replaces one that the workers knew. `needs_dry_runs` means that the script needs a batch in the epochs
-    that a resume skips. `avoided` names the nodes to keep away from. `default_requests` fills in a server's requests.
+    that a resume skips. `avoided` names the nodes to keep away from. `resources` says what to fill in for a server.
     """
 
     def __init__(
@@ -85,9 +87,9 @@ class PodBuilder:
         in_place: bool = False,
         needs_dry_runs: bool = False,
         avoided: Sequence[str] = (),
-        default_requests: bool = True,
+        resources: ServerResources = ServerResources.REQUESTS,
     ) -> None:
-        template = pod_templates.of_role(subject.spec, subject.raw, role, default_requests)
+        template = pod_templates.of_role(subject.spec, subject.raw, role, resources)
         template = node_preferences.added_to(template, subject.spec, avoided)
         self._subject = subject
         self._role = role
@@ -102,7 +104,7 @@ class PodBuilder:
             needs_dry_runs=needs_dry_runs,
         )
         self._launch = launch
-        self._main = _confined(_container(subject, container, launch))
+        self._main = _confined(_container(subject, container, launch, bool(template["spec"].get("hostIPC"))))
         self._spec = _pod_spec(subject, template["spec"], self._main)
         own = len(self._main["env"]) - len(container.get("env", ()))  # The template's variables come last and are kept.
         self._env_index = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
@@ -140,10 +142,11 @@ class PodBuilder:
 def problems(subject: Subject) -> list[str]:
     """Return the template problems that only the operator can detect. Raises if a pod cannot be built."""
     out = []
+    reserved = {TLS_VOLUME, SHARED_MEMORY_VOLUME, *([RESULTS_VOLUME] if subject.spec.results else [])}
     for path, role in (("workers", Role.WORKER), (subject.spec.member, servers_of(subject.spec)[0][0])):
         spec = pod_templates.of_role(subject.spec, subject.raw, role)["spec"]
         where = f"spec.{path}.template.spec"
-        taken = {v.get("name") for v in spec.get("volumes", ())} & {TLS_VOLUME, SHARED_MEMORY_VOLUME}
+        taken = {v.get("name") for v in spec.get("volumes", ())} & reserved
         out += [f"{where}.volumes: the name {name} is reserved by Paceline; choose another" for name in sorted(taken)]
         out += [wrong for container in spec["containers"] for wrong in _wrong_container(container, where)]
         names = [c["name"] for c in spec["containers"]]
@@ -190,6 +193,7 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
             extra[PREFIX + "PROCESSES"] = str(subject.spec.workers.processes)
         if subject.spec.workers.has_devices:
             extra[PREFIX + "GPUS"] = str(subject.spec.workers.gpus or subject.spec.workers.processes)
+    results = subject.spec.results
     return Launch(
         role=role,
         ordinal=0,
@@ -202,13 +206,15 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
         metrics=f"{EVERYWHERE}:{METRICS_PORT}",
         tls=TLS_FOLDER if subject.spec.security.transport is Transport.TLS else None,
         output=OUTPUT_FOLDER if OUTPUT_FOLDER in mounts else None,
+        results=results.location(subject.name, subject.uid) if results else None,
+        weights=results_policy.SCRATCH if results else None,
         termination_log=TERMINATION_LOG,
         shares_gpu=devices.are_shared(subject.spec.workers),
         extra=extra,
     )
 
 
-def _container(subject: Subject, container: Mapping[str, Any], launch: Launch) -> Object:
+def _container(subject: Subject, container: Mapping[str, Any], launch: Launch, has_host_ipc: bool) -> Object:
     """Return the trainer or server container: the template's, with Paceline's entrypoint and environment added."""
     command = list(container.get("command", ())) if launch.role is Role.WORKER else SERVER
     environment = {
@@ -235,7 +241,9 @@ def _container(subject: Subject, container: Mapping[str, Any], launch: Launch) -
     mounts = [*container.get("volumeMounts", ())]
     if launch.tls:
         mounts.append({"name": TLS_VOLUME, "mountPath": TLS_FOLDER, "readOnly": True})
-    if _needs_shared_memory(container):
+    if launch.results:
+        mounts.append({"name": RESULTS_VOLUME, "mountPath": results_policy.SCRATCH})
+    if _needs_shared_memory(container, has_host_ipc):
         mounts.append({"name": SHARED_MEMORY_VOLUME, "mountPath": SHARED_MEMORY_FOLDER})
     if mounts:
         out["volumeMounts"] = mounts
@@ -257,10 +265,11 @@ def _threads(container: Mapping[str, Any], spec: TrainingSpec) -> int:
     return max(1, math.floor(limit / processes))
 
 
-def _needs_shared_memory(container: Mapping[str, Any]) -> bool:
-    """Return True for a GPU container without a /dev/shm mount. Data loaders and NCCL outgrow the default 64 MiB."""
+def _needs_shared_memory(container: Mapping[str, Any], has_host_ipc: bool) -> bool:
+    """Return True if the container needs a /dev/shm of its own. Data loaders and NCCL outgrow the default 64 MiB."""
     gpus = any(map(GPU.fullmatch, _limits(container))) or container.get("resources", {}).get("claims")
-    return bool(gpus) and SHARED_MEMORY_FOLDER not in pod_templates.mounts(container)
+    loads_data = container["name"] == TRAINER_CONTAINER and not has_host_ipc
+    return bool(gpus or loads_data) and SHARED_MEMORY_FOLDER not in pod_templates.mounts(container)
 
 
 def _limits(container: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -277,14 +286,15 @@ def _pod_spec(subject: Subject, template_spec: Mapping[str, Any], main: Object) 
     if "initContainers" in spec:
         spec["initContainers"] = [_confined(c) for c in spec["initContainers"]]
     mounted = {m.get("name") for c in spec["containers"] for m in c.get("volumeMounts", ())}
-    memory = [{"name": SHARED_MEMORY_VOLUME, "emptyDir": {"medium": "Memory"}}] * (SHARED_MEMORY_VOLUME in mounted)
+    missing = mounted - {volume.get("name") for volume in spec.get("volumes", ())}
+    empty_dirs = [{"name": name, "emptyDir": settings} for name, settings in EMPTY_DIRS.items() if name in missing]
     return {
         "enableServiceLinks": False,
         "automountServiceAccountToken": False,
         # On the host's network, a pod would otherwise use the node's resolver, which does not know the servers.
         **({"dnsPolicy": "ClusterFirstWithHostNet"} if spec.get("hostNetwork") else {}),
         **spec,
-        "volumes": [*spec.get("volumes", ()), *memory],
+        "volumes": [*spec.get("volumes", ()), *empty_dirs],
         "restartPolicy": "Never",
         "subdomain": subject.name,
         "securityContext": _pod_security(spec),

@@ -1,7 +1,12 @@
-"""Parse Kubernetes quantities, such as 500m or 16Gi, into exact numbers. Pure."""
+"""Parse Kubernetes quantities, such as 500m or 16Gi, into exact numbers, and add them up. Pure."""
 
+import math
 import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from fractions import Fraction
+from typing import Any
 
 DECIMAL = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}  # powers of 10
 BINARY = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}  # powers of 2
@@ -18,3 +23,18 @@ def number(quantity: str | float) -> Fraction:
     if suffix in BINARY:
         return amount * Fraction(2) ** BINARY[suffix]
     return amount * Fraction(10) ** (DECIMAL[suffix] if suffix in DECIMAL else int(suffix[1:]))
+
+
+def total_requests(pod_sets: Iterable[tuple[Mapping[str, Any], int]]) -> dict[str, str]:
+    """Return what these pod specs, each with its count, request while they run. A limit implies its request."""
+    totals = defaultdict[str, Fraction](Fraction)
+    for pod, count in pod_sets:
+        sidecars = [c for c in pod.get("initContainers", ()) if c.get("restartPolicy") == "Always"]
+        for container in (*pod["containers"], *sidecars):
+            resources = container.get("resources", {})
+            for name, amount in {**resources.get("limits", {}), **resources.get("requests", {})}.items():
+                with suppress(ValueError):  # The API server explains this when it refuses the pod.
+                    totals[name] += count * number(amount)
+    return {
+        name: str(total) if total.denominator == 1 else f"{math.ceil(1000 * total)}m" for name, total in totals.items()
+    }

@@ -3,10 +3,12 @@
 Each attempt has a PodGroup of its own, so a group's size never changes and a scheduler sees each restart as new.
 """
 
+from collections import Counter
+
 from paceline_operator.decisions.decision import Observed, pods_of
 from paceline_operator.kubernetes_api.api_errors import NOT_FOUND, CallFailed, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
-from paceline_operator.objects import pods
+from paceline_operator.objects import pod_templates, pods, quantity
 from paceline_operator.objects.pods import Subject
 from paceline_operator.scheduling.gangs import SCHEDULERS
 from paceline_operator.scheduling.gangs.interface import Group, Scheduler
@@ -30,9 +32,18 @@ class PodGroups:
             return []
         scheduler = SCHEDULERS[gang.scheduler]
         attempt = observed.state.attempt
-        priority_class = subject.raw["workers"]["template"]["spec"].get("priorityClassName")
-        size = len(pods_of(observed.as_started.spec))
-        group = Group(_name(subject, attempt), size, gang.queue, priority_class, bool(observed.ended_workers))
+        workers = subject.raw["workers"]["template"]
+        counts = Counter(role for role, _ in pods_of(observed.as_started.spec))
+        pod_sets = [(pod_templates.of_role(subject.spec, subject.raw, role)["spec"], n) for role, n in counts.items()]
+        group = Group(
+            name=_name(subject, attempt),
+            size=counts.total(),
+            queue=gang.queue,
+            priority_class=workers["spec"].get("priorityClassName"),
+            has_finished_members=bool(observed.ended_workers),
+            labels=workers.get("metadata", {}).get("labels", {}),
+            requests=quantity.total_requests(pod_sets),
+        )
         if attempt:
             await self._delete(subject, scheduler, attempt - 1)
         if not await self._create(subject, scheduler, group):

@@ -1,6 +1,7 @@
 """The contract of a gang scheduler."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from paceline_operator.scheduling.placement import Placement
@@ -15,6 +16,8 @@ class Group:
     queue: str | None
     priority_class: str | None  # The workers' priorityClassName.
     has_finished_members: bool = False
+    labels: Mapping[str, str] = field(default_factory=dict)  # Those of the workers' template.
+    requests: Mapping[str, str] = field(default_factory=dict)  # The sum over all pods, by resource.
 
 
 class Scheduler(Protocol):

@@ -6,6 +6,8 @@ from paceline_operator.scheduling.gangs.interface import Group
 from paceline_operator.scheduling.placement import Placement
 
 DEFAULT_QUEUE = "default-queue"  # Created when KAI is installed.
+QUEUE_LABEL = "kai.scheduler/queue"
+NEVER = "-1s"
 
 
 class Kai:
@@ -18,7 +20,9 @@ class Kai:
         """Return the PodGroup's spec."""
         return {
             "minMember": group.size,
-            "queue": group.queue or DEFAULT_QUEUE,
+            "queue": _queue(group),
+            # KAI would evict the other pods while a replacement waits for a node. The operator decides that.
+            "stalenessGracePeriod": NEVER,
             "priorityClassName": group.priority_class,
         }
 
@@ -27,6 +31,10 @@ class Kai:
         return Placement(
             # KAI would otherwise move the pod to a group of its own making, with a minimum of one pod.
             annotations={"pod-group-name": group.name, "kai.scheduler/skip-podgrouper": "true"},
-            labels={"kai.scheduler/queue": group.queue or DEFAULT_QUEUE},
+            labels={QUEUE_LABEL: _queue(group)},
             defaults={"schedulerName": "kai-scheduler"},
         )
+
+
+def _queue(group: Group) -> str:
+    return group.queue or group.labels.get(QUEUE_LABEL) or DEFAULT_QUEUE

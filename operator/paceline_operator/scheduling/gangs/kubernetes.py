@@ -18,4 +18,6 @@ class Kubernetes:
 
     def placement(self, group: Group) -> Placement:
         """Return what makes a pod a member of the group."""
-        return Placement(defaults={"schedulingGroup": {"podGroupName": group.name}})
+        # Every member must have the group's priority, also a server with a template of its own.
+        priority = {"priorityClassName": group.priority_class} if group.priority_class else {}
+        return Placement(defaults={"schedulingGroup": {"podGroupName": group.name}, **priority})

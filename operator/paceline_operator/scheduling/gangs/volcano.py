@@ -14,7 +14,12 @@ class Volcano:
 
     def spec(self, group: Group) -> dict[str, Any]:
         """Return the PodGroup's spec."""
-        return {"minMember": group.size, "queue": group.queue, "priorityClassName": group.priority_class}
+        return {
+            "minMember": group.size,
+            "minResources": dict(group.requests) or None,  # Without it, Volcano skips the checks of its queue.
+            "queue": group.queue,
+            "priorityClassName": group.priority_class,
+        }
 
     def placement(self, group: Group) -> Placement:
         """Return what makes a pod a member of the group."""

@@ -4,6 +4,7 @@ A training that may not run is suspended, so it saves a checkpoint, no timeout r
 Workload is created, replaced or released only once its pods are gone.
 """
 
+import re
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -13,7 +14,11 @@ from paceline_operator.decisions.decision import Observed, pods_of
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.scheduling.kueue.workload import ADMITTED, EVICTED, FINISHED, QUOTA_RESERVED, Workload
 
-QUEUED = "Queued"  # A status reason.
+# Status reasons. Only the first passes without somebody's help.
+QUEUED = "Queued"
+UNAVAILABLE = "QueueUnavailable"
+DEACTIVATED = "WorkloadDeactivated"
+MISSING_QUEUE = re.compile(r"(Local|Cluster)Queue \S+ doesn't exist")  # In Kueue's explanation.
 
 
 class Step(Enum):
@@ -50,6 +55,10 @@ def hold(observed: Observed, request: Request, workload: Workload | None) -> Tro
         return _queued(request.queue)
     if workload.workers != observed.spec.workers.replicas:
         return Trouble("Scaling", "workers.replicas was changed, so the training saves a checkpoint and queues again")
+    if not workload.is_active:
+        why = workload.why(EVICTED).message or "its spec.active is false"
+        fix = "suspend and resume the training to queue it again"
+        return Trouble(DEACTIVATED, f"Kueue has deactivated its Workload ({why}): {fix}")
     if workload.holds(EVICTED):
         eviction = workload.why(EVICTED)
         return Trouble(eviction.reason, f"Kueue evicted the training: {eviction.message}")
@@ -57,7 +66,10 @@ def hold(observed: Observed, request: Request, workload: Workload | None) -> Tro
         return None
     if workload.holds(QUOTA_RESERVED) and (checks := workload.pending_checks()):
         return _queued(workload.queue, f"quota is reserved, but these checks have not passed: {', '.join(checks)}")
-    return _queued(workload.queue, workload.why(QUOTA_RESERVED).message)
+    why = workload.why(QUOTA_RESERVED).message
+    if MISSING_QUEUE.search(why):
+        return Trouble(UNAVAILABLE, f"{why}: create it, or name another queue")
+    return _queued(workload.queue, why)
 
 
 def next_step(observed: Observed, request: Request, workload: Workload | None) -> Step | Workload | None:

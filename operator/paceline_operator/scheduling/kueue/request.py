@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +16,9 @@ GROUP = "kueue.x-k8s.io"
 API_VERSION = f"{GROUP}/v1beta2"
 QUEUE_LABEL = f"{GROUP}/queue-name"
 PRIORITY_LABEL = f"{GROUP}/priority-class"
+TIME_LIMIT_LABEL = f"{GROUP}/max-exec-time-seconds"
+PROVISIONING_PREFIX = f"provreq.{GROUP}/"  # Of annotations that are parameters of a ProvisioningRequest.
+MAX_COUNT = 2**31 - 1
 DIGEST = f"{labels.GROUP}/request"  # An annotation: the digest of what the Workload was built from.
 # What Kueue and its admission checks need to know of a pod. Its environment and secrets stay out of the Workload.
 POD_FIELDS = (
@@ -39,6 +43,8 @@ def digest(subject: Subject, training_labels: Mapping[str, str]) -> str:
     """Return a digest of the user's input to a Workload. It does not depend on the operator's version."""
     spec = {field: value for field, value in subject.raw.items() if field != "runPolicy"}
     inputs = [spec, training_labels.get(QUEUE_LABEL), training_labels.get(PRIORITY_LABEL)]
+    if TIME_LIMIT_LABEL in training_labels:
+        inputs.append(training_labels[TIME_LIMIT_LABEL])
     return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:16]
 
 
@@ -51,8 +57,12 @@ def priority_class(subject: Subject, training_labels: Mapping[str, str]) -> Obje
     return None
 
 
-def workload(subject: Subject, training_labels: Mapping[str, str], priority: int) -> Object:
-    """Return the Workload, with one pod set for each role."""
+def workload(subject: Subject, metadata: Mapping[str, Any], priority: int) -> Object:
+    """Return the Workload, with one pod set for each role. `metadata` is the training's."""
+    training_labels = metadata["labels"]
+    annotations = metadata.get("annotations", {})
+    provisioning = {key: value for key, value in annotations.items() if key.startswith(PROVISIONING_PREFIX)}
+    time_limit = count(training_labels.get(TIME_LIMIT_LABEL))
     counts = Counter(role for role, _ in pods_of(subject.spec))
     reference = priority_class(subject, training_labels)
     return {
@@ -62,33 +72,44 @@ def workload(subject: Subject, training_labels: Mapping[str, str], priority: int
             **subject.metadata,
             "name": name(subject),
             "labels": {**subject.metadata["labels"], f"{GROUP}/job-uid": subject.uid},
-            "annotations": {DIGEST: digest(subject, training_labels)},
+            "annotations": {**provisioning, DIGEST: digest(subject, training_labels)},
         },
         "spec": {
             "queueName": training_labels[QUEUE_LABEL],
             "priority": priority,
             **({"priorityClassRef": reference} if reference else {}),
-            "podSets": [_pod_set(subject, role, count) for role, count in counts.items()],
+            **({"maximumExecutionTimeSeconds": time_limit} if time_limit else {}),
+            "podSets": [_pod_set(subject, role, pods) for role, pods in counts.items()],
         },
     }
 
 
-def _pod_set(subject: Subject, role: Role, count: int) -> Object:
+def count(text: str | None) -> int | None:
+    """Return the positive number in a label or an annotation, or None if it holds none."""
+    return int(text) if text and re.fullmatch(r"[0-9]{1,10}", text) and 0 < int(text) <= MAX_COUNT else None
+
+
+def _pod_set(subject: Subject, role: Role, pods: int) -> Object:
     pod = PodBuilder(subject, role, attempt=0).pod(0)
     spec = _reduced(pod["spec"], POD_FIELDS)
     for field in ("containers", "initContainers"):
         spec[field] = [_reduced(container, CONTAINER_FIELDS) for container in pod["spec"].get(field, ())]
-    pod_set = {"name": str(role), "count": count, "template": {"spec": spec}}
+    pod_set = {"name": str(role), "count": pods, "template": {"spec": spec}}
     topology = _topology_request(pod["metadata"]["annotations"])
     return pod_set | ({"topologyRequest": {**topology, "podIndexLabel": labels.ORDINAL}} if topology else {})
 
 
 def _topology_request(annotations: Mapping[str, str]) -> Object:
     """Translate Kueue's annotations for topology-aware scheduling into a pod set's request."""
+    slice_level = annotations.get(f"{GROUP}/podset-slice-required-topology")
+    slice_size = count(annotations.get(f"{GROUP}/podset-slice-size"))
+    slices = {"podSetSliceRequiredTopology": slice_level, "podSetSliceSize": slice_size}
+    request = slices if slice_level and slice_size else {}
     for mode in ("required", "preferred"):
         if level := annotations.get(f"{GROUP}/podset-{mode}-topology"):
-            return {mode: level}
-    return {"unconstrained": True} if annotations.get(f"{GROUP}/podset-unconstrained-topology") == "true" else {}
+            return {mode: level, **request}
+    is_unconstrained = annotations.get(f"{GROUP}/podset-unconstrained-topology") == "true"
+    return {"unconstrained": True, **request} if is_unconstrained else request
 
 
 def _reduced(spec: Mapping[str, Any], fields: tuple[str, ...]) -> Object:

@@ -44,6 +44,11 @@ class Workload:
         return "deletionTimestamp" in self.item["metadata"]
 
     @property
+    def is_active(self) -> bool:
+        """Return False if Kueue will not admit it again, as after its time limit."""
+        return self.item["spec"].get("active") is not False
+
+    @property
     def workers(self) -> int:
         """Return the number of worker pods that it asks for."""
         return sum(pod_set["count"] for pod_set in self.item["spec"]["podSets"] if pod_set["name"] == Role.WORKER)

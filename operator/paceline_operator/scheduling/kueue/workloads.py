@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from http import HTTPStatus
 
 from paceline_core.launch import Role
 from paceline_operator.decisions.decision import Observed
@@ -12,14 +13,13 @@ from paceline_operator.kubernetes_api.api_errors import NOT_FOUND, CallFailed, O
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.objects.pods import Subject
 from paceline_operator.scheduling.kueue import admission, request
-from paceline_operator.scheduling.kueue.admission import Request, Step
-from paceline_operator.scheduling.kueue.request import API_VERSION, QUEUE_LABEL
+from paceline_operator.scheduling.kueue.admission import UNAVAILABLE, Request, Step
+from paceline_operator.scheduling.kueue.request import API_VERSION, QUEUE_LABEL, TIME_LIMIT_LABEL
 from paceline_operator.scheduling.kueue.workload import Workload
 from paceline_operator.scheduling.placement import Placement
 
 PLURAL = "workloads"
 STATUS_FIELD = "workload"  # In the training's status, it records that the training runs on Kueue's quota.
-UNAVAILABLE = "QueueUnavailable"  # A status reason.
 FRESH_SECONDS = 30.0  # A Workload is read again after this long, in case the watch missed a change.
 NOT_INSTALLED = (
     f"the training has the label {QUEUE_LABEL}, but the cluster has no Workload of {API_VERSION}: install Kueue 0.15 "
@@ -84,7 +84,7 @@ class Workloads:
         self.changed(Key.of(training))
         try:
             if step is Step.CREATE:
-                await self._create(subject, training["metadata"]["labels"])
+                await self._create(subject, training["metadata"])
             elif step is Step.DELETE:
                 await self._cluster.delete_extension(API_VERSION, PLURAL, subject.namespace, request.name(subject))
             else:
@@ -123,13 +123,29 @@ class Workloads:
         self.in_use.set()
         return Workload(item)
 
-    async def _create(self, subject: Subject, training_labels: Mapping[str, str]) -> None:
-        priority = 0
+    async def _create(self, subject: Subject, metadata: Object) -> None:
+        training_labels = metadata["labels"]
+        if (limit := training_labels.get(TIME_LIMIT_LABEL)) is not None and request.count(limit) is None:
+            raise ObjectRefused(
+                UNAVAILABLE, f"the label {TIME_LIMIT_LABEL} is {limit!r}: set it to a number of seconds"
+            )
         if reference := request.priority_class(subject, training_labels):
             api_version = API_VERSION if reference["group"] == request.GROUP else f"{reference['group']}/v1"
             priority = (await self._cluster_wide(api_version, reference["kind"], reference["name"]))["value"]
-        await self._cluster.create_extension(PLURAL, request.workload(subject, training_labels, priority))
+        else:
+            priority = await self._default_priority()
+        await self._cluster.create_extension(PLURAL, request.workload(subject, metadata, priority))
         self.in_use.set()
+
+    async def _default_priority(self) -> int:
+        """Return the value of the cluster's default PriorityClass, or 0 if the operator sees none."""
+        try:
+            classes = await self._cluster.priority_classes()
+        except CallFailed as error:
+            if error.code != HTTPStatus.FORBIDDEN:
+                raise
+            classes = []
+        return min((int(each["value"]) for each in classes if each.get("globalDefault")), default=0)
 
     async def _cluster_wide(self, api_version: str, kind: str, name: str) -> Object:
         plural = kind.lower() + ("es" if kind.endswith("s") else "s")
