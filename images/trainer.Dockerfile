@@ -9,8 +9,9 @@ LABEL org.opencontainers.image.title="paceline-trainer" \
       org.opencontainers.image.licenses="Apache-2.0"
 
 # torch.compile needs a C++ compiler. Without the RDMA libraries, NCCL silently uses TCP instead of InfiniBand or RoCE.
-# Packages that the base image has are kept, since NGC's RDMA libraries are its own builds.
-ARG SYSTEM_PACKAGES="g++ libibverbs1 ibverbs-providers librdmacm1"
+# pip needs git for `git+https` requirements. Packages that the base image has are kept,
+# since NGC's RDMA libraries are its own builds.
+ARG SYSTEM_PACKAGES="g++ git libibverbs1 ibverbs-providers librdmacm1"
 USER 0:0
 RUN missing=$(for name in $SYSTEM_PACKAGES; do dpkg -s "$name" >/dev/null 2>&1 || echo "$name"; done) \
  && if [ -n "$missing" ]; then \

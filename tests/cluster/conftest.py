@@ -227,16 +227,16 @@ class Trainings:
 
 
 @contextmanager
-def checkpoint_volume(trainings: Trainings) -> Iterator[None]:
-    """The claim of the example; the tests' own cluster has no provisioner, so its volume is a folder of the node."""
+def checkpoint_volume(trainings: Trainings) -> Iterator[Path | None]:
+    """Create the example's claim. The tests' own cluster has no provisioner, so yield the node's folder behind it."""
     claim = yaml.safe_load((ROOT / "manifests/examples/volumes/checkpoints.yaml").read_text())
-    if OWN:
-        folder = tempfile.mkdtemp(dir=HOME / "state")
+    folder = tempfile.mkdtemp(dir=HOME / "state") if OWN else None
+    if folder:
         kubectl("apply", "-f", "-", text=yaml.safe_dump(_volume(trainings.namespace, folder)))
         claim["spec"] |= {"storageClassName": "", "volumeName": trainings.namespace}
     trainings.apply(claim)
     try:
-        yield
+        yield Path(folder) if folder else None
     finally:
         if OWN:
             kubectl("delete", "pv", trainings.namespace, "--wait=false")  # It goes when its claim has gone.

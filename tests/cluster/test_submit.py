@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import yaml
+from safetensors.numpy import load_file
 
 from tests.cluster.conftest import (
     OWN_ONLY,
@@ -34,7 +35,7 @@ NODE = "10.200.0.2"  # The address of the test cluster's node, in its own networ
 PAGE = (ROOT / "docs/submit.md").read_text()
 # Each sample is added to the weight exactly once, so the result shows a lost or a repeated step.
 SCRIPT = """
-import sys, time
+import os, sys, time
 import torch, paceline
 import helper
 
@@ -50,6 +51,8 @@ for epoch in paceline.epochs(batches, 1):
         optimizer.step()
         time.sleep(pause)
 print(helper.GREETING, "weight", int(model.weight.item()), sys.argv[1:])
+os.makedirs("out")
+open("out/note.txt", "w").write(helper.GREETING)
 """
 HELPER = "from torch.optim import SGD as Optimizer\nGREETING = 'first'\nSTEPS = 5\nFIRST_PAUSE = 0\n"
 
@@ -97,6 +100,10 @@ def user(trainings: Trainings, tmp_path: Path) -> User:
     return a_user(trainings, tmp_path, "alice", "--clusterrole=edit")
 
 
+def final_weight(results: Path) -> float:
+    return load_file(results / "weights.safetensors")["weight"].item()
+
+
 def code_secrets(trainings: Trainings) -> list[str]:
     return re.findall(r"\S+-code-\S+", trainings.kubectl("get", "secrets", "-o", "name"))
 
@@ -107,12 +114,18 @@ def test_submit_follow_and_replace_a_project_folder(trainings: Trainings, user: 
     write_requirements(user.folder, "torch")  # pip must find the image's: there is no index.
     output = user.paceline("submit train.py --workers 1 --follow -- --note '$(HOME)'")
     assert "worker-0 | first 42 weight 10 ['--note', '$(HOME)']" in output
-    assert output.splitlines()[-1].startswith("Succeeded: ")
+    assert "Succeeded: " in output
+    (results,) = user.folder.glob("runs/train-*")
+    assert (final_weight(results), (results / "out/note.txt").read_text()) == (10, "first 42")
     first = code_secrets(trainings)
 
     helper.write_text(helper.read_text().replace("first", "second"))
-    user.is_refused("submit train.py", "a training named train already exists")
-    assert "worker-0 | second 42 weight 10" in user.paceline("submit train.py --workers 1 --follow --replace")
+    user.is_refused("submit train.py", ":alice, Succeeded at step 5): choose another --name")
+    assert "runs/" not in user.paceline("submit train.py --list-files")
+    output = user.paceline("submit train.py --workers 1 --strategy Synchronous --follow --replace")
+    assert "worker-0 | second 42 weight 10" in output
+    (later,) = set(user.folder.glob("runs/train-*")) - {results}
+    assert final_weight(later) == 10
     assert user.paceline("logs train --tail 1").count("\n") == 1
     assert re.search(r"train +Succeeded +1/1 +5 ", user.paceline("list"))
     wait_for(lambda: first[0] not in code_secrets(trainings), "the first code to go with its training")
@@ -151,17 +164,14 @@ def test_submit_with_s3_checkpoints_resume_and_report(
 ) -> None:
     user.variables |= store
     (user.folder / "helper.py").write_text(HELPER + "STEPS = 300\nFIRST_PAUSE = 1\n")
-    (text,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
-    manifest = yaml.safe_load(text)
-    manifest["spec"]["workers"]["replicas"] = 1
-    manifest["spec"]["checkpoint"]["everySteps"] = 2
-    (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
+    (user.folder / "pyproject.toml").write_text("[tool.paceline]\nworkers = 1\ncheckpoint-every = 2")
+    user.is_refused("submit train.py --storage s3://other", "s3://other/train: there is no such bucket: create it")
 
     def documented(start: str) -> str:
         (words,) = (words for words in page_commands() if words.startswith(start))
         return user.paceline(words)
 
-    documented("submit training.yaml --code . --code-store")
+    documented("submit train.py --storage s3://")
     saved = wait_for(lambda: trainings.status("train").get("checkpoint", {}).get("step"), "a checkpoint")
     assert code_secrets(trainings) == []
 
@@ -171,6 +181,7 @@ def test_submit_with_s3_checkpoints_resume_and_report(
     watcher = a_user(trainings, tmp_path, "bob", "--role=no-proxy")
     assert json.loads(watcher.paceline("top train -o json"))["status"]["version"] >= saved
 
+    user.is_refused("submit train.py --storage s3://team --replace", "saves a checkpoint when it is replaced")
     documented("suspend")
     trainings.until("train", phase="Suspended")
     wait_for(lambda: not trainings.pods("train"), "the pods to go")
@@ -181,10 +192,17 @@ def test_submit_with_s3_checkpoints_resume_and_report(
 
     documented("delete")
     assert trainings.pods("train") == []
+    user.is_refused("submit train.py --storage s3://team", "pass --resume to continue from there, or --fresh")
+    results = user.folder / documented("download train").splitlines()[-1].partition(":")[0]
+    assert final_weight(results) == sum(range(300))
+    assert sorted(path.name for path in results.iterdir()) == [".gitignore", "out", "weights.safetensors"]
     report = user.folder / documented("report s3://").partition(":")[0]
     assert "Succeeded" in report.read_text()
     assert "first weight" in (report.parent / "logs/worker-0.log").read_text()
     assert (report.parent / "steps.csv").read_text().splitlines()[-1].startswith("0,300,")
+
+    user.paceline("submit train.py --storage s3://team --fresh --queue none")  # It waits, and so saves nothing.
+    assert not list((tmp_path / "objects/team/train").glob("step-*/*"))
 
 
 def with_volume(manifest: dict[str, Any]) -> dict[str, Any]:
@@ -201,11 +219,11 @@ def with_volume(manifest: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.sweep
 def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, user: User) -> None:
     (user.folder / "helper.py").write_text(HELPER + "class Mine(Optimizer): pass\nOptimizer = Mine\n")
-    (user.folder / "table.bin").write_bytes(os.urandom(3_000_000))
+    (user.folder / "table.bin").write_bytes(os.urandom(13_000_000))
     manifest = with_volume(training("train", ["python", "train.py"], backoffLimit=0))
     manifest["spec"]["parameterServer"]["optimizers"] = ["helper:Mine"]
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
-    user.is_refused("submit training.yaml --code .", "its largest files are table.bin (3 MB), ")
+    user.is_refused("submit training.yaml --code .", "its largest files are table.bin (13 MB), ")
     user.is_refused("submit training.yaml --code . --code-store pvc://checkpoints", "there is no volume claim")
     with checkpoint_volume(trainings):
         assert "first weight 10" in user.paceline(
@@ -229,6 +247,25 @@ def test_follow_reports_a_failed_requirement(user: User) -> None:
     assert output.splitlines()[-1].startswith("Failed: ")
 
 
+def test_script_under_a_quota_on_limits_fails_with_its_exception(trainings: Trainings, user: User) -> None:
+    trainings.kubectl("create", "quota", "team", "--hard=limits.cpu=10,limits.memory=10Gi")
+    wait_for(lambda: "limits.cpu" in trainings.kubectl("get", "quota", "-o", "jsonpath={..used}"), "the quota's usage")
+    (user.folder / "train.py").write_text(
+        "import os, time\nif os.environ['RANK'] == '1':\n    import no_such_module\ntime.sleep(600)"
+    )
+    (user.folder / "table.bin").write_bytes(os.urandom(10_000_000))
+    manifest = yaml.safe_load(
+        user.paceline("submit train.py --cpus 1 --memory 1Gi --dry-run").partition("would send")[0]
+    )
+    manifest["spec"]["runPolicy"] = {"backoffLimit": 0}
+    (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
+    output = user.paceline("submit training.yaml --code . --follow", code=1)
+    assert "Failed: worker-1 ended with exit code 1: ModuleNotFoundError: No module named 'no_such_module'" in output
+    assert "import no_such_module" in user.paceline("logs train")
+    output = user.paceline("submit train.py --name typo --cpus 1 --memory 1Gi --image 'Not:An:Image' --follow", code=1)
+    assert "typo cannot start: " in output
+
+
 def test_bad_input_gets_a_one_line_error(trainings: Trainings, user: User, tmp_path: Path) -> None:
     viewer = a_user(trainings, tmp_path, "carol", "--clusterrole=view")
     assert "Forbidden" not in viewer.run("kubectl", "get", "all")
@@ -236,5 +273,10 @@ def test_bad_input_gets_a_one_line_error(trainings: Trainings, user: User, tmp_p
     user.is_refused("list -n default", "you may not list distributedtrainings in namespace default: choose another")
     user.is_refused("suspend other", "there is no training other in namespace")
     user.is_refused("submit train.py --queue 'no label'", "is invalid: metadata.labels")
+    user.is_refused("submit train.py --secret token", "there is no Secret token in namespace")
+    user.is_refused("submit train.py --volume data:/data", "there is no volume claim data in namespace")
+    user.is_refused("submit train.py --storage pvc://team", "there is no volume claim team in namespace")
+    user.is_refused("download train", "no record of its storage")
+    user.is_refused("list --context other", "cannot locate context other")
     User(user.folder, tmp_path / "missing").is_refused("submit train.py", "no cluster is configured: set KUBECONFIG")
     assert code_secrets(trainings) == []

@@ -296,7 +296,7 @@ def cluster_training():
 
 @pytest.mark.parametrize("route", ["proxy", "port-forward"])
 def test_worker_in_a_cluster_is_profiled_with_get_requests(worker, tmp_path, monkeypatch, route):
-    def get(path, seconds=None):
+    def get(_, path, seconds=None):
         if path == RESOURCE:
             return cluster_training()
         page, _, query = path.partition("?")
@@ -306,12 +306,12 @@ def test_worker_in_a_cluster_is_profiled_with_get_requests(worker, tmp_path, mon
         return worker.profiler.answer(query)
 
     @contextmanager
-    def forwarding(namespace, pod, port, own):
+    def forwarding(_, namespace, pod, port, own):
         assert (namespace, pod, port) == ("team", "test-worker-1", 9091)
         yield SimpleNamespace(port=worker.web.server_address[1])
 
-    monkeypatch.setattr(kubectl, "get", get)
-    monkeypatch.setattr(kubectl, "Forwarding", forwarding)
+    monkeypatch.setattr(kubectl.Kubectl, "get", get)
+    monkeypatch.setattr(kubectl.Kubectl, "forward", forwarding)
     assert cli.main(["profile", "test", "worker-3", "-n", "team"]) == 0
     assert names_in((tmp_path / "test-profile-worker-3.json").read_text()).count("aten::linear") == 5
 

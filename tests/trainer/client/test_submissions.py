@@ -2,6 +2,8 @@
 
 import os
 import shlex
+import shutil
+import subprocess
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -10,13 +12,15 @@ import pytest
 import yaml
 
 from paceline import cli
-from paceline.client import Script, code_delivery
+from paceline.client import Script, code_delivery, pod_settings
 from paceline.client.code_delivery import Archive
 from paceline.client.code_files import CodeFiles
 from paceline_core import modes, validation
 from paceline_core.pod_template import expanded
 from paceline_operator.objects import pods
 from tests.support.runs import manifest
+
+GIT = shutil.which("git")
 
 
 def write(folder: Path, files: dict[str, str]) -> None:
@@ -54,13 +58,45 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({".gitignore": "*.log\n", "a/.gitignore": "!x.log\ny\n", "a/x.log": "", "a/y": "", "y": ""}, ["a/x.log", "y"]),
         ({"../.git/info/exclude": "a\n", "../.gitignore": "project/b\n", "a": "", "b": "", "c": ""}, ["c"]),
         ({"../.git/HEAD": "", "../.gitignore": "project/\n", "a": ""}, ["a"]),
+        ({"../.git/HEAD": "", "../.gitignore": "project/\n*.pem\n", "a": "", "key.pem": ""}, ["a"]),
         ({"../.gitignore": "a\n", "a": ""}, ["a"]),
+        ({".netrc": "", "sub/.aws/credentials": "", ".ssh/id_rsa": "", "kubeconfig": "", "aws.py": ""}, ["aws.py"]),
     ],
 )
 def test_submit_skips_ignored_and_private_files(project: Path, files: dict[str, str], sent: list[str]) -> None:
     write(project, files)
     names = [name for name in CodeFiles.of(project).sizes if not name.endswith(".gitignore")]
     assert sorted(names) == sorted([*sent, "train.py", "training.yaml"])
+
+
+def test_git_chooses_the_files_of_a_repository(project, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PATH", str(Path(GIT).parent))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    write(tmp_path, {"home/.config/git/ignore": "hidden.txt\n"})
+    tracked = {".gitignore": "data/\nlib/\n", "pkg/data/loader.py": "", "deleted.py": "", ".netrc": "", "big.bin": ""}
+    untracked = {"data/a": "", "hidden.txt": "", "new.py": "", "ca.pem": "", "nested/lib/a.py": "", ".aws/config": ""}
+    write(project, tracked | untracked)
+    for words in (["init"], ["init", "nested"], ["add", "--force", *tracked]):
+        subprocess.run([GIT, *words], check=True, capture_output=True)
+    (project / "deleted.py").unlink()
+
+    assert cli.main(["submit", "train.py", "--list-files", "--exclude", "*.bin", "--exclude", "/training.*"]) == 0
+    out, err = capsys.readouterr()
+    assert out.split() == [".gitignore", "ca.pem", "nested/lib/a.py", "new.py", "pkg/data/loader.py", "train.py"]
+    assert "with --secret: .aws/config, .netrc" in err
+    assert "leave them out with --exclude: ca.pem" in err
+
+
+def test_links_inside_the_folder_work_in_a_pod_or_are_named(project, tmp_path):
+    write(project, {".gitignore": "ignored", "ignored": "", "sub/a": ""})
+    (project / "sub/absolute").symlink_to(project / "train.py")
+    (project / "folder").symlink_to("sub")
+    (project / "dangling").symlink_to("ignored")
+    files = CodeFiles.of(project)
+    assert files.outside_links() == ["dangling"]
+    files.pack(tmp_path / "a.tar.gz", 10_000, "")
+    with tarfile.open(tmp_path / "a.tar.gz") as tar:
+        assert tar.getmember("sub/absolute").linkname == "../train.py"
 
 
 def test_archive_is_reproducible_and_keeps_symlinks(project: Path, tmp_path: Path) -> None:
@@ -93,7 +129,7 @@ def test_dry_run_prints_a_submittable_manifest(project: Path, capsys: pytest.Cap
         "kueue.x-k8s.io/queue-name": "team",
         "kueue.x-k8s.io/priority-class": "high",
     }
-    assert code_delivery.trainer_of(document) == {
+    assert pod_settings.trainer_of(document) == {
         "name": "trainer",
         "image": "mine:1",
         "command": ["python", "train.py", "--workers", "3", "--", "x"],
@@ -102,6 +138,62 @@ def test_dry_run_prints_a_submittable_manifest(project: Path, capsys: pytest.Cap
     }
     (project / "first.yaml").write_text(yaml.safe_dump(document))
     assert dry_run("first.yaml --code .", capsys) == document
+
+
+def pods_of(document):
+    """Return the pod specs of a worker and of the first server, as the operator builds them."""
+    subject = pods.Subject.of(document | {"metadata": {"name": "train", "namespace": "team", "uid": "1"}})
+    assert pods.problems(subject) == []
+    roles = (pods.Role.WORKER, pods.Role.COORDINATOR if subject.spec.ring else pods.Role.SERVER)
+    return [pods.PodBuilder(subject, role, 0).pod(0) for role in roles]
+
+
+@pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous"])
+def test_volume_storage_reaches_every_pod(strategy, capsys):
+    options = "--storage pvc://team/a --volume team:/data:ro --secret token --service-account me --label owner=me"
+    document = dry_run(f"train.py --strategy {strategy} {options}", capsys)
+    folder = "/var/run/paceline/storage/a"
+    assert document["spec"]["checkpoint"] == {"everySeconds": 600, "optional": True, "to": folder}
+    worker, server = pods_of(document)
+    for pod in (worker, server):
+        variables = {variable["name"]: variable.get("value") for variable in pod["spec"]["containers"][0]["env"]}
+        assert variables["PACELINE_RESULTS"] == f"{folder}/train/results/1"
+        assert "results" not in variables["PACELINE_SPEC"]  # An older image would reject it.
+        assert [pod_settings.claim_of(volume) for volume in pod["spec"]["volumes"]].count("team") == 1
+        assert (pod["spec"]["serviceAccountName"], pod["metadata"]["labels"]["owner"]) == ("me", "me")
+    assert "envFrom" not in server["spec"]["containers"][0]
+
+
+def test_servers_get_the_credentials_of_an_object_store(capsys):
+    document = dry_run("train.py --storage s3://team/ --secret keys --env AWS_REGION=eu --env OTHER=$$x", capsys)
+    data = pod_settings.move_to_secret(document, ["AWS_REGION", "OTHER"], "values")
+    assert sorted(data.values()) == [b"$$x", b"eu"]
+    (server,) = pod_settings.servers_of(document)["containers"]
+    region = {"name": "AWS_REGION", "valueFrom": {"secretKeyRef": {"name": "values", "key": "value-0"}}}
+    assert (server["envFrom"], server["env"]) == ([{"secretRef": {"name": "keys"}}], [region])
+
+
+@pytest.mark.parametrize(
+    ("option", "policy"),
+    [
+        ("--checkpoint-every 50 --resume", {"everySteps": 50, "to": "s3://a", "resume": "Auto"}),
+        ("--checkpoint-every 2m", {"everySeconds": 120, "to": "s3://a"}),
+        ("--checkpoint-every 0", None),
+    ],
+)
+def test_checkpoint_interval(option, policy, capsys):
+    assert dry_run(f"train.py --storage s3://a {option}", capsys)["spec"].get("checkpoint") == policy
+
+
+def test_pyproject_gives_defaults_that_options_override(project, capsys):
+    defaults = "workers = 3\ncpus = 2\nfollow = true\nsecret = ['a']\nenv = {A = 'b'}\nimage = 'mine:1'"
+    write(project.parent, {"pyproject.toml": f"[tool.paceline]\n{defaults}"})
+    document = dry_run("train.py --cpus 4 --secret b", capsys)
+    trainer = pod_settings.trainer_of(document)
+    assert (document["spec"]["workers"]["replicas"], trainer["resources"]) == (3, {"limits": {"cpu": "4"}})
+    assert [source["secretRef"]["name"] for source in trainer["envFrom"]] == ["a", "b"]
+    assert (trainer["env"], trainer["image"]) == ([{"name": "A", "value": "b"}], "mine:1")
+    assert pod_settings.trainer_of(dry_run("training.yaml", capsys)).get("image") != "mine:1"
 
 
 @pytest.mark.parametrize("strategy", modes.names())
@@ -118,7 +210,7 @@ def test_training_is_named_after_its_script(path: str, name: str) -> None:
 
 @pytest.mark.parametrize("text", ["$(RANK)", "$$", "a$b $(c) $$$"])
 def test_script_arguments_are_not_expanded(text: str) -> None:
-    assert expanded(code_delivery.trainer_of(Script("a.py", [text]).manifest())["command"][-1], {"RANK": "1"}) == text
+    assert expanded(pod_settings.trainer_of(Script("a.py", [text]).manifest())["command"][-1], {"RANK": "1"}) == text
 
 
 @pytest.mark.parametrize(
@@ -128,7 +220,11 @@ def test_script_arguments_are_not_expanded(text: str) -> None:
         ("run missing.py", {}, "missing.py: there is no such script; check its path"),
         ("run train.py --workers 0", {}, "spec.workers.replicas"),
         ("run training.yaml --workers 2", {}, "--workers applies only to a script (.py); set it in training.yaml"),
-        ("submit train.py", {".gitignore": "*.py"}, "train.py: would not be sent, because .gitignore excludes it"),
+        (
+            "submit train.py",
+            {".gitignore": "*.py"},
+            "train.py: would not be sent, because .gitignore or --exclude excludes",
+        ),
         ("submit train.py --code sub", {"sub/a": ""}, "give --code a folder that contains it"),
         ("submit training.yaml --code sub", {"sub/a": ""}, "there is no such script; check the manifest's command"),
         ("submit training.yaml --code nowhere", {}, "nowhere: there is no such folder"),
@@ -139,9 +235,27 @@ def test_script_arguments_are_not_expanded(text: str) -> None:
         ("submit train.py --dry-run --code-store pvc://a/../b", {}, "use pvc://CLAIM/FOLDER"),
         (
             "submit train.py --dry-run",
-            {"a": os.urandom(1_500_000).hex(), "b": "b" * 2000},
-            "largest files are a (3 MB), b (2 kB), ",
+            {"a": os.urandom(12_500_000).hex(), "b": "b" * 2000},
+            "largest files are a (25 MB), b (2 kB), ",
         ),
+        (
+            "submit train.py --memory 16",
+            {},
+            "--memory 16 counts bytes, and is too little to start; give a unit, as in 16Gi",
+        ),
+        ("submit train.py --volume data", {}, "--volume data: use CLAIM:/PATH"),
+        ("submit train.py --volume a:/x --volume b:/x", {}, "two volumes would be mounted at /x"),
+        ("submit train.py --storage /mnt", {}, "--storage /mnt: use s3://BUCKET/PREFIX"),
+        ("submit train.py --checkpoint-every 5", {}, "also give --storage"),
+        ("submit train.py --resume", {}, "--resume needs checkpoints"),
+        ("submit train.py --resume --fresh", {}, "remove one of the two options"),
+        ("submit training.yaml --list-files", {}, "a manifest sends no files without --code"),
+        ("run train.py --storage pvc://team", {}, "a volume claim exists only in a cluster"),
+        ("download file:///tmp", {}, "use s3://BUCKET/PREFIX"),
+        ("list", {"pyproject.toml": "[tool.paceline]\nworker = 2"}, "is not an option; did you mean workers?"),
+        ("list", {"pyproject.toml": "[tool.paceline]\nworkers = -1"}, "tool.paceline.workers: '-1' is not a count"),
+        ("list", {"pyproject.toml": "[tool.paceline]\nfollow = 'no'"}, "must be true or false"),
+        ("list", {"pyproject.toml": "[tool.paceline"}, "pyproject.toml: cannot be read"),
         ("submit train.py", {}, "kubectl is not on the PATH: install it"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
@@ -173,7 +287,7 @@ def test_operator_builds_pods_for_submitted_code(optimizers: list[str]) -> None:
     document["spec"]["parameterServer"]["optimizers"] = optimizers
     document["spec"]["workers"]["template"]["spec"]["serviceAccountName"] = "mine"
     limits = {"cpu": 2, "nvidia.com/gpu": 1}
-    code_delivery.trainer_of(document).update(image="mine:1", workingDir="src", resources={"limits": limits})
+    pod_settings.trainer_of(document).update(image="mine:1", workingDir="src", resources={"limits": limits})
     subject = pods.Subject.of(code_delivery.with_code(document, Archive("00", "a", {"secret": {"secretName": "a"}})))
     assert pods.problems(subject) == []
     worker, server = (pods.PodBuilder(subject, role, 0).pod(0)["spec"] for role in (pods.Role.WORKER, pods.Role.SERVER))

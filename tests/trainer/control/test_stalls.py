@@ -177,13 +177,13 @@ def test_stacks_command_collects_from_cluster_pods(
         f"{pods}/test-worker-1:9091/proxy/stacks": {"workers": {"3": WAITS.stacks}},
     }
 
-    def get(path: str, seconds: float | None = None) -> Any:
+    def get(_, path: str, seconds: float | None = None) -> Any:
         if path not in pages:
             raise kubectl.KubectlError("NotFound", "the server could not find the requested resource")
         return pages[path]
 
-    monkeypatch.setattr(kubectl, "get", get)
-    print_stacks(ClusterTraining("test", "team"))
+    monkeypatch.setattr(kubectl.Kubectl, "get", get)
+    print_stacks(ClusterTraining("test", "team", kubectl.Kubectl()))
     output = capsys.readouterr()
     assert output.out.splitlines() == [
         "worker-1 (most recent call last):",

@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from paceline.client import code_upload
 from paceline.client.code_files import CodeFiles
 from paceline.launcher import submitted_code
-from tests.support.wheels import write_requirements
+from paceline.terminal.script_warnings import PREFIX
+from tests.support.wheels import write_requirements, write_wheel
 
 
 def packed(tmp_path: Path) -> list[str]:
@@ -44,3 +46,41 @@ def test_requirements_are_added_to_the_images_packages(project: Path, tmp_path: 
     assert submitted_code.main(packed(tmp_path), tmp_path / "pod") == 0
     variables = submitted_code.activated(os.environ, tmp_path / "pod")
     assert subprocess.check_output(["env", "python", "train.py"], cwd=tmp_path / "pod/code", env=variables) == b"42\n"
+
+
+def test_code_is_joined_from_several_secrets(project, tmp_path):
+    table = os.urandom(2_500_000)
+    (project / "table.bin").write_bytes(table)
+    with code_upload.packed(CodeFiles.of(project), has_store=False) as code:
+        archive, secrets = code.in_secrets("code")
+    assert len(secrets) == 3
+    for key, data in (item for secret in secrets.values() for item in secret.items()):
+        (tmp_path / key).write_bytes(data)
+    assert submitted_code.main([str(tmp_path / archive.location), archive.sha256], tmp_path / "pod") == 0
+    assert (tmp_path / "pod/code/table.bin").read_bytes() == table
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("dependencies", "installed", "warning"),
+    [
+        (["torchvision"], ["torchvision-1.0"], None),
+        (["torchvision==2.0"], ["torch-99.0", "torchvision-2.0"], "the requirements replace the image's torch"),
+        (["missing"], [], "pip could not install sub/pyproject.toml"),
+    ],
+)
+def test_dependencies_keep_the_images_torch_if_they_can(
+    project, tmp_path, monkeypatch, capsys, dependencies, installed, warning
+):
+    write_wheel(tmp_path, "torchvision", "1.0", requires="torch")
+    write_wheel(tmp_path, "torchvision", "2.0", requires="torch==99.0")
+    write_wheel(tmp_path, "torch", "99.0")
+    (project / "sub").mkdir()
+    (project / "sub/pyproject.toml").write_text(f"[project]\ndependencies = {dependencies}")
+    monkeypatch.delenv("PIP_CONSTRAINT", raising=False)
+    for name, value in {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": tmp_path, submitted_code.SCRIPT_FOLDER: "sub"}.items():
+        monkeypatch.setenv(name, str(value))
+    assert submitted_code.main(packed(tmp_path), tmp_path / "pod") == 0
+    assert sorted(path.stem for path in (tmp_path / "pod/environment").rglob("*.dist-info")) == installed
+    errors = capsys.readouterr().err
+    assert PREFIX + warning in errors if warning else not errors

@@ -2,59 +2,102 @@
 
 import argparse
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from paceline.cli import script_options
+from paceline.cli import project_defaults, script_options
+from paceline.manifest import scripts
 from paceline.manifest.scripts import IMAGE_VARIABLE
 
+CONTEXT_HELP = "kubectl context (default: the current one)"
+# A manifest states these itself, so their defaults in pyproject.toml are for scripts.
+OF_SCRIPTS = (*script_options.OPTIONS, "image", "name", "code", "code_store")
 
-def add(commands: "argparse._SubParsersAction[argparse.ArgumentParser]", given: Callable[[str], Path]) -> None:
-    """Add submit, list, logs, suspend, resume and delete. `given` parses a file argument."""
-    submit = _command(commands, "submit", "run a script or a manifest in the cluster, without building an image")
-    submit.add_argument("file", type=given, metavar="FILE", help="a script (.py), or a DistributedTraining in YAML")
-    submit.add_argument(
-        "--code", type=Path, metavar="DIR", help="folder to send (default for a script: the current directory)"
-    )
-    submit.add_argument("--code-store", metavar="URL", help="s3://, gs://, az:// or pvc:// location for large code")
-    submit.add_argument("--name", help="name of the training (default: the script's, or the manifest's)")
-    submit.add_argument("--image", help=f"the workers' image (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
-    submit.add_argument("--queue", metavar="NAME", help="Kueue LocalQueue to wait in")
-    submit.add_argument("--priority", metavar="NAME", help="Kueue WorkloadPriorityClass")
-    submit.add_argument("--replace", action="store_true", help="first delete a training with the same name")
-    submit.add_argument("--dry-run", action="store_true", help="print the manifest, and submit nothing")
-    _add_follow(submit)
-    script_options.add(submit, in_cluster=True)
-    listing = _command(commands, "list", "list the trainings in the cluster", "list_trainings")
+
+def add(
+    commands: "argparse._SubParsersAction[argparse.ArgumentParser]", given: Callable[[str], Path]
+) -> argparse.ArgumentParser:
+    """Add the commands, and return the parser of `submit`. `given` parses a file argument."""
+    submit = commands.add_parser("submit", help="run a script or a manifest in the cluster, without building an image")
+
+    def command(name: str, summary: str, function: str = "") -> argparse.ArgumentParser:
+        return _with_cluster(commands.add_parser(name, help=summary), function or name, submit)
+
+    _add_submit(_with_cluster(submit, "submit", submit), given)
+    listing = command("list", "list the trainings in the cluster", "list_trainings")
     listing.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or a JSON array")
-    logs = _command(commands, "logs", "print the log of a training in the cluster")
+    logs = command("logs", "print the log of a training in the cluster")
     logs.add_argument("name", metavar="NAME")
-    logs.add_argument("replica", nargs="?", metavar="POD", help="such as ps-0 (default: worker-0; several with -f)")
+    pod = "such as ps-0 (default: the one that failed, or worker-0; several with -f)"
+    logs.add_argument("replica", nargs="?", metavar="POD", help=pod)
     logs.add_argument("--tail", type=script_options.count, metavar="N", help="only the last lines")
-    _add_follow(logs)
+    logs.add_argument("-f", "--follow", action="store_true", help="stream logs and progress, and exit with the result")
+    download = command("download", "download a training's final weights and the files that its script wrote")
+    download.add_argument("name", metavar="NAME", help="a training, even a deleted one, or STORAGE/NAME as a URL")
+    download.add_argument("-o", "--output", type=Path, metavar="DIR", help="target folder (default: runs/NAME-ID)")
+    download.add_argument("--overwrite", action="store_true", help="replace files that have other contents")
     for name, summary in (
         ("suspend", "save a training's checkpoint and remove its pods"),
         ("resume", "resume a suspended training"),
-        ("delete", "delete a training and its pods, but not its checkpoints"),
+        ("delete", "delete a training and its pods, but not its checkpoints or results"),
     ):
-        _command(commands, name, summary).add_argument("name", metavar="NAME")
+        command(name, summary).add_argument("name", metavar="NAME")
+    return submit
 
 
-def _command(
-    commands: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, summary: str, function: str = ""
+def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -> None:
+    option = submit.add_argument
+    switch = partial(option, action=argparse.BooleanOptionalAction)
+    option("file", type=given, metavar="FILE", help="a script (.py), or a DistributedTraining in YAML")
+    option("--storage", metavar="URL", help="pvc://, s3://, gs:// or az:// location of code, checkpoints and results")
+    script_options.add_checkpoint_interval(submit)
+    option("--secret", action="append", metavar="NAME", help="give the workers a Secret's keys as variables")
+    option("--volume", action="append", metavar="CLAIM:/PATH[:ro]", help="mount a volume claim in the workers")
+    option("--service-account", metavar="NAME", help="service account of the pods")
+    label = "label the training and its pods"
+    option("--label", type=script_options.assignment, action="append", metavar="NAME=VALUE", help=label)
+    option("--code", type=Path, metavar="DIR", help="folder to send (default for a script: the current directory)")
+    option("--exclude", action="append", metavar="PATTERN", help="leave out files, as a line of .gitignore does")
+    option("--code-store", metavar="URL", help="location of the code alone, instead of --storage")
+    option("--name", help="name of the training (default: the script's, or the manifest's)")
+    option("--image", help=f"the workers' image (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
+    option("--queue", metavar="NAME", help="Kueue LocalQueue to wait in")
+    option("--priority", metavar="NAME", help="Kueue WorkloadPriorityClass")
+    switch("--replace", help="first delete a training with the same name")
+    switch("--resume", help="continue from the checkpoints of an earlier training with the same name")
+    switch("--fresh", help="delete those checkpoints, and start over")
+    switch("-f", "--follow", help="stream logs and progress, exit with the result, and without storage fetch the files")
+    option("--dry-run", action="store_true", help="print the manifest, and submit nothing")
+    option("--list-files", action="store_true", help="print the files that would be sent, and submit nothing")
+    script_options.add(submit, in_cluster=True)
+
+
+def _with_cluster(
+    parser: argparse.ArgumentParser, function: str, submit: argparse.ArgumentParser
 ) -> argparse.ArgumentParser:
+    """Give a command the options that choose a cluster, and make it call this function of `cluster_commands`."""
+
     def run(options: argparse.Namespace) -> int:
         from paceline.cli import cluster_commands  # Imported late, so that other commands start fast.
 
-        code: int = getattr(cluster_commands, function or name)(options)
+        defaults = project_defaults.read(submit)
+        if parser is submit:
+            project_defaults.apply(options, defaults, _without_defaults(options))
+        else:
+            project_defaults.apply(options, defaults, set(defaults) - {"namespace", "context"})
+        code: int = getattr(cluster_commands, function)(options)
         return code
 
-    parser = commands.add_parser(name, help=summary)
     parser.add_argument("-n", "--namespace", help="default: from kubectl's context")
+    parser.add_argument("--context", metavar="NAME", help=CONTEXT_HELP)
     parser.set_defaults(command=run)
     return parser
 
 
-def _add_follow(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "-f", "--follow", action="store_true", help="stream logs and progress, and exit with the result"
-    )
+def _without_defaults(options: argparse.Namespace) -> list[str]:
+    """Return the options of `submit` whose defaults would contradict the command line."""
+    return [
+        *(() if scripts.is_script(options.file) else OF_SCRIPTS),
+        *(("resume", "fresh") if options.resume or options.fresh else ()),
+        *(("follow",) if options.dry_run or options.list_files else ()),
+    ]

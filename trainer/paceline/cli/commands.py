@@ -11,16 +11,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import __version__, manifest
-from paceline.cli import cluster_options, script_options
+from paceline.cli import cluster_options, project_defaults, script_options
 from paceline.files import private_writing
 from paceline.manifest import scripts
 from paceline.terminal import slow_work, standard_streams
 from paceline.terminal.text import printable
-from paceline_core import profiling
+from paceline_core import profiling, validation
 from paceline_core.errors import SpecError
 from paceline_core.timeouts import Timeouts
 
 if TYPE_CHECKING:
+    from paceline.client.kubectl import Kubectl
     from paceline.reports.sources.run_folders import Run
 
 FAILED = 1
@@ -34,6 +35,7 @@ EXAMPLES = (
     "examples:\n"
     "  paceline run training.yaml     train on this machine and print the live page's URL\n"
     "  paceline submit train.py -f    send this folder to the cluster, train there and follow the logs\n"
+    "  paceline download train        fetch the results of a training that was submitted with --storage\n"
     "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
     "  paceline report                write an HTML report of the newest run in ./runs\n"
 )
@@ -129,6 +131,8 @@ def _parser() -> argparse.ArgumentParser:
     run.add_argument("--run-dir", type=Path, metavar="DIR", help="folder for the results (default: runs/NAME-TIME)")
     run.add_argument("--port", type=int, default=0, metavar="BASE", help="first port of the servers (default: any)")
     run.add_argument("--metrics-port", type=int, default=0, metavar="BASE", help="first port for metrics")
+    run.add_argument("--storage", metavar="DIR|URL", help="save checkpoints in a folder or an object store")
+    script_options.add_checkpoint_interval(run)
     script_options.add(run, in_cluster=False)
     run.set_defaults(command=_run, extra="trainer")
     check = commands.add_parser("check-resume", help="test whether a script resumes exactly, by killing short runs")
@@ -137,7 +141,7 @@ def _parser() -> argparse.ArgumentParser:
     check.add_argument("--steps", type=script_options.count, default=CHECKED_STEPS, metavar="N", help=steps)
     script_options.add(check, in_cluster=False)
     check.set_defaults(command=_check_resume, extra="trainer")
-    cluster_options.add(commands, _given)
+    parser.set_defaults(submit_parser=cluster_options.add(commands, _given))
     doctor = commands.add_parser("doctor", help="check the GPUs, the driver and the collectives with short trainings")
     doctor.add_argument("--workers", type=int, metavar="N", help="worker processes (default: one per GPU, at least 2)")
     doctor.set_defaults(command=_doctor, extra="trainer")
@@ -154,6 +158,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     selector = argparse.ArgumentParser(add_help=False)
     selector.add_argument("training", nargs="?", metavar="RUN|NAME", help="a run folder, or a training in the cluster")
     selector.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
+    selector.add_argument("--context", metavar="NAME", help=cluster_options.CONTEXT_HELP)
     top = commands.add_parser("top", parents=[selector], help="show a training's progress and stragglers")
     top.add_argument("--once", action="store_true", help="print once (the default without a terminal)")
     top.add_argument("--sort", choices=("lag", "worker"), default="lag", help="order of the workers (default: lag)")
@@ -174,6 +179,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="a run folder (default: the newest in ./runs), a training in the cluster, or its checkpoint location",
     )
     report.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
+    report.add_argument("--context", metavar="NAME", help=cluster_options.CONTEXT_HELP)
     report.add_argument(
         "-o",
         "--output",
@@ -241,7 +247,7 @@ def _run(options: argparse.Namespace) -> int:
     from paceline.launcher.preflight import Request, earlier_checkpoints, parse_slow
     from paceline.launcher.run import run
 
-    text = _manifest_text(options)
+    text = _with_checkpoints(_manifest_text(options), options)
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))
@@ -288,6 +294,29 @@ def _manifest_text(options: argparse.Namespace) -> str:
     return manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
 
 
+def _with_checkpoints(text: str, options: argparse.Namespace) -> str:
+    """Return a manifest with the checkpoints that --storage and --checkpoint-every ask for."""
+    to = options.storage
+    if to is None and options.checkpoint_every is None:
+        return text
+    if to is not None and to.startswith("pvc://"):
+        raise SpecError([f"--storage {to}: a volume claim exists only in a cluster; give a folder or an object store"])
+    document = manifest.document(text, options.file)
+    scripts.add_checkpoints(
+        document, to if to is None or "://" in to else os.path.abspath(to), options.checkpoint_every
+    )
+    validation.training(document)
+    return scripts.to_yaml(document)
+
+
+def _kubectl(options: argparse.Namespace) -> "Kubectl":
+    """Return the cluster in which a view looks for a training that is not a local run."""
+    from paceline.client.kubectl import Kubectl
+
+    defaults = project_defaults.read(options.submit_parser)
+    return Kubectl(options.context or defaults.get("context"), defaults.get("namespace"))
+
+
 def _timeouts() -> Timeouts:
     try:
         return Timeouts.from_environment(os.environ)
@@ -308,7 +337,7 @@ def _top(options: argparse.Namespace) -> int:
 
     if options.web and (options.once or options.output != "text"):
         raise SpecError(["--web cannot be combined with --once or --output"])
-    source = find(options.training, options.namespace, active_first=True)
+    source = find(options.training, options.namespace, _kubectl(options), active_first=True)
     if options.web:
         web(source)
     else:
@@ -320,7 +349,7 @@ def _trace(options: argparse.Namespace) -> int:
     from paceline.cli.trace_command import trace
     from paceline.client.selection import find
 
-    trace(find(options.training, options.namespace), options.output)
+    trace(find(options.training, options.namespace, _kubectl(options)), options.output)
     return 0
 
 
@@ -328,7 +357,7 @@ def _stacks(options: argparse.Namespace) -> int:
     from paceline.cli.stacks_command import print_stacks
     from paceline.client.selection import find
 
-    print_stacks(find(options.training, options.namespace, active_first=True))
+    print_stacks(find(options.training, options.namespace, _kubectl(options), active_first=True))
     return 0
 
 
@@ -336,7 +365,7 @@ def _profile(options: argparse.Namespace) -> int:
     from paceline.cli.profile_command import profile
     from paceline.client.selection import find
 
-    source = find(options.training, options.namespace, active_first=True)
+    source = find(options.training, options.namespace, _kubectl(options), active_first=True)
     profile(source, options.worker, options.steps, options.timeout, options.output)
     return 0
 
@@ -348,7 +377,7 @@ def _report(options: argparse.Namespace) -> int:
 
     if options.namespace is not None and not options.runs:
         raise SpecError([f"-n {options.namespace}: also give the name of a training in that namespace"])
-    runs = [find_run(name, options.namespace) for name in options.runs] or [_run_of()]
+    runs = [find_run(name, options.namespace, _kubectl(options)) for name in options.runs] or [_run_of()]
     if len(runs) > 1:
         compare(runs, options.output)
     else:

@@ -4,6 +4,7 @@ import argparse
 import re
 import sys
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import Any
 
 from paceline.manifest import scripts
@@ -12,6 +13,7 @@ from paceline_core import modes
 from paceline_core.errors import SpecError
 
 OPTIONS = ("workers", "strategy", "gpus", "cpus", "memory", "env", "collect_garbage_every")
+SECONDS = {"s": 1, "m": 60, "h": 3600}
 QUANTITY = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(m|k|[KMGTPE]i|[MGTPE])?")
 
 
@@ -43,9 +45,16 @@ def add(parser: argparse.ArgumentParser, in_cluster: bool) -> None:
         group.add_argument("--cpus", type=_quantity, metavar="N", help="CPUs per pod")
         group.add_argument("--memory", type=_quantity, metavar="SIZE", help="memory per pod, such as 16Gi")
         group.add_argument(
-            "--env", type=_variable, action="append", metavar="NAME=VALUE", help="set an environment variable"
+            "--env", type=assignment, action="append", metavar="NAME=VALUE", help="set a variable, through a Secret"
         )
     parser.set_defaults(arguments=())
+
+
+def add_checkpoint_interval(parser: argparse.ArgumentParser) -> None:
+    """Add --checkpoint-every."""
+    default = f"default with --storage: {scripts.CHECKPOINT_SECONDS // 60}m"
+    text = f"steps between checkpoints, a time such as 30s, 10m or 1h, or 0 for none ({default})"
+    parser.add_argument("--checkpoint-every", type=_interval, metavar="N|TIME", help=text)
 
 
 def script_of(options: argparse.Namespace) -> Script | None:
@@ -69,14 +78,22 @@ def count(text: str) -> int:
     return int(text)
 
 
+def _interval(text: str) -> int | timedelta:
+    match = re.fullmatch(r"([0-9]{1,9})([smh]?)", text)
+    if match is None:
+        raise argparse.ArgumentTypeError(f"{text!r} is not an interval; use steps, such as 500, or a time, such as 10m")
+    return timedelta(seconds=int(match[1]) * SECONDS[match[2]]) if match[2] else int(match[1])
+
+
 def _quantity(text: str) -> str:
     if not QUANTITY.fullmatch(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a Kubernetes quantity; use one like 4, 500m or 16Gi")
     return text
 
 
-def _variable(text: str) -> tuple[str, str]:
+def assignment(text: str) -> tuple[str, str]:
+    """Parse an option's value as NAME=VALUE."""
     name, equals, value = text.partition("=")
     if not (name and equals):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a variable; use NAME=VALUE")
+        raise argparse.ArgumentTypeError(f"{text!r} has no name and value; use NAME=VALUE")
     return name, value

@@ -3,7 +3,6 @@
 import time
 
 from paceline.client.cluster_training import ClusterTraining
-from paceline.client.kubectl import Forwarding
 from paceline.reports.sources.run_folders import Run
 from paceline.reports.sources.training_source import TrainingSource
 from paceline.terminal.text import printable
@@ -30,7 +29,7 @@ def _forward(source: ClusterTraining) -> None:
         try:
             if source.has_ended():
                 break
-            with Forwarding(source.namespace, source.first_pod(), source.page_port, port) as forwarding:
+            with source.kubectl.forward(source.namespace, source.first_pod(), source.page_port, port) as forwarding:
                 if not port:
                     print(f"watch  http://127.0.0.1:{forwarding.port}/   (Ctrl-C to stop)", flush=True)
                 port = forwarding.port

@@ -4,13 +4,15 @@ Example:
     from paceline.client import Client, Script, Submission
 
     client = Client(namespace="team")
-    name = client.submit(Submission.of_script(Script("train.py", workers=4)))
-    print(client.wait(name).phase)
+    name = client.submit(Submission.of_script(Script("train.py", workers=4)).with_options(storage="pvc://team"))
+    print(client.wait(name).phase, client.download(name).folder)
 """
 
+from paceline.client.results import Downloaded
 from paceline.client.submission import Submission
-from paceline.client.trainings import Client, TrainingInfo
+from paceline.client.training_info import TrainingInfo
+from paceline.client.trainings import Client
 from paceline.manifest.scripts import Script
 from paceline_core.errors import SpecError
 
-__all__ = ["Client", "Script", "SpecError", "Submission", "TrainingInfo"]
+__all__ = ["Client", "Downloaded", "Script", "SpecError", "Submission", "TrainingInfo"]

@@ -1,13 +1,12 @@
 """Requests to one namespace of the Kubernetes API, with errors that say what to do."""
 
-import os
+import getpass
+import re
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from paceline.client import kubectl
-from paceline.client.kubectl import KubectlError
+from paceline.client.kubectl import NO_KUBECTL, Kubectl, KubectlError
 from paceline.client.selection import NAME
 from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
@@ -15,37 +14,29 @@ from paceline_core.spec import API_VERSION
 
 Object = dict[str, Any]
 TRAININGS = "distributedtrainings"
-OWN_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")  # In a pod, such as a notebook's.
-NO_CLUSTER = "no cluster is configured: set KUBECONFIG, or choose a context with `kubectl config use-context`"
-
-
-def current_namespace() -> str:
-    """Return the namespace of kubectl's context, or that of this pod. Raises SpecError if there is no cluster."""
-    try:
-        return kubectl.namespace()
-    except KubectlError as error:
-        if str(error) == kubectl.NO_KUBECTL:
-            raise SpecError([f"{error}: install it, because Paceline reaches the cluster through it"]) from None
-        if "current-context must exist" not in str(error):
-            raise SpecError([f"{error}; check your kubeconfig with `kubectl config view`"]) from None
-    if "KUBERNETES_SERVICE_HOST" in os.environ and OWN_NAMESPACE.is_file():
-        return OWN_NAMESPACE.read_text().strip()
-    raise SpecError([NO_CLUSTER])
+OBJECT_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 
 
 class Api:
     """One namespace. `kind` is a resource's plural name. Every method raises KubectlError."""
 
-    def __init__(self, namespace: str) -> None:
+    def __init__(self, kubectl: Kubectl, namespace: str | None = None) -> None:
+        try:
+            default = kubectl.namespace()  # It also checks for a kubeconfig, without which kubectl would try localhost.
+        except KubectlError as error:
+            fix = ": install it, because Paceline reaches the cluster through it" if str(error) == NO_KUBECTL else ""
+            raise SpecError([f"{error}{fix}"]) from None
+        namespace = namespace or default
         if not NAME.fullmatch(f"n{namespace}"):  # Unlike a training's name, it may start with a digit.
             raise SpecError([f"{namespace}: is not a namespace's name; use lower-case letters, digits and dashes"])
+        self.kubectl = kubectl
         self.namespace = namespace
 
     def get(self, kind: str, name: str) -> Object | None:
         """Return an object, or None if it does not exist."""
         with self._explained("get", kind):
             try:
-                body: Object = kubectl.get(self.path(kind, name))
+                body: Object = self.kubectl.get(self.path(kind, name))
             except KubectlError as error:
                 if error.reason == "NotFound" and not error.unknown_page:
                     return None
@@ -55,38 +46,58 @@ class Api:
     def items(self, kind: str, selector: str = "") -> list[Object]:
         """Return the objects that match a label selector."""
         with self._explained("list", kind):
-            return list(kubectl.get(self.path(kind) + (f"?labelSelector={selector}" if selector else ""))["items"])
+            return list(self.kubectl.get(self.path(kind) + (f"?labelSelector={selector}" if selector else ""))["items"])
 
     def create(self, kind: str, body: Object, dry_run: bool = False) -> Object:
         """Create an object and return it."""
         query = "?fieldValidation=Strict" + "&dryRun=All" * dry_run
         with self._explained("create", kind):
-            created: Object = kubectl.post(self.path(kind) + query, json_text.dumps(body))
+            created: Object = self.kubectl.post(self.path(kind) + query, json_text.dumps(body))
         return created
 
     def patch(self, kind: str, name: str, changes: Object) -> None:
         """Merge changes into an object."""
         resource = f"{kind}.{API_VERSION.partition('/')[0]}" if kind == TRAININGS else kind
         with self._explained("patch", kind):
-            kubectl.output(
+            self.kubectl.output(
                 "patch", "-n", self.namespace, resource, name, "--type=merge", "-p", json_text.dumps(changes)
             )
 
     def delete(self, kind: str, name: str, query: str = "") -> None:
         """Start deleting an object."""
         with self._explained("delete", kind):
-            kubectl.output("delete", "--raw", self.path(kind, name) + query)
+            self.kubectl.output("delete", "--raw", self.path(kind, name) + query)
 
     def log(self, pod: str, container: str, tail: int | None) -> str:
         """Return a container's log, or its last lines."""
         query = f"?container={container}" + ("" if tail is None else f"&tailLines={tail}")
         with self._explained("get", "pods/log"):
-            return kubectl.output("get", "--raw", f"{self.path('pods', pod)}/log{query}")
+            return self.kubectl.output("get", "--raw", f"{self.path('pods', pod)}/log{query}")
+
+    def may_exec(self) -> bool:
+        """Return True if the user may run a command in a pod."""
+        try:
+            self.kubectl.output("auth", "can-i", "create", "pods", "--subresource=exec", "-n", self.namespace)
+        except KubectlError:
+            return False
+        return True
+
+    def user(self) -> str:
+        """Return the user's name in the cluster, or else on this machine."""
+        review = json_text.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"})
+        with suppress(KubectlError, KeyError):
+            answer = self.kubectl.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", review)
+            return str(answer["status"]["userInfo"]["username"])
+        with suppress(KeyError, OSError):
+            return getpass.getuser()
+        return "an unknown user"
 
     def path(self, kind: str, name: str = "") -> str:
         """Return the API path of an object, or of all objects of a kind."""
-        if name and not NAME.fullmatch(name):
+        if name and kind == TRAININGS and not NAME.fullmatch(name):
             raise SpecError([f"{name}: is not a training's name; `paceline list` shows the names"])
+        if name and not OBJECT_NAME.fullmatch(name):
+            raise SpecError([f"{name}: is not a Kubernetes name; use lower-case letters, digits, dashes and dots"])
         group = f"/apis/{API_VERSION}" if kind == TRAININGS else "/api/v1"
         return f"{group}/namespaces/{self.namespace}/{kind}" + (f"/{name}" if name else "")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import Field, ValidationError
 
-from paceline.client import kubectl
+from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
 from paceline.reports import status_answer
 from paceline.reports.sources import local_process
 from paceline.reports.sources.training_source import Process, Snapshot
@@ -78,7 +78,8 @@ class ClusterTraining:
     period = 2.0
     page_port = METRICS_PORT
 
-    def __init__(self, training: str, namespace: str) -> None:
+    def __init__(self, training: str, namespace: str, kubectl: Kubectl) -> None:
+        self.kubectl = kubectl
         self.training = training
         self.namespace = namespace
         self._needs_forwarding = False
@@ -102,7 +103,7 @@ class ClusterTraining:
         pod = self._first_pod(body)
         try:
             status = status_answer.read(self._request(pod, 0, "status"), pod)
-        except kubectl.KubectlError as error:
+        except KubectlError as error:
             if error.reason == "Forbidden":
                 raise SpecError([f"{self.name} is {resource.phase} ({resource}), but {error}"]) from None
             return Snapshot(resource.phase, f"{resource}; no worker table, because {error}", goodput=resource.goodput)
@@ -138,14 +139,14 @@ class ClusterTraining:
     def _get(self) -> dict[str, Any]:
         path = f"/apis/{API_VERSION}/namespaces/{self.namespace}/distributedtrainings/{self.training}"
         try:
-            body = kubectl.get(path)
-        except kubectl.KubectlError as error:
+            body = self.kubectl.get(path)
+        except KubectlError as error:
             raise SpecError([self._trouble(error)]) from None
         if not isinstance(body, dict):
             raise SpecError([f"{path}: returned an invalid resource"])
         return body
 
-    def _trouble(self, error: kubectl.KubectlError) -> str:
+    def _trouble(self, error: KubectlError) -> str:
         if error.reason == "Forbidden":
             return f"{self.name}: missing permission to get distributedtrainings.paceline.dev ({error})"
         if error.unknown_page:
@@ -166,23 +167,23 @@ class ClusterTraining:
         try:
             if self._needs_forwarding:
                 return self._forwarded(pod, port, page, query)
-            return kubectl.get(path, STATUS_SECONDS if page == "status" else None)
-        except kubectl.KubectlError as error:
+            return self.kubectl.get(path, STATUS_SECONDS if page == "status" else None)
+        except KubectlError as error:
             if error.reason in UNREACHED and not self._needs_forwarding:
-                with suppress(kubectl.KubectlError):
+                with suppress(KubectlError):
                     answer = self._forwarded(pod, port, page, query)
                     self._needs_forwarding = True
                     return answer
-            raise kubectl.KubectlError(error.reason, self._pod_trouble(pod, error)) from None
+            raise KubectlError(error.reason, self._pod_trouble(pod, error)) from None
 
     def _forwarded(self, pod: str, port: int, page: str, query: str) -> Any:
-        with kubectl.Forwarding(self.namespace, pod, port, 0) as forwarding:
+        with self.kubectl.forward(self.namespace, pod, port, 0) as forwarding:
             try:
-                return local_process.get(f"http://127.0.0.1:{forwarding.port}/{page}", kubectl.SECONDS, query)
+                return local_process.get(f"http://127.0.0.1:{forwarding.port}/{page}", SECONDS, query)
             except local_process.NoAnswer as error:
-                raise kubectl.KubectlError("", str(error)) from None
+                raise KubectlError("", str(error)) from None
 
-    def _pod_trouble(self, pod: str, error: kubectl.KubectlError) -> str:
+    def _pod_trouble(self, pod: str, error: KubectlError) -> str:
         if error.reason == "Forbidden":
             return f"missing permission to get pods/proxy in namespace {self.namespace} ({error})"
         if error.unknown_page:

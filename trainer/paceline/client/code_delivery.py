@@ -5,10 +5,11 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.launcher.submitted_code import CODE, FOLDER
+from paceline.client import pod_settings
+from paceline.client.pod_settings import trainer_of
+from paceline.launcher.submitted_code import CODE, FOLDER, SCRIPT_FOLDER
 from paceline_core import server_pod
 from paceline_core.errors import SpecError
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_core.spec import SERVERS_FIELD
 
 Object = dict[str, Any]
@@ -30,27 +31,26 @@ class Archive:
     volume: Object | None = None
 
 
-def trainer_of(document: Object) -> Object:
-    """Return the container that runs the script."""
-    return _named(document["spec"]["workers"]["template"]["spec"], TRAINER_CONTAINER)
+def script_of(trainer: Object) -> str | None:
+    """Return the script of a container whose command is `python SCRIPT`, or None."""
+    program, script = [*trainer["command"], *(trainer.get("args") or ()), ""][:2]
+    is_plain = posixpath.basename(program).startswith("python") and script.endswith(".py") and "$" not in script
+    return script if is_plain else None
 
 
 def with_code(document: Object, archive: Archive) -> Object:
     """Return a manifest whose workers get the code, and its servers too if they run a custom optimizer."""
     document = deepcopy(document)
-    spec = document["spec"]
-    workers = spec["workers"]["template"]["spec"]
+    workers = pod_settings.workers_of(document)
     trainer = trainer_of(document)
-    servers = spec.get(SERVERS_FIELD) or {}
-    if servers.get("optimizers"):
-        servers["template"] = servers.get("template") or {"spec": deepcopy(server_pod.default(workers, trainer))}
-        server = _named(servers["template"]["spec"], SERVER_CONTAINER)
+    if (document["spec"].get(SERVERS_FIELD) or {}).get("optimizers"):
+        servers, server = pod_settings.own_servers(document)
         # Servers have none of the workers' variables, but need the same ones to fetch the code and its requirements.
         settings = server_pod.only(trainer, ("image", "imagePullPolicy")) | server_pod.only(server, SHARED_WITH_INIT)
         for field in ("env", "envFrom"):
             settings[field] = [*(trainer.get(field) or ()), *(server.get(field) or ())]
         settings["env"] = list({variable["name"]: variable for variable in settings["env"]}.values())
-        _add_code(servers["template"]["spec"], server, trainer, archive, settings)
+        _add_code(servers, server, trainer, archive, settings)
     _add_code(workers, trainer, trainer, archive, server_pod.only(trainer, SHARED_WITH_INIT))
     return document
 
@@ -63,12 +63,16 @@ def _add_code(pod: Object, main: Object, trainer: Object, archive: Archive, sett
     location = archive.location
     if archive.volume is not None:
         location = f"{ARCHIVE_FOLDER}/{location}"
-        name = _volume_of_claim(pod, archive.volume)  # A pod that has one claim in two volumes never starts.
+        name = pod_settings.volume_of_claim(pod, pod_settings.claim_of(archive.volume))
         if name is None:
             name = ARCHIVE_VOLUME
             volumes.append({"name": name, **archive.volume})
         init["volumeMounts"].append({"name": name, "mountPath": ARCHIVE_FOLDER, "readOnly": True})
     init["command"] = [*PROGRAM, location, archive.sha256]
+    if script := script_of(trainer):
+        folder = posixpath.join(trainer.get("workingDir") or "", posixpath.dirname(script))
+        if folder and not posixpath.isabs(folder):
+            init["env"] = [*init.get("env", ()), {"name": SCRIPT_FOLDER, "value": folder}]
     init["terminationMessagePolicy"] = "FallbackToLogsOnError"
     resources = main.get("resources") or {}
     init["resources"] = {
@@ -80,20 +84,3 @@ def _add_code(pod: Object, main: Object, trainer: Object, archive: Archive, sett
     pod["initContainers"] = [*(pod.get("initContainers") or ()), init]  # Last, since a sidecar may provide the network.
     main["volumeMounts"] = [*(main.get("volumeMounts") or ()), mount]
     main["workingDir"] = posixpath.normpath(posixpath.join(FOLDER, CODE, trainer.get("workingDir") or "."))
-
-
-def _volume_of_claim(pod: Object, volume: Object) -> str | None:
-    """Return the name under which the pod already has this volume's claim, or None."""
-
-    def claim(source: Object) -> str | None:
-        return (source.get("persistentVolumeClaim") or {}).get("claimName")
-
-    same = (other["name"] for other in pod.get("volumes") or () if claim(other) and claim(other) == claim(volume))
-    return next(same, None)
-
-
-def _named(pod: Object, name: str) -> Object:
-    container: Object | None = next((c for c in pod["containers"] if c["name"] == name), None)
-    if container is None:
-        raise SpecError([f"a pod template has no container named `{name}`; rename the one that Paceline runs in"])
-    return container

@@ -1,27 +1,20 @@
-"""Select the files of a folder that are sent with a training, and pack them."""
+"""The files of a folder that are sent with a training, and their archive."""
 
 import gzip
 import hashlib
 import os
 import stat
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import BinaryIO
 
-from pathspec import GitIgnoreSpec
-
-from paceline.reports.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
+from paceline.client import file_selection
+from paceline.terminal.text import size_text
 from paceline_core.errors import SpecError
 
-# These are left out whatever .gitignore says.
-NEVER_NAMES = (".git", "__pycache__", ".env", ".env.*", "*.env", ".envrc")
-# Environments, local runs and downloaded reports.
-NEVER_FOLDERS_WITH = (("pyvenv.cfg",), ("conda-meta",), (MANIFEST, ENDPOINTS), (MANIFEST, RESULT))
 LARGEST_SHOWN = 5
-Rules = Sequence[tuple[Path, GitIgnoreSpec]]  # Each .gitignore with its folder, outermost first.
 
 
 @dataclass(frozen=True)
@@ -30,22 +23,25 @@ class CodeFiles:
 
     folder: Path
     sizes: dict[str, int]
+    withheld: Sequence[str] = ()  # Credentials that nothing else has excluded.
 
     @classmethod
-    def of(cls, folder: Path) -> "CodeFiles":
-        """Select a folder's files. Raises SpecError."""
+    def of(cls, folder: Path, exclude: Sequence[str] = ()) -> "CodeFiles":
+        """Select a folder's files, without those that match the .gitignore patterns in `exclude`. Raises SpecError."""
         root = folder.resolve()
         if not root.is_dir():
             raise SpecError([f"{folder}: there is no such folder; give --code the folder with your code"])
         if Path.home().resolve().is_relative_to(root):
             raise SpecError([f"{root}: includes your home folder and its keys; move the code to a folder of its own"])
         try:
-            sizes = {p.relative_to(root).as_posix(): p.lstat().st_size for p in _walk(root, _outer_rules(root))}
+            names = file_selection.select(root, exclude)
+            withheld = [name for name in names if file_selection.CREDENTIALS.match_file(name)]
+            sizes = {name: (root / name).lstat().st_size for name in names if name not in withheld}
         except OSError as error:
             raise _unreadable(error) from None
         if not sizes:
-            raise SpecError([f"{folder}: has no files to send; check the folder and its .gitignore"])
-        return cls(root, sizes)
+            raise SpecError([f"{folder}: has no files to send; check the folder, its .gitignore and --exclude"])
+        return cls(root, sizes, withheld)
 
     def __str__(self) -> str:
         count = len(self.sizes)
@@ -57,9 +53,20 @@ class CodeFiles:
         return target.is_relative_to(self.folder) and target.relative_to(self.folder).as_posix() in self.sizes
 
     def outside_links(self) -> list[str]:
-        """Return the symbolic links whose targets are outside the folder, and so are not sent."""
+        """Return the symbolic links whose targets are not sent."""
+        sent = {self.folder / parent for name in self.sizes for parent in (Path(name), *Path(name).parents)}
         links = [name for name in self.sizes if (self.folder / name).is_symlink()]
-        return [name for name in links if not Path(os.path.realpath(self.folder / name)).is_relative_to(self.folder)]
+        return [name for name in links if Path(os.path.realpath(self.folder / name)) not in sent]
+
+    def warnings(self) -> list[str]:
+        """Return what the user may not expect of this selection."""
+        keys = [name for name in self.sizes if file_selection.MAYBE_KEYS.match_file(name)]
+        notes = (
+            (self.withheld, "these credentials are not sent; pass what the script needs with --secret"),
+            (keys, "these files are sent, although they may be keys; leave them out with --exclude"),
+            (self.outside_links(), "the targets of these links are not sent"),
+        )
+        return [f"{text}: {', '.join(names)}" for names, text in notes if names]
 
     def pack(self, archive: Path, limit: int, advice: str) -> str:
         """Write a .tar.gz and return its SHA-256. Raises SpecError, with `advice`, as soon as it exceeds `limit`."""
@@ -70,7 +77,7 @@ class CodeFiles:
                 tarfile.open(fileobj=compressed, mode="w|") as tar,
             ):
                 for name in self.sizes:
-                    tar.add(self.folder / name, name, recursive=False, filter=_anonymous)
+                    tar.add(self.folder / name, name, recursive=False, filter=self._portable)
         except _TooLarge:
             largest = sorted(self.sizes.items(), key=lambda item: -item[1])[:LARGEST_SHOWN]
             listed = ", ".join(f"{name} ({size_text(size)})" for name, size in largest)
@@ -81,13 +88,16 @@ class CodeFiles:
         with archive.open("rb") as packed:
             return hashlib.file_digest(packed, "sha256").hexdigest()
 
-
-def size_text(nbytes: int) -> str:
-    """Return a size such as 1.5 MB."""
-    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if nbytes >= factor:
-            return f"{round(nbytes / factor, 1):g} {unit}"
-    return f"{nbytes} bytes"
+    def _portable(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
+        """Drop a file's owner and time, so that the same code always gives the same archive. Keep links working."""
+        member.mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
+        member.mtime = member.uid = member.gid = 0
+        member.uname = member.gname = ""
+        if member.issym() and os.path.isabs(member.linkname):
+            target = Path(os.path.realpath(member.linkname))
+            if target.is_relative_to(self.folder):
+                member.linkname = Path(os.path.relpath(target, (self.folder / member.name).parent)).as_posix()
+        return member
 
 
 class _TooLarge(Exception):
@@ -113,55 +123,4 @@ class _LimitedFile:
 def _unreadable(error: OSError) -> SpecError:
     if error.filename is None:
         return SpecError([f"the code cannot be packed: {error.strerror or error}; check the free space in TMPDIR"])
-    return SpecError([f"{error.filename}: cannot be read: {error.strerror}; fix that, or add it to .gitignore"])
-
-
-def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Drop a file's owner and time, so that the same code always gives the same archive."""
-    member.mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
-    member.mtime = member.uid = member.gid = 0
-    member.uname = member.gname = ""
-    return member
-
-
-def _walk(folder: Path, outer: Rules) -> Iterator[Path]:
-    rules = [*outer, *_rules_in(folder, folder / ".gitignore")]
-    for path in sorted(folder.iterdir()):
-        mode = path.lstat().st_mode
-        is_folder = stat.S_ISDIR(mode)
-        if any(fnmatch(path.name, pattern) for pattern in NEVER_NAMES) or _is_ignored(path, is_folder, rules):
-            continue
-        if stat.S_ISREG(mode) or stat.S_ISLNK(mode):
-            yield path
-        elif is_folder and not any(all((path / name).exists() for name in names) for names in NEVER_FOLDERS_WITH):
-            yield from _walk(path, rules)
-
-
-def _is_ignored(path: Path, is_folder: bool, rules: Rules) -> bool:
-    """Return the verdict of the innermost .gitignore that has one, as git does."""
-    for base, spec in reversed(rules):
-        verdict = spec.check_file(path.relative_to(base).as_posix() + "/" * is_folder).include
-        if verdict is not None:
-            return verdict
-    return False
-
-
-def _outer_rules(root: Path) -> Rules:
-    """Return the rules that the enclosing repository has for a folder, unless they ignore the folder itself."""
-    top = next((folder for folder in (root, *root.parents) if (folder / ".git").exists()), None)
-    if top is None:
-        return []
-    rules = list(_rules_in(top, top / ".git/info/exclude"))
-    for folder in reversed(root.parents):
-        if folder.is_relative_to(top):
-            rules += _rules_in(folder, folder / ".gitignore")
-    return [] if root != top and _is_ignored(root, True, rules) else rules
-
-
-def _rules_in(base: Path, file: Path) -> Rules:
-    if not file.is_file():
-        return []
-    try:
-        return [(base, GitIgnoreSpec.from_lines(file.read_text("utf-8-sig", "surrogateescape").splitlines()))]
-    except ValueError as error:
-        raise SpecError([f"{file}: {error}; correct that line"]) from None
+    return SpecError([f"{error.filename}: cannot be read: {error.strerror}; fix that, or leave it out with --exclude"])

@@ -1,16 +1,18 @@
 """Stream the logs of a training's pods, with one `kubectl logs` for each container, as pods come and go."""
 
-import os
-import selectors
+import queue
+import re
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import IO, Self
+from typing import Self
 
 from paceline.client import code_delivery
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
+from paceline.client.watch import Watch
 from paceline_core import validation
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role
@@ -20,12 +22,19 @@ from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 CONTAINERS = (code_delivery.NAME, TRAINER_CONTAINER, SERVER_CONTAINER)
 DEFAULT_WORKERS = 4  # Followed unless the user names pods.
 DRAIN_SECONDS = 10.0  # How long the last lines may take once the training has ended.
-CHUNK = 64 << 10
+TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\S+")
+BUFFERED_LINES = 1000
+LONGEST_LINE = 1 << 20  # Bytes. The rest of a longer line is dropped.
 
 
 def selector(training: str) -> str:
     """Return the label selector for a training's pods."""
     return f"paceline.dev/training={training}"
+
+
+def is_owned(pod: Object, uid: str) -> bool:
+    """Return True if a pod belongs to the training with this UID, and not to another with the same name."""
+    return any(owner["uid"] == uid for owner in pod["metadata"].get("ownerReferences", ()))
 
 
 def started(pod: Object) -> list[tuple[str, bool]]:
@@ -46,7 +55,6 @@ class _Stream:
 
     replica: str
     process: "subprocess.Popen[bytes] | None" = None
-    partial: bytes = b""
     latest: str = ""  # The timestamp of the last line shown.
     skips_until: str = ""  # After a reconnection, the lines up to this timestamp arrive again.
     is_final: bool = False  # It was opened after its container had exited, so it includes the last line.
@@ -69,53 +77,66 @@ class LogStreams:
         self._tail = tail
         self._on_line = on_line
         self._streams: dict[tuple[str, str], _Stream] = {}  # By pod UID and container.
-        self._selector = selectors.DefaultSelector()
+        self._lines = queue.Queue[tuple[_Stream, bytes | None]](BUFFERED_LINES)  # None ends a stream.
+        self._pods = Watch(api, "pods", f"labelSelector={self._selector()}", self._list_pods)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._pods.__exit__()
+        self._on_line = lambda *_: None
         for stream in self._streams.values():
             if stream.process is not None:
                 stream.process.kill()
-                stream.process.communicate()
-        self._selector.close()
+        self._read_until_closed()
 
     def forward(self, seconds: float) -> None:
         """Open the logs of new containers, and pass on lines for this long."""
-        self._open_new()
+        self._open_new(self._pods.items)
         deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             self._read(remaining)
 
-    def drain(self) -> None:
-        """Pass on the remaining lines of a training that has ended."""
-        self._open_new()
-        deadline = time.monotonic() + DRAIN_SECONDS
-        while self._selector.get_map() and (remaining := deadline - time.monotonic()) > 0:
-            self._read(remaining)
+    def drain(self, failed: str | None) -> None:
+        """Pass on the remaining lines of a training that has ended, and those of the pod that has failed."""
+        self._replicas = [*self._replicas, *filter(None, [failed])]
+        self._open_new(self._list_pods)
+        self._read_until_closed()
 
-    def _open_new(self) -> None:
-        name = self._metadata["name"]
+    def _read_until_closed(self) -> None:
+        deadline = time.monotonic() + DRAIN_SECONDS
+        while any(stream.process for stream in self._streams.values()) and time.monotonic() < deadline:
+            self._read(1.0)
+
+    def _selector(self) -> str:
         ordinals = ",".join(sorted({replica.rpartition("-")[2] for replica in self._replicas}))
+        return f"{selector(self._metadata['name'])},paceline.dev/ordinal+in+({ordinals})"
+
+    def _list_pods(self) -> list[Object]:
+        return self._api.items("pods", self._selector())
+
+    def _open_new(self, list_pods: Callable[[], list[Object]]) -> None:
         try:
-            pods = self._api.items("pods", f"{selector(name)},paceline.dev/ordinal+in+({ordinals})")
+            pods = list_pods()
         except KubectlError as error:
             if error.reason == "Forbidden":
                 raise
             return  # The caller's next poll of the training reports an outage that lasts.
         for pod in pods:
             metadata = pod["metadata"]
-            replica = metadata["name"].removeprefix(f"{name}-")
-            is_own = any(owner["uid"] == self._metadata["uid"] for owner in metadata.get("ownerReferences", ()))
-            for container, runs in started(pod) if is_own and replica in self._replicas else ():
+            replica = metadata["name"].removeprefix(f"{self._metadata['name']}-")
+            is_followed = is_owned(pod, self._metadata["uid"]) and replica in self._replicas
+            for container, runs in started(pod) if is_followed else ():
                 stream = self._streams.setdefault((metadata["uid"], container), _Stream(replica))
                 if stream.process is None and not stream.is_final:
                     self._open(stream, metadata["name"], container, runs)
         self._tail = None  # Pods that start later are shown whole.
 
     def _open(self, stream: _Stream, pod: str, container: str, runs: bool) -> None:
-        command = ["kubectl", "logs", "-n", self._api.namespace, pod, "-c", container, "--timestamps", "--follow"]
+        command = self._api.kubectl.command(
+            "logs", "-n", self._api.namespace, pod, "-c", container, "--timestamps", "-f"
+        )
         if stream.latest:
             command.append(f"--since-time={stream.latest}")
         elif self._tail is not None:
@@ -125,35 +146,28 @@ class LogStreams:
         stream.process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         )
-        self._selector.register(_output(stream), selectors.EVENT_READ, stream)
+        threading.Thread(target=self._copy, args=(stream, stream.process), name="pod-log", daemon=True).start()
+
+    def _copy(self, stream: _Stream, process: "subprocess.Popen[bytes]") -> None:
+        """Queue a stream's lines. Each has a thread, because Windows cannot wait for several pipes."""
+        with process:
+            while process.stdout and (line := process.stdout.readline(LONGEST_LINE)):
+                self._lines.put((stream, line.removesuffix(b"\n")))
+        self._lines.put((stream, None))
 
     def _read(self, seconds: float) -> None:
-        for key, _ in self._selector.select(seconds):
-            stream: _Stream = key.data
-            data = os.read(key.fd, CHUNK)
-            *lines, stream.partial = (stream.partial + data).split(b"\n")
-            if not data:
-                lines += [stream.partial] if stream.partial else []
-                self._close(stream)
-            for line in lines:
-                stamp, _, text = line.decode(errors="replace").partition(" ")
-                # The kubelet's timestamps have a fixed width. Its own error messages have none.
-                if stamp[:1].isdigit() and stamp > stream.skips_until:
-                    stream.latest = max(stream.latest, stamp)
-                    self._on_line(stream.replica, text)
-
-    def _close(self, stream: _Stream) -> None:
-        assert stream.process is not None, "only an open stream is read"
-        self._selector.unregister(_output(stream))
-        stream.process.communicate()
-        stream.process = None
-        stream.partial = b""
-
-
-def _output(stream: _Stream) -> IO[bytes]:
-    output = stream.process.stdout if stream.process else None
-    assert output is not None, "an open stream has a pipe"
-    return output
+        try:
+            stream, line = self._lines.get(timeout=seconds)
+        except queue.Empty:
+            return
+        if line is None:
+            stream.process = None
+            return
+        stamp, _, text = line.decode(errors="replace").partition(" ")
+        # The kubelet's timestamps have a fixed width. Its own error messages have none.
+        if TIMESTAMP.fullmatch(stamp) and stamp > stream.skips_until:
+            stream.latest = max(stream.latest, stamp)
+            self._on_line(stream.replica, text)
 
 
 def _chosen(training: Object, replicas: Sequence[str]) -> Sequence[str]:

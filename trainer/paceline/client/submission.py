@@ -1,19 +1,25 @@
 """A training that is ready to submit: its manifest and the files that go with it. Nothing here needs a cluster."""
 
 import os
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self
 
 from paceline import manifest
-from paceline.client import code_delivery
+from paceline.client import code_delivery, pod_settings
 from paceline.client.code_files import CodeFiles
+from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
+from paceline.manifest import scripts
 from paceline.manifest.scripts import Script
 from paceline_core import validation
+from paceline_core.checkpoint_policy import Resume
 from paceline_core.errors import SpecError
 from paceline_core.pod_template import TRAINER_CONTAINER
 
+CLAIMS = "persistentvolumeclaims"
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
 PRIORITY_LABEL = "kueue.x-k8s.io/priority-class"
 
@@ -24,15 +30,19 @@ class Submission:
 
     manifest: dict[str, Any]
     code: CodeFiles | None = None
+    storage: str | None = None
+    private_variables: tuple[str, ...] = ()  # Their values are sent in a Secret.
+    references: tuple[tuple[str, str], ...] = ()  # The kind and name of each object that must exist.
 
     @classmethod
-    def of_script(cls, script: Script, code: str | Path | None = None) -> Self:
+    def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
         """Return the submission for a script.
 
         Args:
             script: The script and the size of its training. Its path is relative to the current directory.
             code: The folder to send. The default is the current directory if the script is in it, and otherwise the
                 script's own folder.
+            exclude: Patterns, as in .gitignore, of files to leave out.
         """
         path = Path(script.path)
         if not path.is_file():
@@ -40,26 +50,28 @@ class Submission:
         located = path.parent.resolve() / path.name
         if code is None:
             code = Path.cwd() if located.is_relative_to(Path.cwd()) else located.parent
-        files = CodeFiles.of(Path(code))
+        files = CodeFiles.of(Path(code), exclude)
         if not located.is_relative_to(files.folder):
             raise SpecError([f"{path}: is not in {files.folder}; give --code a folder that contains it"])
         if not files.includes(located):
             raise _not_sent(path)
-        return cls(replace(script, path=located.relative_to(files.folder)).manifest(), files)
+        document = replace(script, path=located.relative_to(files.folder)).manifest()
+        return cls(document, files, private_variables=tuple(script.env))
 
     @classmethod
-    def of_manifest(cls, file: str | Path, code: str | Path | None = None) -> Self:
+    def of_manifest(cls, file: str | Path, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
         """Return the submission for a manifest.
 
         Args:
             file: A YAML file with one DistributedTraining.
             code: The folder to send, which becomes the workers' working directory. By default nothing is sent.
+            exclude: Patterns, as in .gitignore, of files to leave out.
         """
         document = manifest.document(manifest.text(Path(file)), Path(file))
         if code is None:
             return cls(document)
-        files = CodeFiles.of(Path(code))
-        _check_script(code_delivery.trainer_of(document), files)
+        files = CodeFiles.of(Path(code), exclude)
+        _check_script(pod_settings.trainer_of(document), files)
         return cls(document, files)
 
     @property
@@ -68,21 +80,92 @@ class Submission:
         return str(self.manifest["metadata"]["name"])
 
     def with_options(
-        self, name: str | None = None, image: str | None = None, queue: str | None = None, priority: str | None = None
+        self,
+        name: str | None = None,
+        image: str | None = None,
+        queue: str | None = None,
+        priority: str | None = None,
+        *,
+        labels: Mapping[str, str] | None = None,
+        secrets: Sequence[str] = (),
+        volumes: Sequence[str] = (),
+        service_account: str | None = None,
+        storage: str | None = None,
+        checkpoint_every: int | timedelta | None = None,
+        resume: bool = False,
     ) -> Self:
-        """Return a copy with another name or workers' image, or with a Kueue LocalQueue and WorkloadPriorityClass."""
+        """Return a copy with these settings.
+
+        Args:
+            name: The training's name.
+            image: The workers' image.
+            queue: A Kueue LocalQueue.
+            priority: A Kueue WorkloadPriorityClass.
+            labels: Labels for the training and its pods.
+            secrets: Secrets whose keys become the workers' environment variables.
+            volumes: Claims for the workers to mount, each as CLAIM:/PATH or CLAIM:/PATH:ro.
+            service_account: The pods' service account.
+            storage: pvc://CLAIM/FOLDER or an object store's URL, for code, checkpoints, reports and results.
+            checkpoint_every: The steps or the time between checkpoints, or 0 for none. With `storage`, the default is
+                10 minutes if the script can have checkpoints.
+            resume: Continue from the checkpoints of an earlier training with this name.
+        """
         document = deepcopy(self.manifest)
-        metadata = document["metadata"]
         if name is not None:
-            metadata["name"] = name
+            document["metadata"]["name"] = name
         if image is not None:
-            code_delivery.trainer_of(document)["image"] = image
-        if labels := {key: value for key, value in ((QUEUE_LABEL, queue), (PRIORITY_LABEL, priority)) if value}:
-            metadata["labels"] = (metadata.get("labels") or {}) | labels
-        if priority and QUEUE_LABEL not in metadata["labels"]:
+            pod_settings.trainer_of(document)["image"] = image
+        of_queue = {key: value for key, value in ((QUEUE_LABEL, queue), (PRIORITY_LABEL, priority)) if value}
+        pod_settings.add_labels(document, {**(labels or {}), **of_queue})
+        if priority and QUEUE_LABEL not in document["metadata"]["labels"]:
             raise SpecError(["--priority orders the trainings in a queue; also give --queue"])
+        references = [*self.references, *(("secrets", secret) for secret in secrets)]
+        for secret in secrets:
+            pod_settings.add_secret(document, secret)
+        references += [(CLAIMS, pod_settings.add_volume(document, volume)) for volume in volumes]
+        if service_account is not None:
+            pod_settings.set_service_account(document, service_account)
+            references.append(("serviceaccounts", service_account))
+        url = self.storage if storage is None else pod_settings.check_storage_url(storage, "--storage")
+        if url is not None and url.startswith(VOLUME_SCHEME):
+            references.append((CLAIMS, VolumePath.parse(url).claim))
+        _add_storage(document, url, storage is not None, checkpoint_every, resume)
         validation.training(document)
+        return replace(self, manifest=document, storage=url, references=tuple(dict.fromkeys(references)))
+
+    def with_held_results(self) -> Self:
+        """Return a copy whose pods wait for `Client.download` to fetch their results, unless it has storage."""
+        document = deepcopy(self.manifest)
+        document["spec"]["results"] = document["spec"].get("results") or {}
         return replace(self, manifest=document)
+
+    def warnings(self) -> list[str]:
+        """Return what the user should know before this training starts."""
+        texts = self.code.warnings() if self.code else []
+        resources = pod_settings.trainer_of(self.manifest).get("resources") or {}
+        reserved = {*(resources.get("limits") or ()), *(resources.get("requests") or ())}
+        if scripts.GPU in reserved and not reserved & {"cpu", "memory"}:
+            texts.append("the workers reserve no CPU or memory, so they are evicted first; add --cpus and --memory")
+        return [f"warning: {text}" for text in texts]
+
+
+def _add_storage(
+    document: dict[str, Any], url: str | None, is_new: bool, every: int | timedelta | None, resume: bool
+) -> None:
+    """Set where results and checkpoints go, and give all pods access, also through newly added Secrets."""
+    spec = document["spec"]
+    to = None if url is None else pod_settings.add_storage(document, url)
+    if to is not None:
+        spec["results"] = {"to": to}
+    if is_new or every is not None:
+        scripts.add_checkpoints(document, to, every)
+    has_location = bool((spec.get("checkpoint") or {}).get("to"))
+    if every and not has_location:
+        raise SpecError(["--checkpoint-every needs a place for the checkpoints; also give --storage"])
+    if resume and not has_location:
+        raise SpecError(["--resume needs checkpoints; give the earlier training's --storage"])
+    if resume:
+        spec["checkpoint"]["resume"] = str(Resume.AUTO)
 
 
 def _check_script(trainer: dict[str, Any], files: CodeFiles) -> None:
@@ -91,9 +174,7 @@ def _check_script(trainer: dict[str, Any], files: CodeFiles) -> None:
     if folder.is_absolute():
         where = f"workingDir of container `{TRAINER_CONTAINER}` is {folder}"
         raise SpecError([f"{where}, but the workers run in the code that is sent; remove it, or make it relative"])
-    words = [*trainer["command"], *(trainer.get("args") or ()), ""]
-    program, script = words[:2]
-    if Path(program).name.startswith("python") and script.endswith(".py") and "$" not in script:
+    if script := code_delivery.script_of(trainer):
         path = files.folder / folder / script
         if os.path.isabs(script) or files.includes(path):
             return
@@ -103,5 +184,5 @@ def _check_script(trainer: dict[str, Any], files: CodeFiles) -> None:
 
 
 def _not_sent(path: Path) -> SpecError:
-    why = ".gitignore excludes it, or it links to a file that is not sent"
+    why = ".gitignore or --exclude excludes it, or it links to a file that is not sent"
     return SpecError([f"{path}: would not be sent, because {why}; make it an ordinary file of the folder"])

@@ -1,86 +1,55 @@
 """The client: create, inspect, suspend and delete the trainings of one namespace."""
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from datetime import datetime
-from typing import Any
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from pathlib import Path
 
-from paceline.client import code_delivery, code_upload, pod_logs
-from paceline.client.api import TRAININGS, Api, Object, current_namespace
-from paceline.client.cluster_training import ENDED
-from paceline.client.kubectl import KubectlError
+from paceline.client import pod_logs
+from paceline.client.api import TRAININGS, Api, Object
+from paceline.client.creation import Creation
+from paceline.client.download import OnProgress
+from paceline.client.kubectl import NO_LOGIN, Kubectl, KubectlError
+from paceline.client.results import Downloaded, HeldResults, Stored, Target
 from paceline.client.submission import Submission
+from paceline.client.training_info import TrainingInfo
+from paceline.client.watch import Watch
+from paceline.terminal import standard_streams
+from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 from paceline_core.run_policy import RunPolicy
-from paceline_core.spec import API_VERSION, KIND
 
 POLL_SECONDS = 1.0
 OPERATOR_SECONDS = 30  # How long a new training may be without a status.
 OUTAGE_SECONDS = 300  # How long `wait` and `follow` retry a cluster that does not answer.
 DELETE_MINUTES = 10
-
-
-@dataclass(frozen=True)
-class TrainingInfo:
-    """A training as the API server had it at one moment. `resource` is the whole object."""
-
-    resource: Object
-
-    @property
-    def name(self) -> str:
-        """Return the training's name."""
-        return str(self.resource["metadata"]["name"])
-
-    @property
-    def created(self) -> datetime:
-        """Return the time of its creation."""
-        return datetime.fromisoformat(self.resource["metadata"]["creationTimestamp"])
-
-    @property
-    def status(self) -> dict[str, Any]:
-        """Return its status, which is empty until the operator has seen it."""
-        return self.resource.get("status") or {}
-
-    @property
-    def phase(self) -> str:
-        """Return its phase, such as Pending, Running, Succeeded or Failed."""
-        return str(self.status.get("phase", "Pending"))
-
-    @property
-    def message(self) -> str:
-        """Return the operator's explanation of the phase."""
-        return str(self.status.get("message", "no operator has seen it yet"))
-
-    @property
-    def has_ended(self) -> bool:
-        """Return True if it has succeeded or failed."""
-        return self.phase in ENDED
+LONGEST = 2000  # Characters shown per warning.
 
 
 class Client:
-    """The trainings of one namespace, by default that of kubectl's current context.
+    """The trainings of one namespace, in one of kubectl's contexts. Both default to those that are current now.
 
     The constructor and every method raise SpecError, whose text has the cause and the fix.
     """
 
-    def __init__(self, namespace: str | None = None) -> None:
-        default = current_namespace()  # It also checks for a kubeconfig, without which kubectl would try localhost.
-        self.api = Api(namespace or default)
+    def __init__(self, namespace: str | None = None, context: str | None = None) -> None:
+        self.api = Api(Kubectl(context), namespace)
 
     @property
     def namespace(self) -> str:
         """Return the namespace."""
         return self.api.namespace
 
-    def submit(self, submission: Submission, *, code_store: str | None = None, replace: bool = False) -> str:
-        """Upload the code, create the training, and wait until the operator has seen it.
+    def submit(
+        self, submission: Submission, *, code_store: str | None = None, replace: bool = False, fresh: bool = False
+    ) -> str:
+        """Upload the code, create the training, and wait until the operator has seen it. Warnings go to stderr.
 
         Args:
             submission: The manifest and its code.
-            code_store: An object store's URL or pvc://CLAIM/FOLDER, for code that is too large for a Secret.
+            code_store: An object store's URL or pvc://CLAIM/FOLDER for the code, instead of the submission's storage.
             replace: Delete an existing training with the same name, instead of refusing to submit.
+            fresh: Delete the checkpoints that an earlier training with this name has left.
 
         Returns:
             The training's name.
@@ -89,14 +58,8 @@ class Client:
         if metadata.get("namespace", self.namespace) != self.namespace:
             other = metadata["namespace"]
             raise SpecError([f"the manifest is for namespace {other}, not {self.namespace}; use -n {other}"])
-        if submission.code is None:
-            if code_store is not None:
-                raise SpecError(["--code-store has no code to store; also give --code"])
-            self._check(submission.manifest, replace)
-            self._create(submission.manifest, replace)
-        else:
-            with code_upload.packed(submission.code, submission.name, code_store) as code:
-                self._submit_with(code, submission.manifest, replace)
+        creation = Creation(self.api, submission, lambda text: standard_streams.say(printable(text, LONGEST)))
+        creation.run(code_store, replace, fresh, self.delete)
         self._wait_for_operator(submission.name)
         return submission.name
 
@@ -128,10 +91,11 @@ class Client:
     def wait(self, name: str, timeout: float | None = None) -> TrainingInfo:
         """Return a training once it has succeeded or failed. Raises TimeoutError after `timeout` seconds."""
         began = time.monotonic()
-        while not (training := self._get_patiently(name)).has_ended:
-            if timeout is not None and time.monotonic() - began > timeout:
-                raise TimeoutError(f"{name} is still {training.phase}: {training.message}")
-            time.sleep(POLL_SECONDS)
+        with closing(self._states(self._get_patiently(name))) as states:
+            while not (training := next(states)).has_ended:
+                if timeout is not None and time.monotonic() - began > timeout:
+                    raise TimeoutError(f"{name} is still {training.phase}: {training.message}")
+                time.sleep(POLL_SECONDS)
         return training
 
     def follow(
@@ -148,18 +112,60 @@ class Client:
             name: The training.
             on_line: Called with a pod's replica name and one line of its log.
             on_status: Called with the training after each poll.
-            replicas: The pods to follow. By default, the first server and the first workers.
+            replicas: The pods to follow. By default, the first server, the first workers and one that fails.
             tail: The most lines to show of what each pod has already logged.
         """
         training = self.get(name)
-        with pod_logs.LogStreams(self.api, training.resource, replicas, tail, on_line) as streams:
-            while not training.has_ended:
+        with (
+            pod_logs.LogStreams(self.api, training.resource, replicas, tail, on_line) as streams,
+            closing(self._states(training)) as states,
+        ):
+            while not (training := next(states)).has_ended:
                 on_status(training)
                 streams.forward(POLL_SECONDS)
-                training = self._get_patiently(name)
-            streams.drain()
+            streams.drain(None if replicas else training.failed_replica)
         on_status(training)
         return training
+
+    def download(
+        self,
+        name: str,
+        folder: str | Path | None = None,
+        *,
+        overwrite: bool = False,
+        on_progress: OnProgress = lambda *_: None,
+    ) -> Downloaded:
+        """Download a training's results, also after it is deleted. For one without storage, wait until it ends.
+
+        Args:
+            name: The training.
+            folder: Where to put the files. The default is a folder in ./runs.
+            overwrite: Replace files that have other contents, instead of refusing to download.
+            on_progress: Called with the bytes received, and the bytes known to be needed.
+        """
+        target = Target(None if folder is None else Path(folder), overwrite, on_progress)
+        resource = self.api.get(TRAININGS, name)
+        if resource is None:
+            stored = Stored.recorded(self.api, name)
+            if stored is None:
+                where = f"there is no training {name} in namespace {self.namespace}, and no record of its storage"
+                raise SpecError([f"{where}; give its folder instead, such as pvc://CLAIM/{name} or s3://BUCKET/{name}"])
+            return stored.download(self.api, target)
+        training = TrainingInfo(resource)
+        if (stored := Stored.of(training)) is not None:
+            if not training.has_ended:
+                raise SpecError([f"{name} is {training.phase}, and has no results yet; wait with `paceline logs -f`"])
+            return stored.download(self.api, target)
+        if "results" not in resource["spec"] or training.has_ended:
+            raise SpecError([f"{name} has no storage, so its results end with its pods; submit it with --storage"])
+        held = HeldResults(self.api, training, target)
+        try:
+            training = self.follow(name, lambda _, line: held.add_line(line), held.poll, tail=5)
+        finally:
+            downloaded = held.finish()
+        if training.phase != "Succeeded":
+            raise SpecError([f"{name} has failed: {training.message}"])
+        return downloaded
 
     def suspend(self, name: str) -> None:
         """Suspend a training. It saves a checkpoint if it has `spec.checkpoint`, and its pods are removed."""
@@ -179,40 +185,20 @@ class Client:
                 raise SpecError([f"{name} is still being deleted after {DELETE_MINUTES} min; see `kubectl get pods`"])
             time.sleep(POLL_SECONDS)
 
-    def _submit_with(self, code: code_upload.PackedCode, manifest: Object, replace: bool) -> None:
-        document = code_delivery.with_code(manifest, code.archive)
-        self._check(document, replace)
-        code.upload(self.api, manifest)  # First, so that no pod ever waits for code that an interrupt kept back.
-        try:
-            metadata = self._create(document, replace)["metadata"]
-        except SpecError:
-            if code.secret is not None:
-                with suppress(SpecError):
-                    self.api.delete("secrets", code.secret)
-            raise
-        if code.secret is not None:
-            owner = {"apiVersion": API_VERSION, "kind": KIND, "name": metadata["name"], "uid": metadata["uid"]}
-            self.api.patch("secrets", code.secret, {"metadata": {"ownerReferences": [owner]}})
+    def _states(self, first: TrainingInfo) -> Generator[TrainingInfo, None, None]:
+        """Yield a training's current state on each request. Raises SpecError once another training has its name."""
+        name = first.name
+        yield first
 
-    def _check(self, document: Object, replace: bool) -> None:
-        """Have the API server check a training before anything is uploaded or deleted for it."""
-        name = document["metadata"]["name"]
-        if not code_delivery.trainer_of(document).get("image"):
-            raise SpecError([f"{name}: its workers have no image; set one in the manifest, or with --image"])
-        try:
-            self.api.create(TRAININGS, document, dry_run=True)
-        except KubectlError as error:
-            if error.reason != "AlreadyExists":
-                raise
-            if not replace:
-                taken = f"a training named {name} already exists in namespace {self.namespace}"
-                raise SpecError([f"{taken}: choose another --name, or delete it first with --replace"]) from None
+        def fetch() -> list[Object]:
+            return [self._get_patiently(name).resource]
 
-    def _create(self, document: Object, replace: bool) -> Object:
-        name = document["metadata"]["name"]
-        if replace and self.api.get(TRAININGS, name) is not None:
-            self.delete(name)
-        return self.api.create(TRAININGS, document)
+        with Watch(self.api, TRAININGS, f"fieldSelector=metadata.name={name}", fetch) as watch:
+            while True:
+                training = TrainingInfo((watch.items() or fetch())[0])
+                if training.uid != first.uid:
+                    raise SpecError([f"{name} was deleted, and its name now belongs to {training.description}"])
+                yield training
 
     def _wait_for_operator(self, name: str) -> None:
         deadline = time.monotonic() + OPERATOR_SECONDS
@@ -238,6 +224,6 @@ class Client:
             try:
                 return self.get(name)
             except KubectlError as error:
-                if error.reason in ("Forbidden", "NotFound") or time.monotonic() > deadline:
+                if error.reason in ("Forbidden", "NotFound", NO_LOGIN) or time.monotonic() > deadline:
                     raise
             time.sleep(POLL_SECONDS)

@@ -33,6 +33,7 @@ def current(plane: ControlPlane) -> dict[str, Any]:
         entry | _record(membership.members[worker], situation, worker in away, losses.get(worker))
         for worker, entry in enumerate(measured["workers"])
     ]
+    saves = launch.spec.checkpoint is not None and not plane.native
     return {
         "training": launch.training,
         "topology": str(launch.spec.topology),
@@ -44,7 +45,7 @@ def current(plane: ControlPlane) -> dict[str, Any]:
         "native": plane.native,
         "gpu_unused": plane.gpu_unused,
         "uptime_seconds": time.monotonic() - plane.started,
-        "checkpoint": plane.checkpoints.to_json(measured["version"]) if launch.spec.checkpoint else None,
+        "checkpoint": plane.checkpoints.to_json(measured["version"]) if saves else None,
         **plane.finiteness.to_json(),
         "missing": [entry["worker"] for entry in workers if entry["state"] == Activity.WAITING],
         **measured,

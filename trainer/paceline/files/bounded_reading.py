@@ -8,13 +8,16 @@ import json
 import os
 import select
 import stat
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from paceline.files.open_flags import BINARY, DIRECTORY, NO_BLOCK, NO_FOLLOW, NO_TERMINAL
 from paceline_core.errors import SpecError
 
+STANDARD_INPUT = Path("/dev/stdin")
 MIB = 1 << 20
 CHUNK = 64 << 10
 FIRST_SECONDS = 1.0  # How long to wait for a writer to open a pipe.
@@ -29,7 +32,8 @@ MAX_LINE = CHUNK  # Bytes per line of a CSV file.
 def given(path: Path, most: int) -> bytes:
     """Read a whole file or pipe that the user named. Raises SpecError on failure or if it exceeds `most` bytes."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY)
+        is_windows_input = path == STANDARD_INPUT and not hasattr(select, "poll")
+        descriptor = os.dup(0) if is_windows_input else os.open(path, os.O_RDONLY | BINARY | NO_BLOCK | NO_TERMINAL)
     except FileNotFoundError:
         raise SpecError([f"{path}: there is no such file"]) from None
     except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
@@ -122,12 +126,10 @@ def lines(file: BinaryIO) -> Iterator[str | None]:
 def _all(descriptor: int, path: Path, most: int) -> bytes:
     data = bytearray()
     deadline = time.monotonic() + PIPE_SECONDS
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
     while len(data) <= most:
         if time.monotonic() > deadline:
             raise SpecError([f"{path}: is a pipe that was not closed within {PIPE_SECONDS:g} s"])
-        ready = poll.poll(FIRST_SECONDS * 1e3)
+        ready = _is_readable(descriptor)
         try:
             chunk = os.read(descriptor, CHUNK)
         except BlockingIOError:
@@ -140,15 +142,28 @@ def _all(descriptor: int, path: Path, most: int) -> bytes:
     raise SpecError([f"{path}: {_too_large(most)}"])
 
 
+def _is_readable(descriptor: int) -> bool:
+    """Wait briefly for data. Windows cannot poll a file, and blocks in the read instead."""
+    if sys.platform == "win32" or not hasattr(select, "poll"):
+        return True
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(FIRST_SECONDS * 1e3))
+
+
 def _descend(folder: Path, parts: tuple[str, ...]) -> int:
     """Open a file one path component at a time, so that no symlink is followed."""
-    parent = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    if not NO_FOLLOW:  # Windows can only check before it opens.
+        if any(folder.joinpath(*parts[: i + 1]).is_symlink() for i in range(len(parts))):
+            raise OSError("a symbolic link")
+        return os.open(folder.joinpath(*parts), os.O_RDONLY | BINARY)
+    parent = os.open(folder, os.O_RDONLY | DIRECTORY)
     try:
         for part in parts[:-1]:
-            child = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            child = os.open(part, os.O_RDONLY | DIRECTORY | NO_FOLLOW, dir_fd=parent)
             os.close(parent)
             parent = child
-        return os.open(parts[-1], os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=parent)
+        return os.open(parts[-1], os.O_RDONLY | NO_FOLLOW | NO_BLOCK, dir_fd=parent)
     finally:
         os.close(parent)
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from paceline.files.open_flags import BINARY
+
 FOLDER = 0o700
 FILE = 0o600
 USUAL = 0o666  # The default file mode, which the user's umask reduces.
@@ -26,7 +28,7 @@ def owner_only() -> Iterator[int]:
 def replace(path: Path, data: bytes, mode: int = FILE) -> None:
     """Write a file atomically by renaming, so that a symlink at `path` is replaced, not followed. Raises OSError."""
     temporary = path.with_name(f".paceline-{secrets.token_hex(8)}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | BINARY, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)

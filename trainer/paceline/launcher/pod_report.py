@@ -3,23 +3,18 @@
 `reports/sources/saved_reports.py` describes the files. Saving never fails a training, and never delays it for long.
 """
 
-import os
-import select
 import shutil
-import signal
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
 
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.files import bounded_reading
+from paceline.launcher.pod_output import DRAIN_SECONDS, PodOutput, start_without_signals
 from paceline.manifest.scripts import to_yaml
 from paceline.reports.sources.run_folders import MANIFEST, STATUS
 from paceline.reports.sources.saved_reports import FOLDER, LATEST
@@ -29,17 +24,16 @@ from paceline_core.errors import PacelineError, StoreRefused
 from paceline_core.launch import PREFIX, Launch, Role
 from paceline_core.spec import API_VERSION, KIND
 
-TAIL_BYTES = 64 << 10  # Per process.
 INTERVAL_SECONDS = 300.0  # Between saves while the pod runs, in case its node is lost.
 EXIT_SECONDS = 10.0  # The longest that the last save may take.
-DRAIN_SECONDS = 1.0  # How long to wait for output to end: a process's orphans may keep its pipes open.
 
 
 class PodReport:
-    """The saved record of one pod. Its threads block all signals, which must interrupt the main thread's wait."""
+    """The saved record of one pod."""
 
-    def __init__(self, launch: Launch, root: CheckpointLocation) -> None:
+    def __init__(self, launch: Launch, root: CheckpointLocation, output: PodOutput) -> None:
         self._launch = launch
+        self._output = output
         self._root = root.at_once().inside(FOLDER)
         self._attempt = self._root.inside(launch.training_id)
         self._is_first = launch.role is not Role.WORKER and launch.ordinal == 0
@@ -49,9 +43,6 @@ class PodReport:
         if self._is_first and not launch.output:
             with suppress(OSError):  # Without a writable TMPDIR, the report has only logs.
                 self._scratch = tempfile.mkdtemp(prefix="paceline-report-")
-        self._tails: dict[str, bytearray] = {}
-        self._readers: list[threading.Thread] = []
-        self._lock = threading.Lock()
         self._ending: dict[str, object] = {}
         self._has_ended = threading.Event()
         self._is_reachable = False
@@ -62,24 +53,12 @@ class PodReport:
         """Return the variable that makes server 0 or the coordinator write its status and steps for the report."""
         return {PREFIX + "REPORT": self._scratch} if self._scratch else {}
 
-    def capture(self, ordinal: int, stdout: IO[bytes] | None, stderr: IO[bytes] | None) -> None:
-        """Pass a process's output on to the pod's, and keep its end."""
-        tail = self._tails.setdefault(f"{self._launch.role}-{ordinal}", bytearray())
-        for source, target in ((stdout, sys.stdout), (stderr, sys.stderr)):
-            if source is not None:
-                reader = threading.Thread(target=self._copy, args=(source, target.fileno(), tail), daemon=True)
-                self._readers.append(reader)
-                _start_without_signals(reader)
-
     def start(self) -> None:
-        """Start saving, after the last call of `capture`."""
-        _start_without_signals(self._saver)
+        """Start saving, once all processes have started."""
+        start_without_signals(self._saver)
 
     def close(self, code: int, terminated: bool) -> None:
         """Save for the last time, with the pod's exit code and whether it was asked to exit."""
-        deadline = time.monotonic() + DRAIN_SECONDS
-        for reader in self._readers:
-            reader.join(max(0.0, deadline - time.monotonic()))
         self._ending = {"code": code, "terminated": terminated, **(self._failure(code) if code else {})}
         self._has_ended.set()
         # A worker that has not reached the store so far must not delay its replacement.
@@ -87,20 +66,12 @@ class PodReport:
         if self._scratch:
             shutil.rmtree(self._scratch, ignore_errors=True)
 
-    def _copy(self, source: IO[bytes], target: int, tail: bytearray) -> None:
-        with source:
-            while data := os.read(source.fileno(), bounded_reading.CHUNK):
-                with self._lock:
-                    tail += data
-                    del tail[:-TAIL_BYTES]
-                with suppress(OSError):  # Keep reading, or the process would block.
-                    _write_all(target, data)
-
     def _failure(self, code: int) -> dict[str, object]:
         path = self._launch.termination_log
         recorded = (failure.read(Path(path)) if path else None) or {}
         message = f"{recorded['kind']}: {recorded['message']}" if recorded else f"exited with code {code}"
-        details = {"replica": next(iter(self._tails)), "message": message, "traceback": recorded.get("traceback", "")}
+        replica = next(iter(self._output.tails()))
+        details = {"replica": replica, "message": message, "traceback": recorded.get("traceback", "")}
         return {"failure": details, "victim": recorded.get("victim", False)}
 
     def _save_until_exit(self) -> None:
@@ -120,10 +91,8 @@ class PodReport:
     def _save(self) -> None:
         if self._is_optional and isinstance(self._root, Folder) and not self._root.path.is_dir():
             return  # The volume is not mounted here.
-        with self._lock:
-            logs = {name: tail.decode(errors="replace") for name, tail in self._tails.items()}
         ending = self._ending
-        record = json_text.dumps({"logs": logs, **ending}).encode()
+        record = json_text.dumps({"logs": self._output.tails(), **ending}).encode()
         _write(self._attempt, f"{self._launch.name}.json", record)
         if ending.get("code") and not ending["terminated"]:
             _write(self._attempt, f"{self._launch.name}.failed.json", record)
@@ -148,29 +117,15 @@ class PodReport:
             _write(self._attempt, step_log.FILE, step_log.recent_rows(steps))
 
 
-def of_pod(environment: Mapping[str, str]) -> PodReport | None:
+def of_pod(environment: Mapping[str, str], output: PodOutput) -> PodReport | None:
     """Return the report of the pod with this environment, or None if its training has no `checkpoint.to`."""
     try:
         launch = Launch.from_environment(environment)
         root = lookup.root(launch) if launch else None
     except PacelineError:
         return None  # The pod's process reports the same error.
-    return PodReport(launch, root) if launch and root else None
+    return PodReport(launch, root, output) if launch and root else None
 
 
 def _write(location: CheckpointLocation, name: str, data: bytes) -> None:
     location.write(name, lambda path: path.write_bytes(data))
-
-
-def _write_all(descriptor: int, data: bytes) -> None:
-    while data:
-        select.select([], [descriptor], [])
-        data = data[os.write(descriptor, data) :]
-
-
-def _start_without_signals(thread: threading.Thread) -> None:
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        thread.start()
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)

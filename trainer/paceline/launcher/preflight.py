@@ -149,6 +149,8 @@ def cluster_only(request: Request) -> list[str]:
             ignored.append(f"spec.runPolicy.{field_name}")
     if spec.gang is not None:
         ignored.append("spec.gang")
+    if spec.results is not None:
+        ignored.append("spec.results")
     if spec.workers.replace_stragglers is not None:
         ignored.append("spec.workers.replaceStragglers")
     servers = spec.all_reduce if spec.ring else spec.server

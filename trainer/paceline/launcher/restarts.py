@@ -281,7 +281,7 @@ class RunHistory:
 def killed(replica: Replica) -> bool:
     """Return True if the process or one of its DataLoader workers was killed, other than by the runner's shutdown."""
     code = replica.code() or 0
-    signalled = code < 0 or SIGNALLED < code <= SIGNALLED + signal.SIGRTMAX
+    signalled = code < 0 or SIGNALLED < code < SIGNALLED + signal.NSIG
     lost = replica.is_worker and code > 0 and LOADER_LOST.search(replica.failure()["message"])
     return bool(signalled or lost) and not replica.stopped_by_runner
 

@@ -1,27 +1,25 @@
 """Set up the code of `paceline submit` in a pod: `python -m paceline.launcher.submitted_code ARCHIVE SHA256`.
 
 This runs in an init container. It unpacks the archive, which is a path or an object store's URL, and installs its
-requirements.txt into a virtual environment on top of the image's packages. The supervisor then activates that.
+requirements into a virtual environment, which the supervisor then activates.
 """
 
 import hashlib
 import os
 import shutil
-import site
-import subprocess
 import sys
 import tarfile
-import venv
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from paceline.launcher import requirements
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import PacelineError, UsageError
 
 FOLDER = "/var/run/paceline/submitted"  # The mount path of the volume, which has the folders below.
 CODE = "code"
 ENVIRONMENT = "environment"
-REQUIREMENTS = "requirements.txt"
+SCRIPT_FOLDER = "PACELINE_SCRIPT_FOLDER"  # A variable with the script's folder, relative to the code.
 
 
 def main(arguments: Sequence[str], folder: Path = Path(FOLDER)) -> int:
@@ -31,8 +29,7 @@ def main(arguments: Sequence[str], folder: Path = Path(FOLDER)) -> int:
         for name in (CODE, ENVIRONMENT):  # The kubelet may run an init container again.
             shutil.rmtree(folder / name, ignore_errors=True)
         _unpack(location, sha256, folder)
-        if (folder / CODE / REQUIREMENTS).is_file():
-            _install(folder)
+        requirements.install(folder / CODE, folder / CODE / os.environ.get(SCRIPT_FOLDER, ""), folder / ENVIRONMENT)
     except (PacelineError, OSError) as error:
         print(error, file=sys.stderr)
         return 1
@@ -41,7 +38,7 @@ def main(arguments: Sequence[str], folder: Path = Path(FOLDER)) -> int:
 
 def activated(variables: Mapping[str, str], folder: Path = Path(FOLDER)) -> dict[str, str]:
     """Return the environment variables with the installed requirements first on the search paths, if there are any."""
-    packages = _packages(folder)
+    packages = requirements.packages(folder / ENVIRONMENT)
     if not os.path.isdir(packages):
         return dict(variables)
     # PYTHONPATH also reaches the image's own programs, such as torchrun, which name the image's Python.
@@ -50,13 +47,9 @@ def activated(variables: Mapping[str, str], folder: Path = Path(FOLDER)) -> dict
     return {**variables, **paths}
 
 
-def _packages(folder: Path) -> Path:
-    return folder / ENVIRONMENT / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
-
-
 def _unpack(location: str, sha256: str, folder: Path) -> None:
     download = folder / "download"
-    archive = _download(location, download) if is_in_object_store(location) else Path(location)
+    archive = _download(location, download) if is_in_object_store(location) else _joined(Path(location), download)
     with archive.open("rb") as file:
         if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
             raise UsageError(f"{location}: has changed since the training was submitted; submit it again")
@@ -67,6 +60,16 @@ def _unpack(location: str, sha256: str, folder: Path) -> None:
     download.unlink(missing_ok=True)
 
 
+def _joined(first: Path, target: Path) -> Path:
+    """Return the whole archive. One that exceeds a Secret's size continues in NAME.01, NAME.02 and so on."""
+    more = sorted(first.parent.glob(f"{first.name}.[0-9][0-9]"))
+    if not more:
+        return first
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.write_bytes(b"".join(part.read_bytes() for part in (first, *more)))
+    return target
+
+
 def _download(url: str, target: Path) -> Path:
     from paceline.checkpoint.storage.bucket import ObjectFolder
 
@@ -74,28 +77,6 @@ def _download(url: str, target: Path) -> Path:
     if not ObjectFolder(parent).download(name, target):
         raise UsageError(f"{url}: has been deleted since the training was submitted; submit it again")
     return target
-
-
-def _install(folder: Path) -> None:
-    """Install the requirements. pip sees the image's packages, so it keeps those that fit, PyTorch above all."""
-    venv.create(folder / ENVIRONMENT, symlinks=True)
-    # `system_site_packages` would miss the image's packages if they are in a virtual environment too.
-    own = [*site.getsitepackages(), *([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])]
-    (_packages(folder) / "image.pth").write_text("".join(f"import site; site.addsitedir({path!r})\n" for path in own))
-    scratch = folder / "tmp"  # The root file system may be read-only.
-    scratch.mkdir(exist_ok=True)
-    python = folder / ENVIRONMENT / "bin/python"
-    options = ["--no-cache-dir", "--disable-pip-version-check", "--no-input", "--no-warn-script-location"]
-    done = subprocess.run(
-        [python, "-P", "-m", "pip", "install", *options, "--requirement", REQUIREMENTS],
-        cwd=folder / CODE,
-        env={**os.environ, "TMPDIR": str(scratch)},
-        check=False,
-    )
-    if done.returncode:
-        raise UsageError(
-            f"pip could not install {REQUIREMENTS}: correct it, or set PIP_INDEX_URL to an index that pods can reach"
-        )
 
 
 if __name__ == "__main__":

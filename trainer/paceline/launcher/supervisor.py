@@ -3,7 +3,8 @@
 The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
 the code of the first process that fails. It kills a process that stays stopped if the training can recover from that.
 With local steps, the processes form one learner: if one is lost, the others have nothing to save and are killed.
-With `checkpoint.to`, it also saves the processes' last log lines and the training's report there.
+With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
+`spec.results`, it saves their results once they have succeeded.
 """
 
 import ctypes
@@ -21,16 +22,18 @@ from typing import TYPE_CHECKING
 
 from paceline import startup
 from paceline.launcher import submitted_code
+from paceline.launcher.pod_output import PodOutput
 from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, command_pid
 from paceline.telemetry import failure
 from paceline_core import command_variables
 from paceline_core.errors import LaunchError, ProcessStopped
-from paceline_core.launch import PREFIX, SUPERVISOR, local_environments
+from paceline_core.launch import PREFIX, SUPERVISOR, Launch, Role, local_environments
 from paceline_core.spec import TrainingSpec
 from paceline_core.timeouts import Timeouts
 
 if TYPE_CHECKING:
     from paceline.launcher.pod_report import PodReport
+    from paceline.launcher.pod_results import PodResults
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
@@ -72,9 +75,11 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
     awaited = set[int]()
     received: list[int] = []
     _adopt_orphans()
-    report = _report(os.environ)
+    output = PodOutput()
+    report = _report(os.environ, output)
+    results = _results(os.environ)
     inherited = startup.environment(submitted_code.activated(os.environ)) | (report.variables if report else {})
-    pipe = subprocess.PIPE if report and not os.isatty(1) else None  # A script with a terminal keeps it.
+    pipe = subprocess.PIPE if (report or results) and not os.isatty(1) else None  # A script with a terminal keeps it.
 
     def forward(number: int, _: object) -> None:
         received.append(number)
@@ -90,8 +95,10 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
             words = command_variables.for_process(command, variables)
             child = subprocess.Popen(words, env=variables, stdout=pipe, stderr=pipe)
             children[child.pid] = child
-            if report:
-                report.capture(int(variables[PREFIX + "ORDINAL"]), child.stdout, child.stderr)
+            if report or results:
+                output.capture(
+                    f"{variables[PREFIX + 'ROLE']}-{variables[PREFIX + 'ORDINAL']}", child.stdout, child.stderr
+                )
             for early in tuple(received):  # Forward the signals that arrived while the child was starting.
                 _send_signal([child.pid], early)
     except OSError as error:
@@ -105,18 +112,33 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
         code = _wait(children, awaited)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
+    output.drain()
+    if results and code == 0:
+        code = results.save()
     if report:
         report.close(code, terminated=signal.SIGTERM in received)
+    if results:
+        results.hold(lambda: signal.SIGTERM in received)
     return code
 
 
-def _report(environment: Mapping[str, str]) -> "PodReport | None":
+def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | None":
     """Return the pod's saved report, or None if the training has no `checkpoint.to`."""
     if not (json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}).get("to"):
         return None
     from paceline.launcher import pod_report
 
-    return pod_report.of_pod(environment)
+    return pod_report.of_pod(environment, output)
+
+
+def _results(environment: Mapping[str, str]) -> "PodResults | None":
+    """Return the pod's results, or None if it has none to keep."""
+    launch = Launch.from_environment(environment) if PREFIX + "RESULTS" in environment else None
+    if launch is None or launch.results is None or launch.role is Role.COORDINATOR:
+        return None
+    from paceline.launcher.pod_results import PodResults
+
+    return PodResults(launch, launch.results, Path.cwd())
 
 
 def _watch_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:

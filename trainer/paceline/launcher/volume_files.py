@@ -1,31 +1,36 @@
-"""Copy files to and from a volume, in a temporary pod: `python -m paceline.launcher.volume_files COMMAND ...`.
+"""The client's commands on a storage location: `python -m paceline.launcher.volume_files COMMAND LOCATION ...`.
 
-`put PATH SHA256` stores standard input. `report FOLDER` writes a training's saved report to standard output, as a tar.
+For a volume, the client runs them in a pod that mounts it. For an object store, it calls `run` itself.
 """
 
 import hashlib
 import io
+import json
 import os
 import secrets
 import shutil
 import sys
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.checkpoint_folder import step_of
+from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.launcher import result_files
 from paceline.reports.sources import saved_reports
+from paceline_core import results_policy
 from paceline_core.errors import PacelineError, UsageError
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command and return its exit code."""
+    """Run the command with the standard streams, and return its exit code."""
     try:
-        if arguments[0] == "put":
-            _put(Path(arguments[1]), arguments[2])
-        else:
-            _report(arguments[1])
+        sys.stdout.buffer.writelines(run(arguments, sys.stdin.buffer))
     except PermissionError as error:
-        print(f"{error.strerror} for user {os.getuid()}; set fsGroup in the pods' securityContext", file=sys.stderr)
+        print(f"{error.strerror}: use the same runAsUser as the training, or set fsGroup", file=sys.stderr)
         return 1
     except (PacelineError, OSError) as error:
         print(error, file=sys.stderr)
@@ -33,12 +38,38 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _put(path: Path, sha256: str) -> None:
+def run(arguments: Sequence[str], source: BinaryIO) -> Iterator[bytes]:
+    """Run a command with `source` as its input, and yield its output."""
+    match arguments:
+        case ["put", path, sha256]:
+            _put(Path(path), sha256, source)
+        case ["report", training]:
+            yield _report(training)
+        case ["newest-checkpoint", training]:
+            location = lookup.place_of(training).at_once()
+            location.check_usable()
+            yield json.dumps(next((step_of(each.name) for each in location.complete()), None)).encode()
+        case ["remove-checkpoints", training]:
+            _remove_checkpoints(lookup.place_of(training))
+        case ["find-results", training, *uid]:
+            yield result_files.find(training, *uid).model_dump_json().encode()
+        case ["read-index", results, pod]:
+            index = result_files.read_index(results, pod)
+            yield b"" if index is None else index.model_dump_json().encode()
+        case ["read-results", results]:
+            yield from _results(results, json.load(source))
+        case ["release", results, pod]:
+            Path(results, result_files.index_name(pod)).unlink(missing_ok=True)
+        case _:
+            raise UsageError(f"the image's Paceline has no command {arguments[0]}; rebuild the image")
+
+
+def _put(path: Path, sha256: str, source: BinaryIO) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{secrets.token_hex(8)}")
     try:
         with temporary.open("w+b") as file:
-            shutil.copyfileobj(sys.stdin.buffer, file)
+            shutil.copyfileobj(source, file)
             file.seek(0)
             if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
                 raise UsageError("the upload was interrupted; try again")
@@ -48,12 +79,32 @@ def _put(path: Path, sha256: str) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def _report(folder: str) -> None:
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|") as tar:
-        for name, data in saved_reports.read(folder).items():
+def _report(training: str) -> bytes:
+    """Return a training's saved report as a tar."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for name, data in saved_reports.read(training).items():
             member = tarfile.TarInfo(name)
             member.size = len(data)
             tar.addfile(member, io.BytesIO(data))
+    return archive.getvalue()
+
+
+def _remove_checkpoints(training: CheckpointLocation) -> None:
+    for checkpoint in reversed(training.complete()):  # Oldest first, so that an interruption leaves the newest.
+        checkpoint.begin()
+    lookup.discard_unfinished(training)
+
+
+def _results(location: str, sizes: dict[str, int]) -> Iterator[bytes]:
+    """Yield the files with these paths and sizes, one after another."""
+    held_indexes = [] if results_policy.is_stored(location) else list(Path(location).glob("*.json"))
+    for path, size in sizes.items():
+        for piece in result_files.contents(location, path, size):
+            for index in held_indexes:  # This keeps the pod waiting.
+                with suppress(OSError):
+                    os.utime(index)
+            yield piece
 
 
 if __name__ == "__main__":

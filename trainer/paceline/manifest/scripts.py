@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import yaml
 
 from paceline.version import __version__
 from paceline_core import modes, validation
+from paceline_core.errors import SpecError
 from paceline_core.pod_template import TRAINER_CONTAINER
 from paceline_core.spec import API_VERSION, KIND, MEMBERS, SERVERS_FIELD, is_ring
 
@@ -18,6 +20,8 @@ IMAGE_VARIABLE = "PACELINE_IMAGE"
 GPU = "nvidia.com/gpu"
 LONGEST_NAME = 48
 DEFAULT_WORKERS = 2
+CHECKPOINT_SECONDS = 600  # Between checkpoints, with storage but without an interval.
+LEAST_MEMORY = 4 << 20  # Bytes. No container starts with less.
 # A ring also runs scripts that use torch.distributed themselves.
 DEFAULT_STRATEGY = modes.names(lambda mode: mode.ring)[0]
 
@@ -60,6 +64,11 @@ class Script:
 
     def manifest(self) -> dict[str, Any]:
         """Return a DistributedTraining that is named after the script. Raises SpecError."""
+        if (match := re.fullmatch(r"([0-9]*\.?[0-9]+)m?", str(self.memory))) and float(match[1]) < LEAST_MEMORY:
+            units = f"{match[1]}Gi or {match[1]}Mi"
+            raise SpecError(
+                [f"--memory {self.memory} counts bytes, and is too little to start; give a unit, as in {units}"]
+            )
         in_ring = modes.mode(self.strategy).ring
         spec: dict[str, Any] = {"topology": next(str(name) for name in MEMBERS if is_ring(name) == in_ring)}
         if not in_ring:
@@ -91,6 +100,22 @@ class Script:
             container["resources"] = {"limits": limits}
         tolerations = [{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}]
         return {"containers": [container], **({"tolerations": tolerations} if self.gpus else {})}
+
+
+def add_checkpoints(document: dict[str, Any], to: str | None, every: int | timedelta | None) -> None:
+    """Make a manifest save checkpoints to this location, or after this many steps or this time. 0 turns them off.
+
+    The manifest's own location is kept. Without an interval, a script that cannot have checkpoints trains without them.
+    """
+    spec = document["spec"]
+    own = dict(spec.pop("checkpoint", None) or {})
+    if every is not None:
+        interval = {"everySteps": every} if isinstance(every, int) else {"everySeconds": every.total_seconds()}
+        own = {name: value for name, value in own.items() if not name.startswith("every")} | interval if every else {}
+    elif to is not None and not own:
+        own = {"everySeconds": CHECKPOINT_SECONDS, "optional": True}
+    if own:
+        spec["checkpoint"] = own | ({"to": to} if to is not None and not own.get("to") else {})
 
 
 def to_yaml(document: Mapping[str, Any]) -> str:

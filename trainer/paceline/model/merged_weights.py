@@ -19,7 +19,7 @@ from safetensors import TensorSpec, serialize_file
 from paceline.files import private_writing
 from paceline.files.safetensors_errors import as_os_errors
 from paceline.model.signature import Signature, TensorInfo
-from paceline.model.weight_files import FILE, file, shard_file, signature_file
+from paceline.model.weight_files import FILE, WHOLE, file, shard_file, signature_file
 
 PLAIN = ("float16", "float32", "float64", "complex64")  # NumPy uses the same names for these dtypes.
 READ_BYTES = 1 << 20  # Per read.
@@ -65,7 +65,7 @@ def merge(folder: Path) -> tuple[str, str | None]:
             _save(state_dict, folder / file(model))
         for part in folder.glob(shard_file("*")):
             part.unlink()
-    written = [folder / FILE, *sorted(folder.glob("weights-[0-9]*.safetensors"))]
+    written = [path for pattern in WHOLE for path in sorted(folder.glob(pattern))]
     return _digest(written), non_finite
 
 

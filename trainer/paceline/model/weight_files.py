@@ -4,6 +4,7 @@ The script's first model is in weights.safetensors. A second one, as in a GAN, i
 """
 
 FILE = "weights.safetensors"
+WHOLE: tuple[str, ...] = (FILE, "weights-[0-9]*.safetensors")  # Patterns for the files of all models.
 
 
 def file(model: int) -> str:
@@ -23,3 +24,8 @@ def shard_file(ordinal: int | str, pair: int = 0) -> str:
     first element. Other tensors keep their names.
     """
     return f"weights-ps-{ordinal}{f'.{pair}' if pair else ''}.safetensors"
+
+
+def of_server(ordinal: int) -> tuple[str, ...]:
+    """Return the patterns of the files that a server writes."""
+    return f"weights-ps-{ordinal}.*", *(["signature*.json"] if ordinal == 0 else [])

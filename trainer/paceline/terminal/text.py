@@ -1,5 +1,6 @@
 """Sanitize untrusted text for display, because a terminal obeys control characters from any source."""
 
+import re
 import shlex
 import shutil
 import sys
@@ -7,6 +8,9 @@ from pathlib import Path
 
 LONGEST = 500  # Characters shown per text.
 NAME = "paceline"
+COLOUR = re.compile(r"(\x1b\[[0-9;]{0,40}m)")
+CURSOR = re.compile(r"\x1b\[[0-9;?]{0,40}[A-Za-ln-z]")  # Nested progress bars move the cursor and erase lines.
+RESET = "\x1b[0m"
 
 
 def own_command() -> str:
@@ -28,3 +32,19 @@ def printable_lines(text: str, most: int, longest: int = LONGEST) -> str:
     """Return the last `most` lines, sanitized. A line redrawn with carriage returns keeps only its final version."""
     lines = (line.rstrip("\r").rpartition("\r")[2] for line in text.rstrip("\n").split("\n")[-most:])
     return "\n".join(printable(line.replace("\t", "    "), longest) for line in lines)
+
+
+def printable_log_line(line: str, longest: int) -> str:
+    """Return the final state of a log line, sanitized, but with its colours. They end with the line."""
+    drawn = CURSOR.sub("", line).rstrip("\r").rpartition("\r")[2].replace("\t", "    ")
+    parts = COLOUR.split(drawn[:longest])
+    text = "".join(part if COLOUR.fullmatch(part) else printable(part, longest) for part in parts)
+    return text + RESET if len(parts) > 1 else text
+
+
+def size_text(nbytes: int) -> str:
+    """Return a size such as 1.5 MB."""
+    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if nbytes >= factor:
+            return f"{round(nbytes / factor, 1):g} {unit}"
+    return f"{nbytes} bytes"

@@ -578,6 +578,7 @@ def test_diverged_grad_scaler_scale_is_caught(tmp_path: Path) -> None:
     assert together(work, tmp_path) == [OTHER_SETTINGS] * 2
 
 
+@pytest.mark.filterwarnings("ignore:Converting a tensor with requires_grad")  # PyTorch 2.8's LBFGS does that itself.
 @pytest.mark.parametrize("search", [None, "strong_wolfe"])
 def test_lbfgs_sees_the_mean_loss(search: str | None, tmp_path: Path) -> None:
     def work(worker: Worker) -> list[torch.Tensor]:

@@ -1,6 +1,7 @@
 """A ring worker's duties besides the reduction: measure steps, help diagnose a broken ring, save weights and leave."""
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -139,14 +140,13 @@ class RingMember:
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
         """Write the final weights."""
-        if not self.launch.output:
+        folder = self.launch.output or self.launch.weights
+        if not folder:
             return
         for index, model in enumerate(models):
             state: Mapping[str, object] = uncompiled(model).state_dict()
             tensors = {k: v for k, v in state.items() if isinstance(v, torch.Tensor)}
-            retry_on_full_disk(
-                partial(weights.save, tensors, Path(self.launch.output, weight_files.file(index))), lambda: False
-            )
+            retry_on_full_disk(partial(weights.save, tensors, Path(folder, weight_files.file(index))), lambda: False)
             trained = {name for name, _ in uncompiled(model).named_parameters(remove_duplicate=False)}
             name = weights.first_not_finite(
                 ((n, t) for n, t in tensors.items() if n in trained),
@@ -203,5 +203,5 @@ class RingMember:
 def meet(launch: Launch, store: RendezvousStore, native: bool = False) -> None:
     """Wait until every worker has reached the coordinator. Raises PeerLost."""
     if launch.servers[0].startswith("127.0.0.1:"):
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     store.meet(native)

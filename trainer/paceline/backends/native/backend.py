@@ -30,12 +30,16 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
-from paceline_core.launch import Slowed
+from paceline_core.launch import NEWEST, Slowed
 from paceline_core.spec import Gradients
 
 SAVES_ITSELF = (
     "spec.checkpoint and --resume cannot save or restore a model that torch.distributed trains, as with DDP or FSDP; "
     "the script must save and resume by itself, so remove them"
+)
+HAS_NO_CHECKPOINTS = (
+    "Paceline saves no checkpoints of a model that torch.distributed trains, as with DDP or FSDP; after a restart, the "
+    "script must resume by itself"
 )
 ENCODES_ITSELF = (
     "spec.gradients.encoding does not apply to gradients that torch.distributed sends, as with DDP or FSDP; remove it "
@@ -155,7 +159,10 @@ class NativeBackend(Backend):
         self, model: torch.nn.Module | None, parameters: Sequence[torch.Tensor], signature: Signature
     ) -> RingMember:
         """Join the ring and start measuring. A script that never steps does so only when it ends."""
-        if self.launch.spec.checkpoint is not None or self.launch.resume is not None:
+        policy = self.launch.spec.checkpoint
+        if policy is not None and policy.optional and self.launch.resume in (None, NEWEST):
+            self._warn_on_one_worker("no-checkpoints", HAS_NO_CHECKPOINTS)
+        elif policy is not None or self.launch.resume is not None:
             raise UsageError(SAVES_ITSELF)
         if self.launch.spec.gradients.encoding is not Encoding.FLOAT32:
             raise UsageError(ENCODES_ITSELF)

@@ -366,12 +366,15 @@ class ParameterService(ServerShell):
             self.replication.close()
         if self.termination:
             self.followers.allow_exit()
+        # Only a finished training's weights are a result.
+        is_interrupted = self.termination and len(self.membership.left) < self.launch.world_size
+        folder = self.launch.output or (None if is_interrupted else self.launch.weights)
         for group, executor in sorted(self.executors.items()):
             if executor.failure is None:
                 executor.stop()
-            if self.launch.output and executor.has_parameters:
+            if folder and executor.has_parameters:
                 try:
-                    self._write_weights(group, executor, Path(self.launch.output))
+                    self._write_weights(group, executor, Path(folder))
                 except OSError as error:  # A checkpoint in progress must still be written.
                     self.membership.fail(error)
 

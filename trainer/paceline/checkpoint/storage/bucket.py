@@ -112,12 +112,19 @@ class ObjectFolder:
 
     def download(self, name: str, path: Path) -> bool:
         """Download an object to a file. Return False if it does not exist."""
-        bucket = self._bucket()
-        size = bucket.size(self._key(name))
+        size = self.size(name)
         if size is not None:
             with path.open("wb") as target:
-                target.writelines(bucket.pieces(self._key(name), size))
+                target.writelines(self.pieces(name, size))
         return size is not None
+
+    def size(self, name: str) -> int | None:
+        """Return an object's size, or None if it does not exist."""
+        return self._bucket().size(self._key(name))
+
+    def pieces(self, name: str, size: int) -> Iterator[bytes]:
+        """Yield an object's bytes in pieces. Raises FileNotFoundError if it is gone."""
+        return self._bucket().pieces(self._key(name), size)
 
     def read(self, name: str, most: int) -> bytes | None:
         """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""

@@ -59,15 +59,15 @@ def read(location: str) -> dict[str, bytes]:
     location = location.rstrip("/")
     try:
         if not ATTEMPT.fullmatch(location.rpartition("/")[2]):
-            latest = (_file(f"{location}/{FOLDER}", LATEST) or b"").decode(errors="replace")
+            latest = (read_file(f"{location}/{FOLDER}", LATEST) or b"").decode(errors="replace")
             if not ATTEMPT.fullmatch(latest):
                 raise _none_in(location)
             location = f"{location}/{FOLDER}/{latest}"
-        files = {name: data for name in SHARED_FILES if (data := _file(location, name)) is not None}
+        files = {name: data for name in SHARED_FILES if (data := read_file(location, name)) is not None}
         if MANIFEST not in files:
             raise _none_in(location)
         names = [f"{pod}{kind}.json" for pod in _pods(_training(files).spec) for kind in ("", ".failed")]
-        return files | {name: data for name in names if (data := _file(location, name)) is not None}
+        return files | {name: data for name in names if (data := read_file(location, name)) is not None}
     except (StoreRefused, StoreUnreachable) as error:
         raise SpecError([str(error)]) from None
 
@@ -137,7 +137,8 @@ def _record(data: bytes, pod: str) -> PodRecord:
         raise SpecError([f"{pod}.json: is corrupt; remove it from the saved report"]) from None
 
 
-def _file(location: str, name: str) -> bytes | None:
+def read_file(location: str, name: str) -> bytes | None:
+    """Return a small file in a folder or an object store, or None if it is missing. Raises SpecError."""
     if not is_in_object_store(location):
         return bounded_reading.whole(Path(location), name, MAX_BYTES)
     from paceline.checkpoint.storage.bucket import ObjectFolder

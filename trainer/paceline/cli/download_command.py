@@ -1,0 +1,71 @@
+"""`paceline download`: fetch a training's results, with a progress bar."""
+
+import argparse
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
+from paceline.client import Client, Downloaded, pod_settings
+from paceline.client.download import OnProgress
+from paceline.client.results import Stored, Target
+from paceline.client.storage import Location
+from paceline.terminal import slow_work, standard_streams
+from paceline.terminal.text import printable, size_text
+
+LINE_SECONDS = 10.0  # Between progress lines, without a terminal.
+LONGEST = 2000  # Characters shown per line.
+
+
+def download(options: argparse.Namespace) -> int:
+    """Download the results of a training, or those in a training's folder of its storage."""
+    name = options.name
+    with progress_bar() as on_progress, slow_work.announce(f"waiting for the results of {name}", standard_streams.say):
+        if "://" in name:
+            url = pod_settings.check_storage_url(name, "download")
+            api = Client(options.namespace, options.context).api if url.startswith(pod_settings.VOLUME_SCHEME) else None
+            target = Target(options.output, options.overwrite, on_progress)
+            downloaded = Stored(Location.of_url(url)).download(api, target)
+        else:
+            client = Client(options.namespace, options.context)
+            downloaded = client.download(name, options.output, overwrite=options.overwrite, on_progress=on_progress)
+    print(printable(summary(downloaded), LONGEST))
+    return 0
+
+
+def summary(downloaded: Downloaded) -> str:
+    """Return the line that tells where the results are."""
+    count = len(downloaded.files)
+    if not count:
+        return "there are no results: the script wrote no files and no whole model, or the image's Paceline is too old"
+    size = size_text(sum(path.stat().st_size for path in downloaded.files))
+    return f"{downloaded.folder}: {count:,} file{'s' * (count != 1)} ({size})"
+
+
+@contextmanager
+def progress_bar() -> Iterator[OnProgress]:
+    """Yield a callback that shows a download's progress on standard error: a bar on a terminal, or else lines."""
+    columns = ("downloading", BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    bar = Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False, redirect_stderr=False)
+    task = bar.add_task("")
+    is_terminal = sys.stderr.isatty()
+    shown_at: float | None = None
+
+    def show(received: int, needed: int) -> None:
+        nonlocal shown_at
+        shown_at = shown_at or time.monotonic()
+        if is_terminal:
+            bar.update(task, completed=received, total=needed)
+            (bar.start if received < needed else bar.stop)()
+        elif time.monotonic() - shown_at > LINE_SECONDS:
+            standard_streams.say(f"downloaded {size_text(received)} of {size_text(needed)}")
+            shown_at = time.monotonic()
+
+    try:
+        yield show
+    finally:
+        if is_terminal:
+            bar.stop()

@@ -1,0 +1,189 @@
+"""Create a submitted training: check all that can be checked, upload what it needs, and only then replace another."""
+
+import base64
+import json
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from copy import deepcopy
+
+from paceline.client import code_delivery, code_upload, pod_settings, results, storage
+from paceline.client.api import TRAININGS, Api, Object
+from paceline.client.kubectl import KubectlError
+from paceline.client.storage import Location, Storage
+from paceline.client.submission import Submission
+from paceline.client.training_info import SUBMITTER, TrainingInfo
+from paceline_core.checkpoint_policy import Resume
+from paceline_core.errors import SpecError
+from paceline_core.spec import API_VERSION, KIND
+
+CODE_FOLDER = "code"  # In the training's folder of its storage.
+NOTHING_KEPT = (
+    "warning: nothing that this training writes will be kept; add --storage pvc://CLAIM or s3://BUCKET, or --follow"
+)
+NAMES = {"secrets": "Secret", "persistentvolumeclaims": "volume claim", "serviceaccounts": "service account"}
+
+
+class Creation:
+    """The creation of one training. `say` receives warnings and notices for the user."""
+
+    def __init__(self, api: Api, submission: Submission, say: Callable[[str], object]) -> None:
+        self._api = api
+        self._submission = submission
+        self._say = say
+        self._name = submission.name
+        self._document = deepcopy(submission.manifest)
+        self._secrets: dict[str, dict[str, bytes]] = {}
+        self._warnings = submission.warnings()
+        self._stack = ExitStack()
+        self._opened: dict[str, Storage] = {}
+
+    def run(self, code_store: str | None, replace: bool, fresh: bool, delete: Callable[[str], object]) -> None:
+        """Create the training. `delete` removes the one that it replaces, and waits for that. Raises SpecError."""
+        with self._stack:
+            upload = self._add_code_and_secrets(code_store)
+            existing = self._check_manifest(replace)
+            self._check_references()
+            self._settle_checkpoints(existing, fresh)
+            upload()
+            if not self._keeps_anything():
+                self._warnings.append(NOTHING_KEPT)
+            for warning in self._warnings:
+                self._say(warning)
+            with ExitStack() as undo:
+                for name, data in self._secrets.items():
+                    self._api.create("secrets", _secret(name, data))
+                    undo.callback(self._delete_secret, name)
+                if existing is not None:
+                    self._say(f"replacing {existing.description}")
+                    delete(self._name)
+                if fresh and (checkpoints := self._checkpoints()) is not None:
+                    self._open(checkpoints).run("remove-checkpoints")
+                self._stack.close()  # A volume that one node mounts at a time must be free for the training.
+                created = TrainingInfo(self._api.create(TRAININGS, self._document))
+                undo.pop_all()
+        self._adopt(created)
+
+    def _add_code_and_secrets(self, code_store: str | None) -> Callable[[], None]:
+        """Complete the manifest, and return the function that uploads the code to its store."""
+        submission = self._submission
+        suffix = secrets.token_hex(4)  # The Secrets of an earlier training with this name may still exist.
+        upload: Callable[[], None] = lambda: None  # noqa: E731
+        if submission.code is None and code_store is not None:
+            raise SpecError(["--code-store has no code to store; also give --code"])
+        if submission.code is not None:
+            url = pod_settings.check_storage_url(code_store, "--code-store") if code_store else self._own_folder()
+            code = self._stack.enter_context(code_upload.packed(submission.code, url is not None))
+            if url is None:
+                archive, self._secrets = code.in_secrets(f"{self._name}-code-{suffix}")
+            else:
+                folder = "" if code_store else CODE_FOLDER
+                archive = code.in_store(f"{url}/{folder}".rstrip("/"))
+                upload = lambda: code.upload(self._open(Location.of_url(url, submission.manifest)), folder)  # noqa: E731
+            self._document = code_delivery.with_code(self._document, archive)
+        variables = f"{self._name}-env-{suffix}"
+        if data := pod_settings.move_to_secret(self._document, submission.private_variables, variables):
+            self._secrets[variables] = data
+        metadata = self._document["metadata"]
+        metadata["annotations"] = (metadata.get("annotations") or {}) | {SUBMITTER: self._api.user()}
+        return upload
+
+    def _check_manifest(self, replace: bool) -> TrainingInfo | None:
+        """Have the API server check the training. Return the existing one that it replaces, or None."""
+        spec = self._document["spec"]
+        if not pod_settings.trainer_of(self._document).get("image"):
+            raise SpecError([f"{self._name}: its workers have no image; set one in the manifest, or with --image"])
+        if spec.get("results") == {} and not self._api.may_exec():
+            del spec["results"]
+            self._warnings.append("warning: the results cannot come back, because you may not run commands in pods")
+        try:
+            self._api.create(TRAININGS, self._document, dry_run=True)
+        except KubectlError as error:
+            if 'unknown field "spec.results"' in str(error):
+                if spec.pop("results"):
+                    raise SpecError(["the cluster's Paceline is too old to keep results; upgrade its chart"]) from None
+                self._warnings.append("warning: the results cannot come back until the cluster's Paceline is upgraded")
+                return self._check_manifest(replace)
+            if error.reason != "AlreadyExists":
+                raise
+        else:
+            return None
+        resource = self._api.get(TRAININGS, self._name)
+        existing = None if resource is None else TrainingInfo(resource)
+        if existing is not None and not replace:
+            taken = f"a training named {self._name} already exists in namespace {self._api.namespace}"
+            raise SpecError([f"{taken} ({existing.summary}): choose another --name, or delete it first with --replace"])
+        return existing
+
+    def _check_references(self) -> None:
+        """Raise SpecError if an object that an option names does not exist."""
+        storage_url = self._submission.storage or ""
+        for kind, name in self._submission.references:
+            found = self._api.get(kind, name)
+            if found is None:
+                where = f"there is no {NAMES[kind]} {name} in namespace {self._api.namespace}"
+                raise SpecError([f"{where}; create it, or name another"])
+            is_storage = f"{storage_url}/".startswith(f"{pod_settings.VOLUME_SCHEME}{name}/")
+            if is_storage and kind != "secrets" and "ReadWriteMany" not in found.get("spec", {}).get("accessModes", ()):
+                self._warnings.append(f"warning: {name} is not ReadWriteMany, so all pods must fit on one node")
+
+    def _settle_checkpoints(self, existing: TrainingInfo | None, fresh: bool) -> None:
+        """Raise SpecError if the training would find earlier checkpoints, and nobody has said what to do with them."""
+        policy = self._document["spec"].get("checkpoint") or {}
+        is_settled = fresh or not policy.get("to") or policy.get("resume") == Resume.AUTO
+        choice = "pass --resume to continue from there, or --fresh to delete its checkpoints and start over"
+        earlier = (existing.resource["spec"].get("checkpoint") or {}).get("to") if existing else None
+        is_shared = existing is not None and earlier == policy.get("to") and bool(existing.status.get("step"))
+        if existing is not None and is_shared and not is_settled and existing.phase == "Running":
+            raise SpecError([f"{existing.description} saves a checkpoint when it is replaced: {choice}"])
+        if (url := self._own_folder()) is not None:  # This also checks that the storage is usable.
+            self._open(Location.of_url(url, self._submission.manifest)).run("newest-checkpoint")
+        if not (fresh or (not is_settled and (url or is_shared))):
+            return
+        try:
+            location = self._checkpoints()
+            step = json.loads(self._open(location).run("newest-checkpoint")) if location else None
+        except SpecError as error:
+            if fresh:
+                raise
+            self._warnings.append(f"warning: the training fails if it finds earlier checkpoints ({error})")
+            return
+        if location is not None and step is not None and not fresh:
+            owner = f" of {existing.description}" if existing else ""
+            raise SpecError([f"{location.url} has a checkpoint{owner} at step {step}: {choice}"])
+
+    def _keeps_anything(self) -> bool:
+        spec = self._document["spec"]
+        return "results" in spec or bool((spec.get("checkpoint") or {}).get("to"))
+
+    def _own_folder(self) -> str | None:
+        """Return the URL of the training's folder in the storage of --storage."""
+        return self._submission.storage and f"{self._submission.storage}/{self._name}"
+
+    def _checkpoints(self) -> Location | None:
+        to = (self._document["spec"].get("checkpoint") or {}).get("to")
+        return Location.of_folder(self._document, f"{to.rstrip('/')}/{self._name}") if to else None
+
+    def _open(self, location: Location) -> Storage:
+        if location.url not in self._opened:
+            self._opened[location.url] = self._stack.enter_context(storage.opened(self._api, location, writes=True))
+        return self._opened[location.url]
+
+    def _delete_secret(self, name: str) -> None:
+        with suppress(SpecError):
+            self._api.delete("secrets", name)
+
+    def _adopt(self, created: TrainingInfo) -> None:
+        """Make the Secrets go with the training, and its results findable after it."""
+        owner = {"apiVersion": API_VERSION, "kind": KIND, "name": self._name, "uid": created.uid}
+        for name in self._secrets:
+            self._api.patch("secrets", name, {"metadata": {"ownerReferences": [owner]}})
+        try:
+            results.record(self._api, created)
+        except SpecError as error:
+            self._say(f"warning: once {self._name} is deleted, `paceline download` needs its storage's URL ({error})")
+
+
+def _secret(name: str, data: Mapping[str, bytes]) -> Object:
+    encoded = {key: base64.b64encode(value).decode() for key, value in data.items()}
+    return {"metadata": {"name": name, "labels": results.LABELS}, "immutable": True, "data": encoded}

@@ -1,0 +1,71 @@
+"""A training as the client sees it."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from paceline.client.api import Object
+from paceline.client.cluster_training import ENDED
+
+SUBMITTER = "paceline.dev/submitted-by"  # An annotation.
+
+
+@dataclass(frozen=True)
+class TrainingInfo:
+    """A training as the API server had it at one moment. `resource` is the whole object."""
+
+    resource: Object
+
+    @property
+    def name(self) -> str:
+        """Return the training's name."""
+        return str(self.resource["metadata"]["name"])
+
+    @property
+    def uid(self) -> str:
+        """Return its UID, which tells it from other trainings with the same name."""
+        return str(self.resource["metadata"].get("uid", ""))
+
+    @property
+    def created(self) -> datetime:
+        """Return the time of its creation."""
+        return datetime.fromisoformat(self.resource["metadata"]["creationTimestamp"])
+
+    @property
+    def status(self) -> dict[str, Any]:
+        """Return its status, which is empty until the operator has seen it."""
+        return self.resource.get("status") or {}
+
+    @property
+    def phase(self) -> str:
+        """Return its phase, such as Pending, Running, Succeeded or Failed."""
+        return str(self.status.get("phase", "Pending"))
+
+    @property
+    def message(self) -> str:
+        """Return the operator's explanation of the phase."""
+        return str(self.status.get("message", "no operator has seen it yet"))
+
+    @property
+    def has_ended(self) -> bool:
+        """Return True if it has succeeded or failed."""
+        return self.phase in ENDED
+
+    @property
+    def failed_replica(self) -> str | None:
+        """Return the pod whose failure ended the training, such as worker-3, or None."""
+        failures = self.status.get("failures", []) if self.phase == "Failed" else []
+        # Of the failures that were recorded together, the first is the root cause.
+        return next((str(each["replica"]) for each in failures if each["time"] == failures[-1]["time"]), None)
+
+    @property
+    def summary(self) -> str:
+        """Return who submitted it and whether it runs, such as "submitted by alice, Running at step 90"."""
+        submitter = (self.resource["metadata"].get("annotations") or {}).get(SUBMITTER, "an unknown user")
+        step = f" at step {self.status['step']}" if self.status.get("step") else ""
+        return f"submitted by {submitter}, {self.phase}{step}"
+
+    @property
+    def description(self) -> str:
+        """Return its name with its summary."""
+        return f"{self.name} ({self.summary})"
