@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch.distributed import ReduceOp
+from torch.distributed import AllreduceOptions, ReduceOp
 from torch.distributed.distributed_c10d import PrefixStore
 
 from paceline._torch.device import GLOO, collective_backend
@@ -132,7 +132,10 @@ class _Gradients(RingGroup):
 
     def allreduce(self, tensors: list[torch.Tensor], *how: Any) -> Any:
         """Start reducing tensors over all processes."""
-        return super().allreduce(tensors, *(how or (ReduceOp.SUM,)), self.limit)
+        options = AllreduceOptions()  # PyTorch 2.8 takes a timeout in no other form.
+        options.reduceOp = how[0] if how else ReduceOp.SUM
+        options.timeout = self.limit
+        return super().allreduce(tensors, options)
 
 
 class LearnerGradients:
