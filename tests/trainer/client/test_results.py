@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from paceline.client.download import STAGING, Download
+from paceline.client.held_results import HeldResults
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location, Storage
-from paceline.launcher.pod_results import PodResults
+from paceline.client.training_info import TrainingInfo
+from paceline.launcher.pod_results import WAITING, PodResults
 from paceline.launcher.result_files import Index
 from paceline.manifest.scripts import Script
 from paceline_core import results_policy, validation
@@ -39,6 +41,7 @@ def run_pod(tmp_path):
     def run(ordinal, files, weights=None, location="storage/train/results/0a"):
         folder = tmp_path / f"pod-{ordinal}"
         write(folder / "code", {"train.py": "", "config.json": "before"})
+        write(folder / "weights", {"weights-1.safetensors": "of an earlier training"})
         own = {"weights": str(folder / "weights"), "termination_log": str(tmp_path / "termination")}
         results = PodResults(
             replace(launch(Role.WORKER, ordinal), spec=SPEC, **own), str(tmp_path / location), folder / "code"
@@ -57,7 +60,7 @@ def download(tmp_path, overwrite=False):
 
 def test_download_merges_what_the_workers_wrote(run_pod, tmp_path):
     first = {"config.json": "changed", "out/0": "shard", "same": "x", "log": "zero", "weights.safetensors": "own"}
-    skipped = {"__pycache__/a.pyc": "", ".cache/token": "", "line\nbreak": ""}
+    skipped = {"__pycache__/a.pyc": "", ".cache/token": "", "line\nbreak": "", ".netrc": ""}
     assert run_pod(0, first | skipped, {"weights.safetensors": "final", "trace.json": ""}).save() == 0
     assert run_pod(1, {"out/1": "shard", "same": "x", "log": "one", "empty": ""}).save() == 0
     others = {"out/1": "shard", "worker-1/log": "one", "empty": "", "paceline/weights.safetensors": "final"}
@@ -111,6 +114,19 @@ def test_damaged_results_are_named(saved, tmp_path, name, text, cause, is_writte
     with pytest.raises(SpecError, match=cause):
         download(tmp_path)
     assert (tmp_path / "target/out/model").exists() is is_written
+
+
+def test_interrupted_script_saves_nothing_even_if_it_exits_with_0(run_pod, tmp_path):
+    assert run_pod(0, {"model": "half trained"}).save(was_terminated=True) == 143
+    assert not (tmp_path / "storage").exists()
+
+
+def test_follow_says_if_a_waiting_pod_ended_before_it_was_fetched(tmp_path):
+    held = HeldResults(None, TrainingInfo({"metadata": {"name": "train", "uid": "0a"}}), Target(tmp_path))
+    held.check_complete()
+    assert held.add_line("worker-0", WAITING)
+    with pytest.raises(SpecError, match="the results of worker-0 are lost"):
+        held.check_complete()
 
 
 def test_failed_upload_fails_the_pod(run_pod, tmp_path):

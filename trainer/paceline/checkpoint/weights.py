@@ -13,6 +13,10 @@ from paceline.files import private_writing
 from paceline.files.safetensors_errors import as_os_errors
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Data, storable
+from paceline.terminal import script_warnings
+from paceline.terminal.text import size_text
+from paceline_core.launch import Launch
+from paceline_core.results_policy import HELD_BYTES, is_stored
 
 
 def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
@@ -35,6 +39,18 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
         serialize_file(specs, temporary)
     private_writing.set_mode(temporary)
     os.replace(temporary, path)
+
+
+def final_folder(launch: Launch, nbytes: int) -> Path | None:
+    """Return the folder for final weights of this size, or None if nobody would get them."""
+    if launch.output:
+        return Path(launch.output)
+    if launch.weights is None or launch.results is None:
+        return None
+    if nbytes > HELD_BYTES and not is_stored(launch.results):
+        script_warnings.warn("the final weights exceed %s, and come back only with --storage", size_text(HELD_BYTES))
+        return None
+    return Path(launch.weights)
 
 
 def first_not_finite(

@@ -68,8 +68,10 @@ def suspend(options: argparse.Namespace) -> int:
     """Suspend a training."""
     client = Client(options.namespace, options.context)
     client.suspend(options.name)
-    saves = client.get(options.name).resource["spec"].get("checkpoint")
-    print(f"suspended {options.name}" + ("" if saves else "; without spec.checkpoint, it will resume from step 0"))
+    training = client.get(options.name)
+    policy = training.resource["spec"].get("checkpoint") or {}
+    saves = "checkpoint" in training.status if policy.get("optional") else policy
+    print(f"suspended {options.name}" + ("" if saves else "; without checkpoints, it will resume from step 0"))
     return 0
 
 
@@ -133,6 +135,10 @@ def _preview(submission: Submission, options: argparse.Namespace) -> int:
             _say(f"would send {code}; pass that folder as --code when you submit this manifest")
     for warning in submission.warnings():
         _say(warning)
+    if submission.private_variables and not options.list_files:
+        _say(
+            "warning: this manifest holds the values of --env, which the `view` role can read; use --secret for tokens"
+        )
     if not options.list_files:
         print(scripts.to_yaml(submission.manifest), end="")
     return 0

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 from paceline.cli import download_command
 from paceline.client import Client, TrainingInfo
-from paceline.client.results import HeldResults, Target
+from paceline.client.held_results import HeldResults
+from paceline.client.results import Target
 from paceline.terminal import standard_streams
 from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command, printable, printable_log_line
@@ -41,7 +42,7 @@ def follow(
         held = HeldResults(client.api, training, Target(on_progress=on_progress)) if is_held else None
 
         def on_line(replica: str, line: str) -> None:
-            if not (held and held.add_line(line)):
+            if not (held and held.add_line(replica, line)):
                 display.line(replica, line)
 
         def on_status(state: TrainingInfo) -> None:
@@ -66,7 +67,8 @@ def follow(
             downloaded = held.finish() if held else None
     if training.phase != "Succeeded":
         return FAILED
-    if downloaded is not None:
+    if held is not None and downloaded is not None:
+        held.check_complete()
         _say(download_command.summary(downloaded))
     elif (training.resource["spec"].get("results") or {}).get("to"):
         _say(f"download the results with: {command(client, 'download', name)}")

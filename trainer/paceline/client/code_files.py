@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from paceline.client import file_selection
+from paceline.files.credentials import CREDENTIALS
 from paceline.terminal.text import size_text
 from paceline_core.errors import SpecError
 
@@ -35,7 +36,7 @@ class CodeFiles:
             raise SpecError([f"{root}: includes your home folder and its keys; move the code to a folder of its own"])
         try:
             names = file_selection.select(root, exclude)
-            withheld = [name for name in names if file_selection.CREDENTIALS.match_file(name)]
+            withheld = [name for name in names if CREDENTIALS.match_file(name)]
             sizes = {name: (root / name).lstat().st_size for name in names if name not in withheld}
         except OSError as error:
             raise _unreadable(error) from None

@@ -133,8 +133,9 @@ class Creation:
         is_settled = fresh or not policy.get("to") or policy.get("resume") == Resume.AUTO
         choice = "pass --resume to continue from there, or --fresh to delete its checkpoints and start over"
         earlier = (existing.resource["spec"].get("checkpoint") or {}).get("to") if existing else None
-        is_shared = existing is not None and earlier == policy.get("to") and bool(existing.status.get("step"))
-        if existing is not None and is_shared and not is_settled and existing.phase == "Running":
+        is_shared = existing is not None and earlier == policy.get("to")
+        is_training = existing is not None and existing.phase == "Running" and existing.status.get("step")
+        if existing is not None and is_shared and is_training and not is_settled:
             raise SpecError([f"{existing.description} saves a checkpoint when it is replaced: {choice}"])
         if (url := self._own_folder()) is not None:  # This also checks that the storage is usable.
             self._open(Location.of_url(url, self._submission.manifest)).run("newest-checkpoint")
@@ -142,7 +143,7 @@ class Creation:
             return
         try:
             location = self._checkpoints()
-            step = json.loads(self._open(location).run("newest-checkpoint")) if location else None
+            step = json.loads(self._open(location, writes=False).run("newest-checkpoint")) if location else None
         except SpecError as error:
             if fresh:
                 raise
@@ -164,9 +165,9 @@ class Creation:
         to = (self._document["spec"].get("checkpoint") or {}).get("to")
         return Location.of_folder(self._document, f"{to.rstrip('/')}/{self._name}") if to else None
 
-    def _open(self, location: Location) -> Storage:
+    def _open(self, location: Location, writes: bool = True) -> Storage:
         if location.url not in self._opened:
-            self._opened[location.url] = self._stack.enter_context(storage.opened(self._api, location, writes=True))
+            self._opened[location.url] = self._stack.enter_context(storage.opened(self._api, location, writes))
         return self._opened[location.url]
 
     def _delete_secret(self, name: str) -> None:

@@ -14,8 +14,10 @@ from paceline.client.storage import Storage
 from paceline.launcher.result_files import Index, ResultFile
 from paceline.model import weight_files
 from paceline_core.errors import SpecError
+from paceline_core.launch import Role
 
 STAGING = ".paceline-download"  # In the target. It holds finished files by their hash, so a download can be resumed.
+MERGE = "merge"  # In that folder.
 WEIGHTS = "paceline"  # The folder for final weights whose name the script has used too.
 NAMES_SHOWN = 3
 OnProgress = Callable[[int, int], object]  # Called with the bytes received, and the bytes known to be needed.
@@ -62,7 +64,8 @@ class Download:
         if not self.indexes:
             return []
         try:
-            plan = _plan(self.indexes, self._merged_weights())
+            merged = self._merged_weights()
+            plan = _plan(self.indexes, merged or [])
             self._check(plan)
             placed: dict[str, Path] = {}
             for name, file in plan.items():
@@ -73,6 +76,10 @@ class Download:
                     shutil.copyfile(placed[file.sha256], staged)
                 (self.target / name).parent.mkdir(parents=True, exist_ok=True)
                 placed[file.sha256] = staged.replace(self.target / name)
+            if merged is None:
+                raise SpecError(
+                    [f"the servers' weights do not fit together; their parts are in {self._staging / MERGE}"]
+                )
             shutil.rmtree(self._staging)
         except OSError as error:
             raise self._unwritable(error) from None
@@ -81,6 +88,10 @@ class Download:
     def missing_pods(self) -> list[str]:
         """Return the pods whose results have not been fetched."""
         return [pod for pod in next(iter(self.indexes.values())).pods if pod not in self.indexes]
+
+    def missing_servers(self) -> list[str]:
+        """Return the servers whose parts of the weights have not been fetched."""
+        return [pod for pod in self.missing_pods() if pod.startswith(Role.SERVER)]
 
     def _check(self, plan: Mapping[str, ResultFile]) -> None:
         """Raise SpecError if a file would leave the target, or replace one with other contents."""
@@ -123,22 +134,22 @@ class Download:
                 partial.replace(self._staging / file.sha256)
             pieces.end()
 
-    def _merged_weights(self) -> list[ResultFile]:
-        """Join the servers' parts of the weights, if all have arrived, and stage the result."""
+    def _merged_weights(self) -> list[ResultFile] | None:
+        """Join the servers' parts of the weights, if all have arrived. Return None if they do not fit together."""
         parts = [file for index in self.indexes.values() for file in index.files if _is_part(file)]
-        if not parts or any(not pod.startswith("worker-") for pod in self.missing_pods()):
+        if not parts or self.missing_servers():
             return []
         from paceline.model import merged_weights
 
-        folder = self._staging / "merge"
+        folder = self._staging / MERGE
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         for file in parts:
             shutil.copyfile(self._staging / file.sha256, folder / Path(file.name).name)
         try:
             merged_weights.merge(folder)
-        except (ValueError, KeyError) as error:
-            raise SpecError([f"the servers' weights do not fit together ({error}); they are in {folder}"]) from None
+        except (ValueError, KeyError, FileNotFoundError):
+            return None
         merged = []
         for path in (path for pattern in weight_files.WHOLE for path in sorted(folder.glob(pattern))):
             merged.append(ResultFile(kind="weights", name=path.name, size=path.stat().st_size, sha256=sha256(path)))

@@ -9,20 +9,14 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
+from paceline.files.credentials import VARIABLE_FILES
 from paceline.reports.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
 from paceline_core.errors import SpecError
 
 # These are left out whatever git says.
-NEVER = (".git", "__pycache__", ".env", ".env.*", "*.env", ".envrc")
+NEVER = (".git", "__pycache__", *VARIABLE_FILES)
 # Environments, local runs and downloaded reports.
 NEVER_FOLDERS_WITH = (("pyvenv.cfg",), ("conda-meta",), (MANIFEST, ENDPOINTS), (MANIFEST, RESULT))
-CREDENTIALS = GitIgnoreSpec.from_lines(
-    [
-        *(".netrc", "_netrc", ".git-credentials", ".pypirc", "kubeconfig", "*.kubeconfig"),
-        *(".aws/", ".azure/", ".gnupg/", ".kube/", ".ssh/", "id_dsa", "id_ecdsa", "id_ed25519", "id_rsa"),
-        *("**/.config/gcloud/", "**/.docker/config.json", "**/huggingface/token", "**/huggingface/stored_tokens"),
-    ]
-)
 MAYBE_KEYS = GitIgnoreSpec.from_lines(["*.key", "*.pem", "*.p12", "*.pfx", "*credentials*.json", "kaggle.json"])
 LIST_FILES = ("git", "-c", "core.fsmonitor=false", "ls-files", "-z", "--cached", "--others", "--exclude-standard")
 Rules = Sequence[tuple[Path, GitIgnoreSpec]]  # Each .gitignore with its folder, outermost first.

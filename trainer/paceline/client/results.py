@@ -1,4 +1,4 @@
-"""Find a training's results: in its storage, also after the training is deleted, or in the pods that hold them."""
+"""Find a training's results in its storage, also after the training is deleted."""
 
 import json
 import re
@@ -8,21 +8,19 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from paceline.client import pod_logs, storage
-from paceline.client.api import Api, Object
+from paceline.client import storage
+from paceline.client.api import Api
 from paceline.client.download import Download, OnProgress
 from paceline.client.kubectl import KubectlError
-from paceline.client.storage import Location, Storage
+from paceline.client.storage import Location
 from paceline.client.training_info import TrainingInfo
-from paceline.launcher.pod_results import WAITING
-from paceline.launcher.result_files import UID, Index, Results
+from paceline.launcher.result_files import UID, Results
 from paceline.reports.sources.run_folders import RUNS
 from paceline_core import results_policy
 from paceline_core.errors import SpecError
 
 RECORD = "paceline-results-{}"  # A ConfigMap that outlives the training with this name.
 LABELS = {"app.kubernetes.io/managed-by": "paceline"}
-ATTEMPTS = 3  # To fetch one pod's results.
 POD = re.compile(r"(worker|ps)-\d+")
 
 
@@ -103,58 +101,3 @@ def record(api: Api, training: TrainingInfo) -> None:
     if (stored := Stored.of(training)) is not None:
         data = {"url": stored.location.url, "pod": json.dumps(stored.location.like), "uid": stored.uid}
         api.create("configmaps", {"metadata": {"name": name, "labels": LABELS}, "data": data})
-
-
-class HeldResults:
-    """The results that the pods of a training without storage hold. Pass it the logs and states of `Client.follow`."""
-
-    def __init__(self, api: Api, training: TrainingInfo, target: Target) -> None:
-        self._api = api
-        self._target = target
-        self._download = target.download(training.name, training.uid)
-        self._has_begun = False
-        self._failures: dict[str, list[SpecError]] = {}  # By pod.
-
-    def add_line(self, line: str) -> bool:
-        """Return True for the line with which a pod starts waiting."""
-        self._has_begun = self._has_begun or line.endswith(WAITING)
-        return line.endswith(WAITING)
-
-    def poll(self, training: TrainingInfo) -> None:
-        """Fetch the results of the pods that wait, and let those pods exit."""
-        has_finished_workers = bool(training.status.get("workers", {}).get("succeeded"))
-        if training.has_ended or not (self._has_begun or has_finished_workers):
-            return
-        with suppress(KubectlError):  # The caller's next poll of the training reports an outage that lasts.
-            for pod in self._api.items("pods", pod_logs.selector(training.name)):
-                if pod_logs.is_owned(pod, training.uid) and pod["status"]["phase"] == "Running":
-                    self._collect(pod, pod["metadata"]["name"].removeprefix(f"{training.name}-"))
-
-    def finish(self) -> Downloaded:
-        """Name the files that have arrived. Raises SpecError if a pod's results could not be fetched."""
-        files = self._target.finish(self._download)
-        for replica, errors in self._failures.items():
-            raise SpecError([f"the results of {replica} were not fetched: {errors[-1]}"])
-        return Downloaded(self._download.target, files)
-
-    def _collect(self, pod: Object, replica: str) -> None:
-        name = pod["metadata"]["name"]
-        container = pod_logs.started(pod)[-1][0]
-        if WAITING not in self._api.log(name, container, 5):
-            return
-        store = Storage(name, results_policy.HELD, (self._api, name, container))
-        try:
-            if index := store.run("read-index", "", replica):
-                self._download.fetch(store, "", {replica: Index.model_validate_json(index)})
-                self._failures.pop(replica, None)
-        except (SpecError, ValidationError) as error:
-            errors = self._failures.setdefault(replica, [])
-            errors.append(SpecError([str(error).splitlines()[0]]))
-            if len(errors) >= ATTEMPTS:
-                retry = (
-                    f"its pod keeps them for up to {results_policy.HOLD_SECONDS // 60} minutes for `paceline download`"
-                )
-                raise SpecError([f"the results of {replica} were not fetched: {errors[-1]}; {retry}"]) from None
-            return
-        with suppress(SpecError):  # The pod's exit may end this command too.
-            store.run("release", "", replica)

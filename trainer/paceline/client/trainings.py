@@ -9,8 +9,9 @@ from paceline.client import pod_logs
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.creation import Creation
 from paceline.client.download import OnProgress
+from paceline.client.held_results import LAST_LINES, HeldResults
 from paceline.client.kubectl import NO_LOGIN, Kubectl, KubectlError
-from paceline.client.results import Downloaded, HeldResults, Stored, Target
+from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
@@ -155,16 +156,20 @@ class Client:
         if (stored := Stored.of(training)) is not None:
             if not training.has_ended:
                 raise SpecError([f"{name} is {training.phase}, and has no results yet; wait with `paceline logs -f`"])
-            return stored.download(self.api, target)
-        if "results" not in resource["spec"] or training.has_ended:
+            downloaded = stored.download(self.api, target)
+        elif "results" in resource["spec"] and not training.has_ended:
+            held = HeldResults(self.api, training, target)
+            try:
+                training = self.follow(name, held.add_line, held.poll, tail=LAST_LINES)
+            finally:
+                downloaded = held.finish()
+            if training.phase == "Succeeded":
+                held.check_complete()
+        else:
             raise SpecError([f"{name} has no storage, so its results end with its pods; submit it with --storage"])
-        held = HeldResults(self.api, training, target)
-        try:
-            training = self.follow(name, lambda _, line: held.add_line(line), held.poll, tail=5)
-        finally:
-            downloaded = held.finish()
         if training.phase != "Succeeded":
-            raise SpecError([f"{name} has failed: {training.message}"])
+            partial = f"; what it saved is in {downloaded.folder}" if downloaded.files else ""
+            raise SpecError([f"{name} has failed ({training.message}){partial}"])
         return downloaded
 
     def suspend(self, name: str) -> None:

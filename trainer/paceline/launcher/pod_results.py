@@ -1,6 +1,7 @@
 """Save a pod's results once its processes have succeeded: their final weights, and the files that the script wrote."""
 
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -8,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from paceline.launcher import result_files
+from paceline.files.credentials import CREDENTIALS
+from paceline.launcher import result_files, submitted_code
 from paceline.launcher.result_files import Index
 from paceline.model import weight_files
 from paceline.telemetry import failure
@@ -22,24 +24,29 @@ WAITING = "paceline: waiting for the client to fetch the results"  # The client 
 CACHES = ("__pycache__", ".cache")  # In an image's home folder, the second also holds tokens.
 POLL_SECONDS = 0.2
 NAMES_SHOWN = 5
-Kind = Literal["files", "weights"]
+Source = tuple[Literal["files", "weights"], str, Path]  # A result's kind, its name, and its file in this pod.
 
 
 class PodResults:
-    """The results of one pod. Create it before the script starts, because it notes which files exist."""
+    """The results of one pod. Create it before the script starts, because it notes which files exist.
 
-    def __init__(self, launch: Launch, location: str, folder: Path) -> None:
+    `folder` is the script's working directory, or None if its files are no results.
+    """
+
+    def __init__(self, launch: Launch, location: str, folder: Path | None) -> None:
         self._launch = launch
         self._location = location
         self._is_held = not results_policy.is_stored(location)
         self._folder = folder
-        self._before = self._versions()
+        self._before = {source: _version(source[2]) for source in (*self._weights(), *self._files())}
 
-    def save(self) -> int:
+    def save(self, was_terminated: bool = False) -> int:
         """Save the results, and return the pod's exit code."""
         launch = self._launch
+        if was_terminated and launch.role is Role.WORKER:  # Some scripts exit with 0 when they are interrupted.
+            return 0 if self._is_held else 128 + signal.SIGTERM
         try:
-            sources = self._fitting([*self._weights(), *self._written()])
+            sources = self._fitting(self._written())
             if self._is_held and not sources:
                 return 0
             size = sum(source.stat().st_size for _, _, source in sources)
@@ -57,7 +64,7 @@ class PodResults:
         return 0
 
     def hold(self, is_terminating: Callable[[], bool]) -> None:
-        """Without storage, wait until the client removes the index. It touches that file while it downloads."""
+        """Without storage, wait until the client removes the index. It touches that file to extend the wait."""
         index = Path(self._location, result_files.index_name(self._launch.name))
         if not (self._is_held and index.exists()):
             return
@@ -67,7 +74,7 @@ class PodResults:
                 time.sleep(POLL_SECONDS)
             _warn("no client fetched the results, so they are lost; submit with --storage to keep them")
 
-    def _weights(self) -> Iterator[tuple[Kind, str, Path]]:
+    def _weights(self) -> Iterator[Source]:
         launch = self._launch
         folder = launch.output or launch.weights
         if launch.role is Role.WORKER:
@@ -77,14 +84,32 @@ class PodResults:
         for pattern in patterns:
             yield from (("weights", path.name, path) for path in (sorted(Path(folder).glob(pattern)) if folder else ()))
 
-    def _written(self) -> Iterator[tuple[Kind, str, Path]]:
-        changed = sorted(name for name, version in self._versions().items() if self._before.get(name) != version)
-        odd = {name for name in changed if not name.isprintable() or (self._folder / name).is_symlink()}
-        if odd:
-            _warn(f"links and files with unprintable names are not among the results: {_listed(sorted(odd))}")
-        yield from (("files", name, self._folder / name) for name in changed if name not in odd)
+    def _files(self) -> Iterator[Source]:
+        """Yield the files that a worker would lose with its pod."""
+        if self._folder is None:
+            return
+        for parent, folders, names in os.walk(self._folder):
+            folders[:] = [name for name in folders if name not in CACHES and not os.path.ismount(Path(parent, name))]
+            paths = (Path(parent, name) for name in names)
+            yield from (("files", path.relative_to(self._folder).as_posix(), path) for path in paths)
 
-    def _fitting(self, sources: list[tuple[Kind, str, Path]]) -> list[tuple[Kind, str, Path]]:
+    def _written(self) -> list[Source]:
+        """Return the weights and files that are new or have changed."""
+        sources = []
+        left_out = []
+        for source in sorted((*self._weights(), *self._files())):
+            _, name, path = source
+            if _version(path) in (None, self._before.get(source)):
+                continue
+            if name.isprintable() and not path.is_symlink() and not CREDENTIALS.match_file(name):
+                sources.append(source)
+            else:
+                left_out.append(name)
+        if left_out:
+            _warn(f"credentials, links and files with unprintable names are not among the results: {_listed(left_out)}")
+        return sources
+
+    def _fitting(self, sources: list[Source]) -> list[Source]:
         """Return the files that fit the limit without storage: the script's before the weights, newest first."""
         if not self._is_held:
             return sources
@@ -103,17 +128,26 @@ class PodResults:
             _warn(f"{limit}, so these results are lost: {_listed(too_large)}")
         return kept
 
-    def _versions(self) -> dict[str, tuple[int, int]]:
-        """Return the size and change time of each file that a worker would lose with its pod, by relative path."""
-        versions = {}
-        for parent, folders, names in os.walk(self._folder) if self._launch.role is Role.WORKER else ():
-            folders[:] = [name for name in folders if name not in CACHES and not os.path.ismount(Path(parent, name))]
-            for path in (Path(parent, name) for name in names):
-                with suppress(OSError):
-                    if path.is_file():
-                        status = path.lstat()
-                        versions[path.relative_to(self._folder).as_posix()] = status.st_size, status.st_ctime_ns
-        return versions
+
+def of_pod(launch: Launch) -> PodResults | None:
+    """Return the results of the pod with this launch, or None if it has none to keep."""
+    if launch.results is None or launch.role is Role.COORDINATOR:
+        return None
+    folder = Path.cwd()
+    mount = next(parent for parent in (folder, *folder.parents) if parent.is_mount())
+    is_own = str(mount) in ("/", submitted_code.FOLDER)
+    if launch.role is Role.WORKER and not is_own and launch.ordinal == 0:
+        _say(f"paceline: the working directory is on the volume at {mount}, so its files are not among the results")
+    return PodResults(launch, launch.results, folder if launch.role is Role.WORKER and is_own else None)
+
+
+def _version(path: Path) -> tuple[int, int] | None:
+    """Return a file's size and change time, or None if it is no file."""
+    with suppress(OSError):
+        if path.is_file():
+            status = path.lstat()
+            return status.st_size, status.st_ctime_ns
+    return None
 
 
 def _listed(names: list[str]) -> str:

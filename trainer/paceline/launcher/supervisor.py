@@ -27,7 +27,7 @@ from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, 
 from paceline.telemetry import failure
 from paceline_core import command_variables
 from paceline_core.errors import LaunchError, ProcessStopped
-from paceline_core.launch import PREFIX, SUPERVISOR, Launch, Role, local_environments
+from paceline_core.launch import PREFIX, SUPERVISOR, Launch, local_environments
 from paceline_core.spec import TrainingSpec
 from paceline_core.timeouts import Timeouts
 
@@ -114,7 +114,7 @@ def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
         signal.setitimer(signal.ITIMER_REAL, 0)
     output.drain()
     if results and code == 0:
-        code = results.save()
+        code = results.save(was_terminated=signal.SIGTERM in received)
     if report:
         report.close(code, terminated=signal.SIGTERM in received)
     if results:
@@ -133,12 +133,11 @@ def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | N
 
 def _results(environment: Mapping[str, str]) -> "PodResults | None":
     """Return the pod's results, or None if it has none to keep."""
-    launch = Launch.from_environment(environment) if PREFIX + "RESULTS" in environment else None
-    if launch is None or launch.results is None or launch.role is Role.COORDINATOR:
+    if PREFIX + "RESULTS" not in environment or (launch := Launch.from_environment(environment)) is None:
         return None
-    from paceline.launcher.pod_results import PodResults
+    from paceline.launcher import pod_results
 
-    return PodResults(launch, launch.results, Path.cwd())
+    return pod_results.of_pod(launch)
 
 
 def _watch_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:

@@ -12,7 +12,6 @@ import shutil
 import sys
 import tarfile
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -21,7 +20,6 @@ from paceline.checkpoint.storage.checkpoint_folder import step_of
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.launcher import result_files
 from paceline.reports.sources import saved_reports
-from paceline_core import results_policy
 from paceline_core.errors import PacelineError, UsageError
 
 
@@ -57,7 +55,10 @@ def run(arguments: Sequence[str], source: BinaryIO) -> Iterator[bytes]:
             index = result_files.read_index(results, pod)
             yield b"" if index is None else index.model_dump_json().encode()
         case ["read-results", results]:
-            yield from _results(results, json.load(source))
+            for path, size in json.load(source).items():
+                yield from result_files.contents(results, path, size)
+        case ["extend", results, pod]:
+            os.utime(Path(results, result_files.index_name(pod)))
         case ["release", results, pod]:
             Path(results, result_files.index_name(pod)).unlink(missing_ok=True)
         case _:
@@ -94,17 +95,6 @@ def _remove_checkpoints(training: CheckpointLocation) -> None:
     for checkpoint in reversed(training.complete()):  # Oldest first, so that an interruption leaves the newest.
         checkpoint.begin()
     lookup.discard_unfinished(training)
-
-
-def _results(location: str, sizes: dict[str, int]) -> Iterator[bytes]:
-    """Yield the files with these paths and sizes, one after another."""
-    held_indexes = [] if results_policy.is_stored(location) else list(Path(location).glob("*.json"))
-    for path, size in sizes.items():
-        for piece in result_files.contents(location, path, size):
-            for index in held_indexes:  # This keeps the pod waiting.
-                with suppress(OSError):
-                    os.utime(index)
-            yield piece
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -140,13 +139,13 @@ class RingMember:
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
         """Write the final weights."""
-        folder = self.launch.output or self.launch.weights
-        if not folder:
+        if not (self.launch.output or self.launch.weights):
             return
         for index, model in enumerate(models):
             state: Mapping[str, object] = uncompiled(model).state_dict()
             tensors = {k: v for k, v in state.items() if isinstance(v, torch.Tensor)}
-            retry_on_full_disk(partial(weights.save, tensors, Path(folder, weight_files.file(index))), lambda: False)
+            if folder := weights.final_folder(self.launch, sum(tensor.nbytes for tensor in tensors.values())):
+                retry_on_full_disk(partial(weights.save, tensors, folder / weight_files.file(index)), lambda: False)
             trained = {name for name, _ in uncompiled(model).named_parameters(remove_duplicate=False)}
             name = weights.first_not_finite(
                 ((n, t) for n, t in tensors.items() if n in trained),

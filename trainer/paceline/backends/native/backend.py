@@ -39,7 +39,7 @@ SAVES_ITSELF = (
 )
 HAS_NO_CHECKPOINTS = (
     "Paceline saves no checkpoints of a model that torch.distributed trains, as with DDP or FSDP; after a restart, the "
-    "script must resume by itself"
+    "script must resume by itself. If it cannot, use --checkpoint-every 0, so that autoscalers leave it alone"
 )
 ENCODES_ITSELF = (
     "spec.gradients.encoding does not apply to gradients that torch.distributed sends, as with DDP or FSDP; remove it "

@@ -368,13 +368,13 @@ class ParameterService(ServerShell):
             self.followers.allow_exit()
         # Only a finished training's weights are a result.
         is_interrupted = self.termination and len(self.membership.left) < self.launch.world_size
-        folder = self.launch.output or (None if is_interrupted else self.launch.weights)
+        writes = self.launch.output or (self.launch.weights and not is_interrupted)
         for group, executor in sorted(self.executors.items()):
             if executor.failure is None:
                 executor.stop()
-            if folder and executor.has_parameters:
+            if writes and executor.has_parameters and (folder := final_weights.folder(executor, self.launch)):
                 try:
-                    self._write_weights(group, executor, Path(folder))
+                    self._write_weights(group, executor, folder)
                 except OSError as error:  # A checkpoint in progress must still be written.
                     self.membership.fail(error)
 

@@ -9,6 +9,7 @@ from paceline.backends.parameter_server.server.shard import Shard
 from paceline.checkpoint import weights
 from paceline.model import weight_files
 from paceline.telemetry import json_text
+from paceline_core.launch import Launch
 
 
 def not_finite(executor: Executor) -> str | None:
@@ -17,6 +18,12 @@ def not_finite(executor: Executor) -> str | None:
     parameters = executor.shard.signature.parameters
     trained = ((parameters[int(key.partition(":")[0])].name, piece) for key, piece in shard.state().items())
     return weights.first_not_finite(trained, _untrained(executor, shard).items())
+
+
+def folder(executor: Executor, launch: Launch) -> Path | None:
+    """Return where this shard's weights go, or None. All servers decide alike, by the size of the whole model."""
+    signature = executor.shard.signature
+    return weights.final_folder(launch, sum(info.nbytes for info in (*signature.parameters, *signature.untrained)))
 
 
 def write(executor: Executor, group: int, folder: Path) -> None:
