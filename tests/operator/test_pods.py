@@ -95,7 +95,7 @@ def test_each_pod_mounts_its_own_credentials_only() -> None:
         items = next(v for v in volumes if v["name"] == "paceline-tls")["secret"]["items"]
         assert [i["key"] for i in items] == ["ca.pem", f"{name}cert.pem", f"{name}key.pem"]
     insecure = a_subject(a_spec(security={"transport": "Insecure"}))
-    assert built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"] == []
+    assert [v["name"] for v in built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"]] == ["paceline-shm"]
 
 
 def test_template_fields_pass_through_and_override_defaults() -> None:
@@ -173,7 +173,6 @@ def test_gpu_resources_of_all_vendors_are_recognized(resources: Any, processes: 
     subject = a_subject(raw)
     assert subject.spec.world_size == 2 * processes
     pod = built_pod(subject, Role.WORKER, 0, 0, 0)
-    assert "paceline-shm" in {v["name"] for v in pod["spec"]["volumes"]}
     assert "PACELINE_GPUS" in environment(pod)
 
 

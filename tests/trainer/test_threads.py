@@ -101,7 +101,9 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
     ("launcher/run_monitor.py", "self._poll"),
     ("launcher/replica.py", "self._read"),
-    ("launcher/pod_report.py", "self._copy"),  # in test_pod_report.py, as the next
+    ("client/pod_logs.py", "self._copy"),  # When it ends, the log is opened again.
+    ("client/watch.py", "self._read"),  # When it ends, the client polls, as in test_client.py.
+    ("launcher/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
     ("launcher/pod_report.py", "self._save_until_exit"),
     ("launcher/output/background_output.py", "self._forward"),  # in test_output.py
     ("checkpoint/storage/object_store.py", "answer"),  # in test_object_store.py

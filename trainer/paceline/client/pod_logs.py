@@ -150,10 +150,12 @@ class LogStreams:
 
     def _copy(self, stream: _Stream, process: "subprocess.Popen[bytes]") -> None:
         """Queue a stream's lines. Each has a thread, because Windows cannot wait for several pipes."""
-        with process:
-            while process.stdout and (line := process.stdout.readline(LONGEST_LINE)):
-                self._lines.put((stream, line.removesuffix(b"\n")))
-        self._lines.put((stream, None))
+        try:
+            with process:
+                while process.stdout and (line := process.stdout.readline(LONGEST_LINE)):
+                    self._lines.put((stream, line.removesuffix(b"\n")))
+        finally:
+            self._lines.put((stream, None))
 
     def _read(self, seconds: float) -> None:
         try:
