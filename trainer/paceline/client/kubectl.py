@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, BinaryIO, Self
+from typing import IO, Any, Self
 
 from paceline.files import bounded_reading
 from paceline.terminal.text import printable
@@ -87,7 +87,7 @@ class Kubectl:
                 self._has_logged_in = False
             raise
 
-    def stream(self, arguments: Sequence[str], source: BinaryIO | None) -> Iterator[bytes]:
+    def stream(self, arguments: Sequence[str], source: IO[bytes] | None) -> Iterator[bytes]:
         """Run kubectl without a timeout, with a file as its input, and yield its output in pieces."""
         command = self.command(*arguments)
         with (

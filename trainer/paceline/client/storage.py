@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import BinaryIO
+from typing import IO
 
 from paceline.client import pod_settings
 from paceline.client.api import Api, Object
@@ -75,11 +75,11 @@ class Storage:
     folder: str  # The location as the commands see it.
     pod: tuple[Api, str, str] | None = None  # With the names of the pod and the container.
 
-    def run(self, command: str, path: str = "", *more: str, source: BinaryIO | None = None) -> bytes:
+    def run(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> bytes:
         """Run a command on a path in the location, and return its output. Raises SpecError."""
         return b"".join(self.stream(command, path, *more, source=source))
 
-    def stream(self, command: str, path: str = "", *more: str, source: BinaryIO | None = None) -> Iterator[bytes]:
+    def stream(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> Iterator[bytes]:
         """Run a command on a path in the location, and yield its output. Raises SpecError."""
         arguments = [command, f"{self.folder}/{path}".rstrip("/"), *more]
         try:

@@ -13,7 +13,7 @@ import sys
 import tarfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO
 
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import step_of
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def run(arguments: Sequence[str], source: BinaryIO) -> Iterator[bytes]:
+def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
     """Run a command with `source` as its input, and yield its output."""
     match arguments:
         case ["put", path, sha256]:
@@ -65,7 +65,7 @@ def run(arguments: Sequence[str], source: BinaryIO) -> Iterator[bytes]:
             raise UsageError(f"the image's Paceline has no command {arguments[0]}; rebuild the image")
 
 
-def _put(path: Path, sha256: str, source: BinaryIO) -> None:
+def _put(path: Path, sha256: str, source: IO[bytes]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{secrets.token_hex(8)}")
     try:

@@ -16,7 +16,7 @@ KNOWN = sys.platform == "linux"
 
 def unsent(connection: socket.socket) -> int:
     """Return the bytes that are queued in the kernel and have not been sent yet. Raises OSError."""
-    if not KNOWN:
+    if sys.platform != "linux":
         return 0
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
     nbytes: int = struct.unpack_from("=I", info, NOTSENT_OFFSET)[0]
@@ -25,7 +25,7 @@ def unsent(connection: socket.socket) -> int:
 
 def has_ended(connection: socket.socket) -> bool:
     """Return True if either side has closed the connection, or it broke. Raises OSError."""
-    if not KNOWN:
+    if sys.platform != "linux":
         return False
     state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
     return state not in (ESTABLISHED, LISTEN)
