@@ -255,14 +255,14 @@ def test_script_under_a_quota_on_limits_fails_with_its_exception(trainings: Trai
     )
     (user.folder / "table.bin").write_bytes(os.urandom(10_000_000))
     manifest = yaml.safe_load(
-        user.paceline("submit train.py --cpus 1 --memory 1Gi --dry-run").partition("would send")[0]
+        user.paceline("submit train.py --cpus 300m --memory 1Gi --dry-run").partition("would send")[0]
     )
     manifest["spec"]["runPolicy"] = {"backoffLimit": 0}
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
     output = user.paceline("submit training.yaml --code . --follow", code=1)
     assert "Failed: worker-1 ended with exit code 1: ModuleNotFoundError: No module named 'no_such_module'" in output
     assert "import no_such_module" in user.paceline("logs train")
-    output = user.paceline("submit train.py --name typo --cpus 1 --memory 1Gi --image 'Not:An:Image' --follow", code=1)
+    output = user.paceline("submit train.py --name typo --cpus 300m --memory 1Gi --image 'Not:An:Image' --follow", code=1)
     assert "typo cannot start: " in output
 
 

@@ -135,7 +135,7 @@ def of_pod(launch: Launch) -> PodResults | None:
         return None
     folder = Path.cwd()
     mount = next(parent for parent in (folder, *folder.parents) if parent.is_mount())
-    is_own = str(mount) in ("/", submitted_code.FOLDER)
+    is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve())
     if launch.role is Role.WORKER and not is_own and launch.ordinal == 0:
         _say(f"paceline: the working directory is on the volume at {mount}, so its files are not among the results")
     return PodResults(launch, launch.results, folder if launch.role is Role.WORKER and is_own else None)
