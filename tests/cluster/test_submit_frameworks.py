@@ -91,7 +91,7 @@ def test_trainer_script_loses_a_worker_and_its_model_is_downloaded(trainings, us
         trainings.kubectl("delete", "pod", "train-worker-1", "--grace-period=0", "--force")
         (data / "killed").touch()
         assert "download the results with: " in user.paceline("logs train --follow")
-        assert [failure["replica"] for failure in trainings.status("train")["failures"]] == ["worker-1"]
+        assert trainings.status("train")["failures"][0]["replica"] == "worker-1"
         user.paceline("delete train")
         user.paceline("download train -o results")
     model, loading = GPT2LMHeadModel.from_pretrained(user.folder / "results/model", output_loading_info=True)

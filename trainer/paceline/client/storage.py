@@ -25,6 +25,7 @@ CONTAINER = "files"
 PROGRAM = ["python", "-P", "-m", volume_files.__name__]
 START_MINUTES = 10  # A node may have to pull the image.
 LIFE_SECONDS = 6 * 3600  # The pod ends by itself if this process is killed.
+END_SECONDS = 60
 POLL_SECONDS = 0.5
 HOPELESS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
 POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSelector", "securityContext")
@@ -120,6 +121,9 @@ def opened(api: Api | None, location: Location, writes: bool = False) -> Iterato
             if not writes or _is_writable(api, pod, folder):
                 yield Storage(location.url, folder, (api, pod, CONTAINER))
                 return
+        deadline = time.monotonic() + END_SECONDS  # The kubelet changes the group only of a volume that is not in use.
+        while api.get("pods", pod) is not None and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
     raise SpecError(
         [f"{location.url}: the image's user may not write there; choose another folder, or change its owner"]
     )
