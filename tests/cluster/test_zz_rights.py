@@ -14,8 +14,8 @@ ACCOUNT = "system:serviceaccount:paceline-system:paceline"
 
 def test_no_rbac_right_is_missing_or_unused(cluster: None) -> None:
     used, forbidden = audit.asked(ACCOUNT, render())
-    # Admission refuses these whatever the rights are. The last is a LimitRange's answer in test_limit_ranges.py.
-    meant = ("PriorityClass with name", "because it is being terminated", " per Container is ")
+    # Admission refuses these whatever the rights are. The last two are a LimitRange's and a quota's answers.
+    meant = ("PriorityClass with name", "because it is being terminated", " per Container is ", "failed quota")
     missing = [m for m in forbidden if not any(words in m for words in meant)]
     assert missing == []
     rights = audit.granted(render())
