@@ -285,6 +285,7 @@ rules:
   - priorityclasses
   verbs:
   - get
+  - list
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

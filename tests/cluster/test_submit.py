@@ -262,7 +262,9 @@ def test_script_under_a_quota_on_limits_fails_with_its_exception(trainings: Trai
     output = user.paceline("submit training.yaml --code . --follow", code=1)
     assert "Failed: worker-1 ended with exit code 1: ModuleNotFoundError: No module named 'no_such_module'" in output
     assert "import no_such_module" in user.paceline("logs train")
-    output = user.paceline("submit train.py --name typo --cpus 300m --memory 1Gi --image 'Not:An:Image' --follow", code=1)
+    output = user.paceline(
+        "submit train.py --name typo --cpus 300m --memory 1Gi --image 'Not:An:Image' --follow", code=1
+    )
     assert "typo cannot start: " in output
 
 

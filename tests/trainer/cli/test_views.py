@@ -18,6 +18,7 @@ from rich.console import Console, RenderableType
 from paceline import cli
 from paceline.cli import top
 from paceline.client import selection
+from paceline.client.kubectl import Kubectl
 from paceline.launcher.output.display import summary
 from paceline.reports import formatting, status_answer, worker_table
 from paceline.reports.sources import local_process
@@ -234,11 +235,11 @@ def test_default_run_is_the_newest_or_newest_active(tmp_path: Path, monkeypatch:
         a_run(Path("runs/c"), endpoints={"status": "http://127.0.0.1:9/status"})
         for age, name in enumerate("abc"):
             os.utime(f"runs/{name}/manifest.yaml", (age, age))
-        assert selection.find(None, None, active_first=True).name == "runs/a"
-        assert selection.find(None, None).name == "runs/c"
-    assert selection.find(None, None, active_first=True).name == "runs/c"  # none is running any more
-    assert selection.find("b", None).name == "runs/b"
-    assert selection.find("runs/b", None).name == "runs/b"
+        assert selection.find(None, None, Kubectl(), active_first=True).name == "runs/a"
+        assert selection.find(None, None, Kubectl()).name == "runs/c"
+    assert selection.find(None, None, Kubectl(), active_first=True).name == "runs/c"  # none is running any more
+    assert selection.find("b", None, Kubectl()).name == "runs/b"
+    assert selection.find("runs/b", None, Kubectl()).name == "runs/b"
 
 
 def test_snapshot_reflects_each_run_state(tmp_path: Path) -> None:
