@@ -50,8 +50,8 @@ class PodResults:
             if self._is_held and not sources:
                 return 0
             size = sum(source.stat().st_size for _, _, source in sources)
-            if sources:
-                _say(f"paceline: saving the results ({len(sources):,} files, {size_text(size)})")
+            if sources:  # The script's last line may be unfinished.
+                _say(f"\npaceline: saving the results ({len(sources):,} files, {size_text(size)})")
             files = tuple(result_files.store(self._location, launch.name, *source) for source in sources)
             servers = 0 if launch.spec.ring else launch.spec.server.replicas
             index = Index(workers=launch.spec.workers.replicas, servers=servers, files=files)
