@@ -51,6 +51,23 @@ tests:
       - {eval_time: 17m, alertname: PacelinePendingTooLong, exp_alerts: *fires}
       - {eval_time: 18m, alertname: PacelinePendingTooLong, exp_alerts: *fires}
 
+  - name: one training's queue does not exist, and another waits for quota
+    interval: 30s
+    input_series:
+      - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Suspended"}', values: 1x60}
+      - {series: 'paceline_training_reason{namespace="ml",training="a",reason="QueueUnavailable"}', values: 1x60}
+      - {series: 'paceline_training_phase{namespace="ml",training="b",phase="Suspended"}', values: 1x60}
+      - {series: 'paceline_training_reason{namespace="ml",training="b",reason="Queued"}', values: 1x60}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PacelinePendingTooLong
+        exp_alerts:
+          - exp_labels: {namespace: ml, training: a, reason: QueueUnavailable, severity: warning}
+            exp_annotations:
+              summary: "ml/a has been pending for more than 15 minutes: QueueUnavailable."
+              description: *first
+              runbook_url: *page
+
   - name: the operator tells no reason
     interval: 30s
     input_series:
