@@ -101,7 +101,7 @@ def test_trainer_script_loses_a_worker_and_its_model_is_downloaded(trainings, us
 def test_unmodified_script_under_torchrun_hangs_and_is_named(trainings, user):
     (user.folder / "train.py").write_text(HANGS)
     manifest = training("train", ["torchrun", "train.py"], workers=2, strategy="AllReduce", backoffLimit=0)
-    manifest["spec"]["gradients"] = {"timeoutSeconds": 20}
+    manifest["spec"]["gradients"] = {"timeoutSeconds": 60}  # A busy node may need half of this to start the first step.
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
     with checkpoint_volume(trainings):
         output = user.paceline("submit training.yaml --code . --storage pvc://checkpoints --follow", code=1)

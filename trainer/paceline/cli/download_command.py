@@ -13,7 +13,7 @@ from paceline.client import Client, Downloaded, pod_settings
 from paceline.client.download import OnProgress
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.terminal import slow_work, standard_streams
+from paceline.terminal import standard_streams
 from paceline.terminal.text import printable, size_text
 
 LINE_SECONDS = 10.0  # Between progress lines, without a terminal.
@@ -23,7 +23,7 @@ LONGEST = 2000  # Characters shown per line.
 def download(options: argparse.Namespace) -> int:
     """Download the results of a training, or those in a training's folder of its storage."""
     name = options.name
-    with progress_bar() as on_progress, slow_work.announce(f"waiting for the results of {name}", standard_streams.say):
+    with progress_bar() as on_progress:
         if "://" in name:
             url = pod_settings.check_storage_url(name, "download")
             api = Client(options.namespace, options.context).api if url.startswith(pod_settings.VOLUME_SCHEME) else None

@@ -158,6 +158,7 @@ class Client:
                 raise SpecError([f"{name} is {training.phase}, and has no results yet; wait with `paceline logs -f`"])
             downloaded = stored.download(self.api, target)
         elif "results" in resource["spec"] and not training.has_ended:
+            standard_streams.say(f"{name} has no storage, so this waits until it ends")
             held = HeldResults(self.api, training, target)
             try:
                 training = self.follow(name, held.add_line, held.poll, tail=LAST_LINES)
